@@ -5,10 +5,9 @@
 //! start, so that the load's check of free space checks the memory.
 
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use super::Error;
 use super::dependents::{self, END_TIMEOUT};

@@ -7,22 +7,20 @@
 //! only a limited number of descriptors; the agent opens the other files again.
 
 use std::cell::Cell;
-use std::fs;
 use std::future::Future;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use ossc_base::ByteSize;
 use ossc_config::Config;
 use ossc_keeper::RestoredFds;
 use ossc_modeldir::{File, Inode, ModelFiles};
 use ossc_status::LoadProgress;
-use ossc_sys::process;
-use ossc_sys::systemd;
+use ossc_sys::{process, systemd};
 
 const GROUP: &str = "ossc-group";
 const RECORD: &str = "ossc-record";

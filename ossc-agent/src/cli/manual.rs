@@ -1,9 +1,8 @@
 //! `ossc-agent manual`: generates the manual pages and the shell completions. Packages ship them beside the program,
 //! and only the program knows its own options. `cargo xtask dist` runs it.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap_complete::{Generator as _, Shell, generate};
 

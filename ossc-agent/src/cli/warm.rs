@@ -1,10 +1,9 @@
 //! `ossc-agent warm`: reads files into the page cache, with many requests at a time.
 
 use std::fs::{File, Metadata};
-use std::io;
 use std::path::PathBuf;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use clap::Args;
 

@@ -4,11 +4,11 @@
 //! program's words into another variable, so that `pgrep -f` finds only the program.
 
 use std::ffi::{CString, OsString};
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::{env, io};
 
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 
@@ -61,8 +61,8 @@ impl Role {
 
 /// The arguments of this process as the user has typed them.
 pub(crate) fn arguments() -> Vec<OsString> {
-    let mut arguments: Vec<_> = std::env::args_os().collect();
-    if let Ok(words) = std::env::var(COMMAND_VARIABLE)
+    let mut arguments: Vec<_> = env::args_os().collect();
+    if let Ok(words) = env::var(COMMAND_VARIABLE)
         && arguments.pop_if(|last| last == PLACEHOLDER).is_some()
     {
         arguments
@@ -74,8 +74,8 @@ pub(crate) fn arguments() -> Vec<OsString> {
 /// Executes this program again without the `command` in its arguments, unless that has happened. Returns if it fails, as with more
 /// than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 pub(crate) fn hide_command(command: &[OsString]) {
-    let (Ok(program), None) = (std::env::current_exe(), std::env::var_os(COMMAND_VARIABLE)) else { return };
-    let mut own = std::env::args_os().rev().skip(command.len()).rev();
+    let (Ok(program), None) = (env::current_exe(), env::var_os(COMMAND_VARIABLE)) else { return };
+    let mut own = env::args_os().rev().skip(command.len()).rev();
     let encode = |word: &OsString| percent_encode(word.as_bytes(), const { &CONTROLS.add(b'%') }).to_string();
     let words = command.iter().map(encode).collect::<Vec<_>>().join("\n");
     let mut again = Command::new(program);
@@ -88,9 +88,9 @@ pub(crate) fn hide_command(command: &[OsString]) {
 pub(crate) fn spawn_beside(role: Role, input: Option<OwnedFd>) -> io::Result<()> {
     let (name, value) = role.variable();
     // By its path, because ps(1) shows the name of the link otherwise.
-    let (program, arguments) = (std::env::current_exe()?.into_os_string(), std::env::args_os().skip(1));
+    let (program, arguments) = (env::current_exe()?.into_os_string(), env::args_os().skip(1));
     if std::process::id() == 1 {
-        let variables = [(name.into(), value.into())].into_iter().chain(std::env::vars_os());
+        let variables = [(name.into(), value.into())].into_iter().chain(env::vars_os());
         let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
         let arguments = c_strings([program].into_iter().chain(arguments))?;
         return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?, input);

@@ -8,6 +8,7 @@
 //! sudo stops its whole process group a second time after Ctrl-Z, so it gets a group of its own. There it cannot ask for a
 //! password: a first call without a request does that. sudo forgets the password before the program starts.
 
+use std::env;
 use std::ffi::OsString;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -57,10 +58,10 @@ impl Request {
             !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
         };
         let (name, role) = Role::Elevated(std::process::id()).variable();
-        let environment = std::env::vars_os().filter(is_passed).chain([(name.into(), role.into())]).collect();
+        let environment = env::vars_os().filter(is_passed).chain([(name.into(), role.into())]).collect();
         let mask = umask(Mode::empty());
         umask(mask);
-        Self { arguments: std::env::args_os().skip(1).collect(), environment, umask: mask.bits() }
+        Self { arguments: env::args_os().skip(1).collect(), environment, umask: mask.bits() }
     }
 
     /// Sends the request to the first process of root that connects to an abstract socket (unix(7)). Returns its name.
@@ -104,7 +105,7 @@ impl ElevatedAgent {
     }
 
     fn start_through_sudo() -> Result<Self, Failure> {
-        let program = std::env::current_exe()?;
+        let program = env::current_exe()?;
         let mut login = Command::new("sudo");
         login.arg("--").arg(&program).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
         // After Ctrl-C at its prompt, sudo can turn the echo on again only while this process keeps the terminal.
@@ -238,9 +239,9 @@ pub(crate) fn elevate() -> io::Result<()> {
         read?;
         let request = Request::receive(socket.trim_end())?;
         umask(Mode::from_bits_truncate(request.umask));
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(env::current_exe()?);
         // New entries of a hub's cache belong to this user.
-        let caller = ["SUDO_UID", "SUDO_GID"].map(|name| Some((name, std::env::var_os(name)?)));
+        let caller = ["SUDO_UID", "SUDO_GID"].map(|name| Some((name, env::var_os(name)?)));
         command.args(request.arguments).env_clear().envs(request.environment);
         Ok(command.envs(caller.into_iter().flatten()).exec())
     };

@@ -2,10 +2,9 @@
 //! kernel routes by destination alone, so that every connection leaves through the first NIC, whatever address it is
 //! bound to (docs/reference/network.md has the rules).
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
+use std::{fs, io};
 
 use nix::ifaddrs::getifaddrs;
 

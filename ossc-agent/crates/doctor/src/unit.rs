@@ -3,10 +3,9 @@
 //! `cli` calls [`run_as`] for `--unit`. systemd starts a copy of the unit whose program is the doctor. The copy exists in
 //! /run until the doctor ends, and the unit itself is neither changed nor stopped.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::process::{self, Command};
+use std::{fs, io};
 
 /// Where systemd looks for units that are gone after a reboot (systemd.unit(5)).
 const RUNTIME_UNITS: &str = "/run/systemd/system";

@@ -110,8 +110,11 @@ impl Waiters {
 
     /// Blocks and priority of each waiter of a file, in order of arrival.
     pub(super) fn of_file(&self, file: FileId) -> impl Iterator<Item = (Range<u32>, Priority)> {
-        let waiters = self.by_file.get(file.index()).map_or(&[][..], Vec::as_slice);
-        waiters.iter().map(|waiter| (waiter.blocks.clone(), waiter.priority))
+        self.by_file
+            .get(file.index())
+            .into_iter()
+            .flatten()
+            .map(|waiter| (waiter.blocks.clone(), waiter.priority))
     }
 
     /// The ranges that held readers wait for.

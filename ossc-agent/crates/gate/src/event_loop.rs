@@ -15,12 +15,11 @@
 //! events, it stops listening, logs that, and still answers the readers that it holds. Other readers wait.
 
 use std::collections::HashMap;
-use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use nix::errno::Errno;
 use nix::sys::stat::fstat;

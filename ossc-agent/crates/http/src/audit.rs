@@ -4,7 +4,7 @@
 //! requests to peers. docs/reference/monitoring.md describes the fields.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
@@ -140,7 +140,7 @@ impl AuditLog {
 
     /// Queues a line to be written. Never waits for the disk.
     pub(crate) fn enqueue(&self, line: AuditRecord) {
-        let mut state = self.0.lock();
+        let mut state = lock(&self.0.state);
         if state.lines.len() >= self.0.capacity {
             state.dropped += 1;
             return;
@@ -154,7 +154,7 @@ impl AuditLog {
     /// Ends the thread when all lines are in the file, or after `limit`: a disk that hangs must not delay the end of
     /// the agent. Called by the agent after the last request.
     pub fn shutdown(&self, limit: Duration) {
-        let mut state = self.0.lock();
+        let mut state = lock(&self.0.state);
         state.is_closed = true;
         self.0.changed.notify_all();
         let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
@@ -195,13 +195,9 @@ impl AuditLog {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     /// Waits for lines and writes them. False if the log is closed and all lines are written.
     fn write_batch(&self, file: &LogFile) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.lines.is_empty() {
             if state.is_closed {
                 return false;
@@ -228,7 +224,7 @@ impl Queue {
                 }
             }
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.dropped += lost;
         state.is_writing = false;
         self.changed.notify_all();
@@ -353,7 +349,7 @@ mod tests {
         broken.finish(Some(&std::io::Error::other("cut")));
         drop(broken);
         drop(ask());
-        let lines = audit.0.lock().lines.clone();
+        let lines = lock(&audit.0.state).lines.clone();
         let ends: Vec<_> =
             lines.iter().map(|line| (line.status, line.bytes, line.error.as_deref())).collect();
         let given_up = "given up before its end";

@@ -3,9 +3,8 @@
 //! opens a tunnel (CONNECT, RFC 9110 section 9.3.6), with TLS to the store inside. In either case the `Host` header and the
 //! signature are those for the store. Driven by `dial`. `proxy_variables` chooses one from the environment.
 
-use std::fmt;
-use std::io;
 use std::pin::pin;
+use std::{fmt, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

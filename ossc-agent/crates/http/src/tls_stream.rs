@@ -4,12 +4,11 @@
 //! the bytes. It receives many records with one system call into a buffer of the thread's pool, where rustls decrypts
 //! them. While a connection waits, it keeps no more than the first part of a record and what its reader had no room for.
 
-use std::fmt;
-use std::io;
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::{fmt, io};
 
 use bytes::{Buf as _, BytesMut};
 use nix::errno::Errno;

@@ -5,10 +5,9 @@
 //! and a hidden file is in `blobs` between two loads. A link to it would fail the scan of other users, who cannot enter its folder.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::folder::{Folder, rename_to_new};
 use super::paths::{self, BLOBS, SNAPSHOTS};

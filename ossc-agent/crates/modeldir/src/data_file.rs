@@ -14,13 +14,12 @@ mod parallel_writer;
 mod verification;
 mod write;
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::{fs, io};
 
 use self::blocks::Blocks;
 use self::on_disk::{Journal, RecordState};

@@ -164,15 +164,12 @@ fn listed(obstacles: &[(PathBuf, &'static str)]) -> String {
 impl Error {
     /// Fails if there are obstacles.
     pub(super) fn reject_occupied(mut obstacles: Vec<(PathBuf, &'static str)>) -> Result<(), Self> {
-        match obstacles.len() {
-            0 => Ok(()),
-            1 => obstacles.pop().map_or(Ok(()), |(path, what)| Err(Self::PathOccupied { path, what })),
-            _ => {
-                obstacles.sort();
-                obstacles.dedup();
-                Err(Self::PathsOccupied { obstacles })
-            }
+        if obstacles.len() <= 1 {
+            return obstacles.pop().map_or(Ok(()), |(path, what)| Err(Self::PathOccupied { path, what }));
         }
+        obstacles.sort();
+        obstacles.dedup();
+        Err(Self::PathsOccupied { obstacles })
     }
 
     /// For `map_err`: names the operation and the file.

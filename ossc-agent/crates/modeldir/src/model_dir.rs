@@ -21,7 +21,7 @@ use super::dir::{
 };
 use super::error::Error;
 use super::object_path::{ObjectPath, STATE_DIR};
-use super::ready_file::{Identity, ReadyRecord};
+use super::ready_file::Identity;
 use super::rollback::Rollback;
 use ossc_base::lock;
 use ossc_sys::file::{self, FileStat, FileSystem};
@@ -392,13 +392,6 @@ impl OwnFiles {
     /// Knows no file yet.
     pub(super) fn new(is_ungated: bool) -> Self {
         Self { is_ungated, recorded: Mutex::default() }
-    }
-
-    /// Adds the inodes that these ready files describe.
-    pub(super) fn add_recorded<'a>(&self, records: impl Iterator<Item = &'a ReadyRecord>) {
-        for record in records {
-            self.insert(&record.name, record.identity);
-        }
     }
 
     /// Adds one inode.

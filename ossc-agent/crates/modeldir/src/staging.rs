@@ -5,7 +5,6 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +136,6 @@ impl Staging {
         model.make_directories(name, false, &mut rollback)?;
         let (parent, flags) = (model.parent_of(name)?, AtFlags::AT_SYMLINK_FOLLOW);
         linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), flags)
-            .map_err(io::Error::from)
             .map_err(Error::io("link", &model.path_of(name)))?;
         rollback.disarm();
         Ok(())

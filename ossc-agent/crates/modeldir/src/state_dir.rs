@@ -224,7 +224,6 @@ impl StateDir {
     }
 
     fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<(), Error> {
-        let path = self.ready_path(hash);
         let attempt = || -> io::Result<()> {
             // Another node may write the same ready file.
             let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
@@ -243,7 +242,7 @@ impl StateDir {
             }
             if sync { self.ready.sync_all() } else { Ok(()) }
         };
-        attempt().map_err(Error::io("write ready file", &path))
+        attempt().map_err(Error::io("write ready file", &self.ready_path(hash)))
     }
 
     /// Opens the journal of one object for appending; many threads may append at once.
@@ -323,7 +322,7 @@ impl StateDir {
     /// Removes all earlier versions but those with these hashes, and returns the number of their data files.
     pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize, Error> {
         let list = |dir| file_names(dir).map_err(Error::io("list", &self.path));
-        let data = list(&self.incoming)?.into_iter().filter(|name| name.ends_with(EARLIER_SUFFIX)).count();
+        let data = list(&self.incoming)?.into_iter().filter(|name| is_earlier(name)).count();
         for name in list(&self.ready)?.into_iter().chain(list(&self.incoming)?) {
             if let Some(hash) = name.strip_suffix(EARLIER_SUFFIX).filter(|hash| !kept.contains(*hash)) {
                 self.remove_data(&name)?;
@@ -425,8 +424,7 @@ pub(super) fn read_note(model: &ModelDir, name: &str) -> Option<Vec<u8>> {
 
 /// Reads what a comparison has recorded of one file. Needs no lock.
 pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
-    let ready = open_ready(model).ok()?;
-    read_record(&ready, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
+    read_record(&open_ready(model).ok()?, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
 
 fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records, Error> {
@@ -462,7 +460,9 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records, 
                 read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
         }
     }
-    model.own_files().add_recorded(records.all());
+    for record in records.all() {
+        model.own_files().insert(&record.name, record.identity);
+    }
     Ok(records)
 }
 

@@ -19,11 +19,10 @@ use nix::sys::time::TimeValLike as _;
 pub use self::hasher::Hasher;
 use ossc_base::{ByteRange, Digest, Polynomial, lock};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
 
 /// Bytes of one read: large enough for a disk, small enough for every thread to have its own buffer.
 const READ_SIZE: usize = 1 << 20;
-/// O_DIRECT needs buffers and offsets that are multiples of the disk's block size (open(2)), which is never larger.
-const ALIGNMENT: usize = 4096;
 /// Maximum number of threads for one file; a disk gains nothing from more.
 const MAX_THREADS: u32 = 8;
 /// Fewest pieces that a thread hashes in a row. A piece in which the range of the next thread begins is read twice.
@@ -56,9 +55,7 @@ pub(super) fn compute(
     let threads = tasks.len().min(ossc_sys::processors::threads(MAX_THREADS) as usize);
     let (tasks, hashers) = (Mutex::new(tasks.into_iter()), Mutex::new(Vec::new()));
     let work = || {
-        let mut memory = vec![0; READ_SIZE + ALIGNMENT];
-        let skip = memory.as_ptr().align_offset(ALIGNMENT);
-        let buffer = memory.get_mut(skip..skip.saturating_add(READ_SIZE)).unwrap_or_default();
+        let buffer = &mut AlignedBuffer::new(READ_SIZE);
         let mut found = Vec::new();
         loop {
             let Some((own, mut hasher)) = lock(&tasks).next() else { return found };

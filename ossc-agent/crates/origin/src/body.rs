@@ -6,9 +6,8 @@
 //! dropped before its end, the connection is closed, because the next response could not be told from the rest of the
 //! body.
 
-use std::fmt;
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -295,7 +294,7 @@ impl fmt::Debug for Body<'_> {
 
 impl MinRateCheck {
     fn new(window: Duration) -> Self {
-        Self { bytes: 0, waited: Duration::ZERO, window }
+        Self { window, ..Self::default() }
     }
 
     /// Adds bytes that took `waited`. If a window ends below the minimum rate, returns the bytes of the window.

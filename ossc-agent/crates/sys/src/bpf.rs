@@ -3,11 +3,10 @@
 //! Used by `ossc-bpf` for the lock of incomplete files. Everything else about eBPF is done with aya.
 
 use std::ffi::{CStr, CString};
-use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::ptr;
+use std::{io, ptr};
 
 use nix::errno::Errno;
 

@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::procfs::read_number;
 pub use super::procfs::{MEMINFO, meminfo_field};
-use super::procfs::{own_cgroups, own_mount_table, parse_cgroup, parse_mounts};
+use super::procfs::{own_cgroups, own_mount_table, parse_cgroup, parse_mounts, read_number};
 
 /// From here on, a cgroup v1 limit means none: the kernel's PAGE_COUNTER_MAX is near 2^63.
 const NO_LIMIT: u64 = 1 << 60;

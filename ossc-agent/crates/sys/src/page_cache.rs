@@ -8,11 +8,10 @@
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and
 //! `read_ahead_kb`.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};

@@ -8,9 +8,8 @@
 //! with it.
 
 use std::ffi::{CStr, CString};
-use std::io;
-use std::ptr;
 use std::thread::{self, JoinHandle};
+use std::{io, ptr};
 
 pub use caps::Capability;
 use caps::{CapSet, CapsHashSet};

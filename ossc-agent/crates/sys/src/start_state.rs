@@ -3,12 +3,11 @@
 //! A program that the agent starts gets them back, as if the agent were not there. Ignored and blocked signals survive
 //! execve(2) (signal(7)): nohup(1) and systemd rely on that.
 
-use std::io;
 use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::ptr;
 use std::sync::OnceLock;
+use std::{io, ptr};
 
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 

@@ -3,9 +3,8 @@
 //! Used by `agent`, for models in memory. The agent recognises a tmpfs that it mounted by the source in the mount
 //! table; any other belongs to the administrator.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount as mount_call, umount2};

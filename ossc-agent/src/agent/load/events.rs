@@ -7,10 +7,9 @@ use nix::errno::Errno;
 use tokio::task::JoinHandle;
 
 use super::{Exit, Load, ShutdownMode};
-use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::reexec;
+use crate::agent::{Outcome, reexec};
 use ossc_config::OnChange;
 use ossc_fetch::Event;
 use ossc_keeper::Shutdown;

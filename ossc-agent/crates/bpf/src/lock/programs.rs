@@ -3,9 +3,8 @@
 
 use std::collections::HashSet;
 use std::ffi::CStr;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::{fs, io};
 
 use crate::{btf, load};
 use aya::Ebpf;
@@ -16,8 +15,7 @@ use ossc_sys::bpf::{self, AttachPoint, LoadError};
 use ossc_sys::kernel_lock::PinnedLock;
 
 use super::LockError;
-use super::shared::HeldCalls;
-use super::shared::{self, Variant};
+use super::shared::{self, HeldCalls, Variant};
 use crate::attach::verifier_error;
 use crate::lockdown::Lockdown;
 

@@ -12,8 +12,7 @@ use std::time::Duration;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 
-use crate::protocol::answer;
-use crate::protocol::{self, Message, Received};
+use crate::protocol::{self, Message, Received, answer};
 use ossc_modeldir::{UsageLock, model_link};
 use ossc_sys::procfs::fd_path;
 

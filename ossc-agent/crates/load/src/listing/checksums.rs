@@ -46,9 +46,8 @@ pub async fn head_objects(
             requests.spawn(async move { client.head(&object).await.map(|current| (index, current)) });
         }
         let Some(response) = requests.join_next().await else { return Ok(responses.into_values().collect()) };
-        let failed =
-            |error| ossc_sys::Error::context("get the checksum of an object")(std::io::Error::from(error));
-        let (index, current) = response.map_err(failed)??;
+        let (index, current) =
+            response.map_err(ossc_sys::Error::context("get the checksum of an object"))??;
         responses.insert(index, current);
     }
 }

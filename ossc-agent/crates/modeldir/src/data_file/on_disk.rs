@@ -6,7 +6,7 @@
 //! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -256,7 +256,7 @@ impl File {
 
     /// Has the kernel write the file to the disk in steps, until `is_cancelled` is true. A process cannot end during a step,
     /// and other programs wait behind it.
-    fn write_back(&self, is_cancelled: &AtomicBool) -> std::io::Result<()> {
+    fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.layout.size();
         let steps = (0..size)
             .step_by(WRITEBACK_STEP)
@@ -276,7 +276,7 @@ impl File {
     }
 
     /// Fails if the disk has lost bytes of this file and the kernel has not reported that loss yet.
-    fn check_writeback(&self) -> std::io::Result<()> {
+    fn check_writeback(&self) -> io::Result<()> {
         // A file that cannot be opened has lost no bytes by that.
         let opened = self.open().ok().filter(|_| self.directories.model.is_on_disk());
         opened.map_or(Ok(()), |opened| file::check_writeback(&opened))
@@ -284,7 +284,7 @@ impl File {
 
     /// Marks every block of a file that the disk could not store as not ready, hides the file, and returns the error
     /// for the caller. If hiding it or writing the ready file fails, too, that is only logged.
-    fn mark_lost(&self, disk: &mut DiskState, source: std::io::Error) -> Error {
+    fn mark_lost(&self, disk: &mut DiskState, source: io::Error) -> Error {
         self.invalidate_locked(disk, None);
         if let Err(error) = self.hide(disk) {
             tracing::error!(
@@ -475,7 +475,7 @@ impl File {
         self.complete.store(true, Ordering::Release);
     }
 
-    fn allocated_bytes(&self) -> std::io::Result<u64> {
+    fn allocated_bytes(&self) -> io::Result<u64> {
         Ok(file::FileStat::of(self.kept())?.allocated)
     }
 }

@@ -3,11 +3,10 @@
 //! The fastest way to write is pwrite(2), but the kernel lets one thread at a time into a file. So one thread writes, the
 //! next one waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;

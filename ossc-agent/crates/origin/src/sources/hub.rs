@@ -91,13 +91,12 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
     })
 }
 
-/// Sets the `endpoint` unless a setting names one, and the token: that of the first of `variables` that is set, else that in
+/// Sets the `endpoint` unless a setting names one, and the token: that of the first of the kind's `key_variables` that is set, else that in
 /// `token_file`. Models that everybody may read need none.
 pub(crate) fn configure(
     config: &mut Config,
     settings: &mut Settings<'_>,
     endpoint: &str,
-    variables: &[&'static str],
     token_file: Option<PathBuf>,
 ) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
@@ -109,7 +108,7 @@ pub(crate) fn configure(
     config.credentials = match settings.credentials {
         "anonymous" => None,
         "auto" | "env" | "file" => (settings.named_file()?.map(CredentialSource::TokenFile))
-            .or_else(|| variables.iter().find_map(of_variable))
+            .or_else(|| config.kind.key_variables.iter().find_map(of_variable))
             .or(token_file.map(CredentialSource::TokenFile)),
         other => {
             return Err(SettingError::invalid(

@@ -65,7 +65,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let file = file.filter(|_| env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") != Some(true));
     config.region = None;
     let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
-    hub::configure(config, settings, endpoint, &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"], file)
+    hub::configure(config, settings, endpoint, file)
 }
 
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {

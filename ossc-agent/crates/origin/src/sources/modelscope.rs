@@ -78,7 +78,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
         (!is_off && is_machine_of("Alibaba Cloud")).then(|| InstanceRole::new(&ALIBABA_CLOUD));
     let endpoint =
         first_of(["MODELSCOPE_ENDPOINT", "MODELSCOPE_DOMAIN"]).unwrap_or("https://www.modelscope.cn");
-    hub::configure(config, settings, endpoint, &["MODELSCOPE_API_TOKEN"], None)
+    hub::configure(config, settings, endpoint, None)
 }
 
 /// Clients before 1.38 have the files in `models/ORG/NAME`, by default below `hub`. Later ones use such a folder if it has

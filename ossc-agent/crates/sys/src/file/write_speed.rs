@@ -1,12 +1,11 @@
 //! Measures the write speed of a disk. It writes to an unnamed file and bypasses the page cache.
 
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use super::AlignedBuffer;
 

@@ -2,9 +2,8 @@
 //!
 //! `FAN_ACCESS_PERM` events have no range. A thread cannot change its arguments while it waits.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::{fs, io};
 
 /// `RWF_NOWAIT` of preadv2(2).
 const NOWAIT: u64 = 8;

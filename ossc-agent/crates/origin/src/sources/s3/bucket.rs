@@ -189,8 +189,7 @@ async fn discover_region(session: &Session) -> bool {
     let region = response.header(REGION_HEADER).filter(|region| is_host_name(region));
     tracing::debug!(event = "region_discovered", region, "the store returned the bucket's region");
     // A server that fails says nothing about the region.
-    let Some(region) = region.or((response.status < 500).then_some(DEFAULT_REGION)) else {
-        return false;
-    };
-    session.endpoint.set_region(region)
+    region
+        .or((response.status < 500).then_some(DEFAULT_REGION))
+        .is_some_and(|region| session.endpoint.set_region(region))
 }
