@@ -70,7 +70,7 @@ impl Comparison {
         gate: &GateMetrics,
         events: &UnboundedSender<Event>,
     ) {
-        let bytes = ByteSize(files.iter().map(|file| file.layout().size()).sum());
+        let bytes = ByteSize(files.iter().map(|file| file.size()).sum());
         tracing::info!(
             event = "file_comparison_started",
             files = files.len(),
@@ -81,7 +81,7 @@ impl Comparison {
             let waiting = gate.waiting(MAX_READERS);
             let is_awaited = |file: &Arc<File>| waiting.iter().any(|reader| reader.file == file.id());
             let file = files.remove(files.iter().position(is_awaited).unwrap_or(0));
-            let (id, name) = (file.id(), &file.object().name);
+            let (id, name) = (file.id(), file.name());
             match file.compare() {
                 Ok(true) => {
                     fetcher.resume_file(id);

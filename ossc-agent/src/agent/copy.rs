@@ -234,7 +234,7 @@ fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
     file.sync_and_drop_page_cache()?;
     if let FinalizeOutcome::Mismatch { expected, found } = file.finalize()? {
         file.invalidate();
-        let (name, algorithm) = (&file.object().name, found.algorithm());
+        let (name, algorithm) = (file.name(), found.algorithm());
         let why =
             format!("{name}: the {algorithm} of the copy is {found}, but that of the object is {expected}");
         return Err(why.into());

@@ -222,7 +222,7 @@ impl Evictor {
 
     fn report(&mut self, task: EvictionTask, outcome: Result<EvictOutcome, Error>) {
         let EvictionTask { file, cause, request } = task;
-        let (name, index) = (&file.object().name, file.id().index());
+        let (name, index) = (file.name(), file.id().index());
         match &outcome {
             Ok(EvictOutcome::Freed(freed)) => {
                 tracing::info!(
@@ -295,7 +295,7 @@ fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::Eviction
     let (mut memory_bytes, mut in_use, mut idle) = (0, Vec::new(), Vec::new());
     for (index, (file, file_use)) in model.files().iter().zip(file_uses).enumerate() {
         // If the kernel does not report the resident bytes, the whole file counts until it is evicted.
-        let estimate = if file_use.is_evicted { 0 } else { file.layout().size() };
+        let estimate = if file_use.is_evicted { 0 } else { file.size() };
         let bytes = file.resident_bytes().unwrap_or(estimate);
         memory_bytes += bytes;
         if !file.is_complete() || file_use.is_evicted || bytes == 0 {

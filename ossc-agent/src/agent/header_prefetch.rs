@@ -45,13 +45,13 @@ impl HeaderPrefetch {
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, rests: Plan::new() };
         let default: Plan =
-            ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.layout().size())));
+            ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
         // The files of a volume have one folder above them all.
-        let top = model.files().first().and_then(|file| file.object().name.split_inclusive('/').next());
-        let top = top.filter(|top| model.files().iter().all(|file| file.object().name.starts_with(top)));
+        let top = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
+        let top = top.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
         let named = model.files().iter().map(|file| {
-            let name = file.object().name.as_str();
-            (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.layout().size())
+            let name = file.name().as_str();
+            (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.size())
         });
         let weights = ossc_order::weights_before_copies(named);
         for (file, range) in ossc_order::initial_plan(&default, &learned).into_iter().chain(weights) {
@@ -59,7 +59,7 @@ impl HeaderPrefetch {
         }
         // Plans the headers again, to be notified when they are ready.
         let has_rest = |file, range: &ByteRange| {
-            model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.layout().size())
+            model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.size())
         };
         for (file, range) in
             default.into_iter().filter(|(file, range)| range.start() == 0 && has_rest(*file, range))
@@ -81,9 +81,8 @@ impl HeaderPrefetch {
     /// Parses the first bytes of the file and plans the rest of its header, before the learned order and the weights.
     pub(crate) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
         let Some(file) = model.file(ready.file) else { return };
-        let name = &file.object().name;
-        let rest_after =
-            |end| ossc_order::rest_of_header(name, file.layout().size(), &read_prefix(file, end)?);
+        let name = file.name();
+        let rest_after = |end| ossc_order::rest_of_header(name, file.size(), &read_prefix(file, end)?);
         if let Some(rest) = rest_after(ready.end.min(SHORT_HEADER)).and_then(|_| rest_after(ready.end)) {
             tracing::debug!(event = "header_planned", file = %name, %rest, "rest of the file header planned");
             self.rests.push((ready.file, rest));
@@ -123,7 +122,7 @@ fn read_prefix(file: &File, end: u64) -> Option<Vec<u8>> {
         Err(error) => {
             tracing::debug!(
                 event = "header_read_failed",
-                file = %file.object().name,
+                file = %file.name(),
                 %error,
                 "cannot read the file header; the rest of it is not prefetched"
             );

@@ -145,7 +145,7 @@ impl AccessLearner {
 
     /// The order in which to fetch a plan. Where open(2) waits for whole files, these are fetched one after the other.
     pub(super) fn fetch_order(&self, plan: &Plan, opens_wait: bool) -> Plan {
-        let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.layout().size());
+        let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.size());
         if opens_wait { ossc_order::whole_files(plan, size) } else { plan.clone() }
     }
 

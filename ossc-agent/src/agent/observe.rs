@@ -115,7 +115,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
         if let Err(error) = probes.watch(file.fd(), file.id()) {
             tracing::warn!(
                 event = "file_not_observed",
-                file = %file.object().name,
+                file = %file.name(),
                 error = error_chain(&error),
                 "eBPF probes cannot observe the file; its read order may not be learned"
             );

@@ -185,7 +185,7 @@ fn needs_copy(config: &Config, destination: &Destination, model: &ModelFiles) ->
     for file in &incomplete {
         tracing::error!(
             event = "offline_file_incomplete",
-            file = %file.object().name,
+            file = %file.name(),
             "file is incomplete, so the load cannot start offline; start without --offline"
         );
     }

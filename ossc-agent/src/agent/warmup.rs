@@ -42,8 +42,8 @@ impl Warmup {
         let mut sources: Vec<_> = complete
             .map(|file| WarmupFile {
                 id: file.id(),
-                size: file.layout().size(),
-                name: file.object().name.clone(),
+                size: file.size(),
+                name: file.name().clone(),
                 file: Box::new(WarmedFile(Arc::clone(file))),
             })
             .collect();

@@ -45,10 +45,9 @@ struct ModelCopy {
 impl ModelCopy {
     fn new(shared: &Arc<FetchContext>, copy: &ModelFiles) -> Self {
         let find = |file: &Arc<File>| {
-            let copied = copy.find(&file.object().name)?;
+            let copied = copy.find(file.name())?;
             let is_same = copied.object().etag == file.object().etag && copied.layout() == file.layout();
-            let open =
-                || reopen_direct(copied.fd()).ok().filter(|_| copied.layout().size() > MIN_DIRECT_BYTES);
+            let open = || reopen_direct(copied.fd()).ok().filter(|_| copied.size() > MIN_DIRECT_BYTES);
             is_same.then(|| FileCopy { file: Arc::clone(copied), direct: open() })
         };
         Self {
@@ -86,7 +85,7 @@ impl ModelCopy {
             Err(CopyError::Write(error)) => return Err(error),
             Err(damage) => tracing::warn!(
                 event = "disk_copy_damaged",
-                name = copy.file.object().name,
+                name = copy.file.name(),
                 %damage,
                 "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the source"
             ),

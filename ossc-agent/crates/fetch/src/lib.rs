@@ -174,7 +174,7 @@ impl Fetcher {
     /// Plans a whole file before other planned ranges. Returns the number of missing bytes. Called for an operator.
     pub fn plan_first(&self, file: FileId) -> u64 {
         let Some(stored) = self.shared.model.file(file) else { return 0 };
-        let size = stored.layout().size();
+        let size = stored.size();
         self.shared.queue.plan_first(file, ByteRange::new(0, size));
         size - stored.ready().bytes()
     }
@@ -194,7 +194,7 @@ impl Fetcher {
     pub fn progress(&self) -> Progress {
         let files = self.shared.model.files();
         Progress {
-            bytes_total: files.iter().map(|file| file.layout().size()).sum(),
+            bytes_total: files.iter().map(|file| file.size()).sum(),
             bytes_ready: files.iter().map(|file| file.ready().bytes()).sum(),
             bytes_arrived: self.shared.bytes_arrived.load(Ordering::Relaxed),
             counts: self.shared.queue.counts(),

@@ -139,7 +139,7 @@ pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<Dial
         waited += began.elapsed().min(2 * TICK);
     }
     let files = shared.model.files();
-    let size = files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
+    let size = files.iter().map(|file| file.size()).sum::<u64>() / files.len().max(1) as u64;
     let rtt = dials.and_then(|dials| dials.min_rtt());
     shared.connections.with(|path| path.on_late_first_response(size, rtt));
 }

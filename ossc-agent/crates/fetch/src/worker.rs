@@ -123,7 +123,7 @@ impl<C: Connection + 'static> Worker<C> {
     /// would otherwise wait for two more round trips.
     async fn open_for_readers(&mut self) {
         let shared = &*self.shared;
-        let Some(file) = shared.model.files().iter().max_by_key(|file| file.layout().size()) else { return };
+        let Some(file) = shared.model.files().iter().max_by_key(|file| file.size()) else { return };
         // This connection counts for its NIC only while it is active.
         shared.nics.release(self.nic);
         self.is_active = false;
@@ -199,7 +199,7 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source.dial_stats(file.object()),
             ));
         }
-        if bytes < file.layout().size()
+        if bytes < file.size()
             && self.source.needs_digest_request(file.object())
             && self.shared.checksums.is_first_request(file)
         {

@@ -185,7 +185,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             file.fill_from(File::open(fd_path(&found)).ok()?).then_some(from)
         };
         if let Some(from) = copy() {
-            let (file, bytes) = (&file.object().name, ByteSize(object.size));
+            let (file, bytes) = (file.name(), ByteSize(object.size));
             tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");
         }
     }

@@ -288,10 +288,9 @@ impl HubFiles {
             let is_other = |found: fs::Metadata| {
                 !found.is_dir() && (!file.is_visible() || found.ino() != file.inode().ino)
             };
-            self.cache.hub == Hub::ModelScope
-                && snapshot.join(&file.object().name).metadata().is_ok_and(is_other)
+            self.cache.hub == Hub::ModelScope && snapshot.join(file.name()).metadata().is_ok_and(is_other)
         };
-        let replaced = model.files().iter().filter(is_replaced).map(|file| &file.object().name);
+        let replaced = model.files().iter().filter(is_replaced).map(|file| file.name());
         replaced.chain(&self.stale).collect()
     }
 
@@ -330,7 +329,7 @@ impl HubFiles {
             }
         }
         let mut files: Vec<_> = model.files().iter().collect();
-        files.sort_by_key(|file| FileRole::of(&file.object().name));
+        files.sort_by_key(|file| FileRole::of(file.name()));
         let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
         for file in files {
             if file.is_complete() {

@@ -62,7 +62,7 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
     for file in model.files().iter().map(AsRef::as_ref).filter(may_resume) {
         let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP].map(|suffix| name_of(cache, file.object(), suffix));
         for partial in names.iter().flatten().filter_map(|name| open(&folder, name)) {
-            let name = &file.object().name;
+            let name = file.name();
             match copy_blocks(&partial, file) {
                 Ok(0) => {}
                 Ok(bytes) => tracing::info!(
@@ -130,17 +130,17 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
         |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
     // A client that does not continue a partial file needs the whole size beside it.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
-    let spare = free.checked_sub(sum(|file| file.object().size));
+    let spare = free.checked_sub(sum(|file| file.size()));
     let (has_room, mut given) = (spare >= Some(sum(|file| file.ready().bytes())), Vec::new());
     let deadline = (!is_next).then(|| Instant::now() + COPY_TIMEOUT);
     for file in incomplete.iter().filter(|_| has_room) {
         match write_partial(cache, file, deadline) {
             // The client never removes the hidden file, which would be a second copy of these bytes.
-            Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(&file.object().name),
+            Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(file.name()),
             Ok(_) => {}
             Err(error) => tracing::debug!(
                 event = "partial_file_not_written",
-                file = %file.object().name,
+                file = %file.name(),
                 %error,
                 "cannot give the beginning of a file to the hub's client"
             ),

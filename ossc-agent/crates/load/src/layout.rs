@@ -185,7 +185,7 @@ impl Layout {
             file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
         }
         let files = model.files().iter().filter(|file| file.lacks_bytes());
-        let missing = Vec::from_iter(files.map(|file| file.layout().size() - file.ready().bytes()));
+        let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
         for (seen, advice) in crate::bottlenecks::find(config, model.model_dir(), &missing, false) {
             tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
         }

@@ -101,7 +101,7 @@ impl PendingFiles {
                 self.incomplete.remove(&id);
                 self.refused.remove(&id);
                 let file = self.model.file(id)?;
-                let (name, bytes) = (&file.object().name, ByteSize(file.layout().size()));
+                let (name, bytes) = (file.name(), ByteSize(file.size()));
                 tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
                 return Some(Arc::clone(file));
             }
@@ -138,7 +138,7 @@ impl PendingFiles {
     fn is_within_file(&self, fetcher: &Fetcher) -> bool {
         let Progress { bytes_ready, bytes_arrived, counts, .. } = fetcher.progress();
         let complete = self.model.files().iter().filter(|file| file.is_complete());
-        bytes_ready > complete.map(|file| file.object().size).sum()
+        bytes_ready > complete.map(|file| file.size()).sum()
             || bytes_arrived > counts.bytes_fetched.saturating_sub(counts.bytes_from_peers)
     }
 
@@ -155,7 +155,7 @@ impl PendingFiles {
     }
 
     fn name(&self, file: FileId) -> Option<String> {
-        self.model.file(file).map(|file| file.object().name.clone())
+        self.model.file(file).map(|file| file.name().clone())
     }
 
     /// The first refused files, for the status.

@@ -26,7 +26,7 @@ impl Publisher {
         let is_update = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
                 load.model.files().iter().partition(|file| file.is_visible());
-            let is_index = |file: &&Arc<File>| FileRole::of(&file.object().name) == FileRole::Index;
+            let is_index = |file: &&Arc<File>| FileRole::of(file.name()) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
             // A further index may turn engines away from the weights that are there.
             load.model.is_update()
@@ -74,7 +74,7 @@ impl Publisher {
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {
         let mut files = std::mem::take(&mut self.waiting);
-        files.sort_by_key(|file| FileRole::of(&file.object().name));
+        files.sort_by_key(|file| FileRole::of(file.name()));
         for file in &files {
             // After a kill, the next load hides a file whose ready file is incomplete. A failed write is repeated at the end.
             file.flush_record().unwrap_or_default();

@@ -83,7 +83,7 @@ impl ShardCheck {
             let Some(file) = model.and_then(|model| model.find(name)) else {
                 return fs::read(self.model_dir.join(name)).ok();
             };
-            let mut bytes = vec![0; usize::try_from(file.object().size).ok()?];
+            let mut bytes = vec![0; usize::try_from(file.size()).ok()?];
             file.read_at(0, &mut bytes).ok().map(|_| bytes)
         };
         for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {

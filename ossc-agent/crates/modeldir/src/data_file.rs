@@ -31,7 +31,7 @@ use super::object_path::ObjectPath;
 use super::ready_file::Completion;
 use super::ready_map::ReadyMap;
 use super::rename::{Directories, VisibleFile};
-use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 
 pub use self::on_disk::EvictOutcome;
@@ -162,6 +162,21 @@ impl File {
     #[must_use]
     pub fn object(&self) -> &Object {
         &self.object
+    }
+
+    /// The path of the file below the model directory.
+    pub fn name(&self) -> &String {
+        &self.object.name
+    }
+
+    /// Size of the complete file in bytes.
+    pub fn size(&self) -> u64 {
+        self.layout.size()
+    }
+
+    /// All bytes of the file.
+    pub fn range(&self) -> ByteRange {
+        ByteRange::new(0, self.size())
     }
 
     /// Its division into blocks.

@@ -74,7 +74,7 @@ impl ModelFiles {
     /// The file of the object with this name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&Arc<File>> {
-        let at = self.files.binary_search_by(|file| natural_order(&file.object().name, name)).ok()?;
+        let at = self.files.binary_search_by(|file| natural_order(file.name(), name)).ok()?;
         self.files.get(at)
     }
 

@@ -189,7 +189,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
     let (mut done, mut kept) = (EvictResult::default(), Vec::new());
-    for file in files.iter().filter(|file| file.layout().size() > 0 && !is_evicted(file)) {
+    for file in files.iter().filter(|file| file.size() > 0 && !is_evicted(file)) {
         let (reply, outcome) = oneshot::channel();
         // A request that cannot be sent drops its reply.
         state.evict.send(EvictRequest { file: file.id(), reply }).ok();
@@ -204,7 +204,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
             Ok(EvictOutcome::NotEvictable) => "it is not complete".to_owned(),
             Err(error) => error,
         };
-        kept.push(escape_control(&format!("{}: {why}", file.object().name)));
+        kept.push(escape_control(&format!("{}: {why}", file.name())));
     }
     if kept.is_empty() {
         return json_response(&done);
@@ -216,7 +216,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
 /// The files at or below a path.
 fn select_files<'a>(state: &'a ServerState, path: &str) -> Vec<&'a Arc<File>> {
     let files = state.view.components().model.files().iter();
-    files.filter(|file| is_at_or_below(&file.object().name, path)).collect()
+    files.filter(|file| is_at_or_below(file.name(), path)).collect()
 }
 
 /// Whether a file of this name is at or below `path`. The empty path selects all files.

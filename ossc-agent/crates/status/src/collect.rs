@@ -203,7 +203,7 @@ impl StatusCollector {
         let file_counts = FileCounts::of(&states);
         let evicted_files =
             files.iter().zip(&states).filter(|(_, state)| matches!(state, FileState::Evicted));
-        let evicted_bytes = evicted_files.map(|(file, _)| file.layout().size()).sum();
+        let evicted_bytes = evicted_files.map(|(file, _)| file.size()).sum();
         let is_complete = file_counts.is_load_complete();
         let blocks = files.iter().fold(BlockProgress::default(), |sum, file| BlockProgress {
             total: sum.total + u64::from(file.layout().block_count()),
@@ -324,9 +324,8 @@ impl StatusCollector {
     fn readers(&self) -> Readers {
         let (counts, now) = (self.gate().snapshot(), Instant::now());
         let waiting = self.gate().waiting(MAX_LISTED);
-        let name = |id: FileId| {
-            self.components.model.file(id).map_or_else(String::new, |file| file.object().name.clone())
-        };
+        let name =
+            |id: FileId| self.components.model.file(id).map_or_else(String::new, |file| file.name().clone());
         let seconds = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
         let positions = self.components.positions.all();
         Readers {
@@ -371,7 +370,7 @@ impl StatusCollector {
                 requested.iter_mut().filter(|letter| **letter == b'-').for_each(|letter| *letter = b'h');
             }
             FileStatus {
-                name: file.object().name.clone(),
+                name: file.name().clone(),
                 state: match state {
                     FileState::Complete => LoadState::Complete,
                     FileState::Evicted => LoadState::Evicted,
@@ -407,7 +406,7 @@ fn displaced(files: &[Arc<ossc_modeldir::File>]) -> Vec<DisplacedFile> {
             ossc_modeldir::ExternalChange::Replaced => "replaced",
             ossc_modeldir::ExternalChange::Resized => "resized",
         };
-        Some(DisplacedFile { name: file.object().name.clone(), what: what.to_owned() })
+        Some(DisplacedFile { name: file.name().clone(), what: what.to_owned() })
     };
     files.iter().filter_map(displaced).take(MAX_LISTED).collect()
 }

@@ -79,7 +79,7 @@ impl Load<'_> {
             if failure.is_changed() && self.config.on_change == OnChange::Restart {
                 tracing::warn!(
                     event = "object_changed",
-                    file = self.parts.model.file(*id).map(|file| &file.object().name),
+                    file = self.parts.model.file(*id).map(|file| file.name()),
                     "file changed in the source; the agent restarts and loads the new version"
                 );
                 return self.restart_soon();
@@ -123,8 +123,8 @@ impl Load<'_> {
     /// Records the trace span of a file that became complete after it became visible.
     fn record_file_span(&self, file: &File) {
         let Some(spans) = &self.parts.spans else { return };
-        let name = file.object().name.clone().into();
-        let attributes = [("ossc.file", name), ("ossc.bytes", spans::int_value(file.layout().size()))];
+        let name = file.name().clone().into();
+        let attributes = [("ossc.file", name), ("ossc.bytes", spans::int_value(file.size()))];
         spans.record_step("file", self.parts.visible_since, attributes);
     }
 

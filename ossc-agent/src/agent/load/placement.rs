@@ -58,7 +58,7 @@ fn warn_if_failed(file: &File, moved: Result<(), Error>) {
     if let Err(error) = moved {
         tracing::warn!(
             event = "file_hand_over_failed",
-            file = %file.object().name,
+            file = %file.name(),
             error = error_chain(&error),
             "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
         );

@@ -267,7 +267,7 @@ fn log_leftover(error: &LockError) {
 }
 
 fn log_failure(error: &LockError, file: &File) {
-    let (file, error) = (&file.object().name, error_chain(error));
+    let (file, error) = (file.name(), error_chain(error));
     tracing::warn!(event = "kernel_lock_failed", %file, error, "kernel lock not changed for a file");
 }
 
@@ -302,7 +302,7 @@ impl GatedFile for LockedFile {
     fn covers(&self, range: ByteRange) -> bool {
         let covers = self.file.ready().covers(range);
         // The range of a reader whose file an earlier agent did not record has no end.
-        let is_whole = range.start() == 0 && range.end() >= self.file.layout().size();
+        let is_whole = range.start() == 0 && range.end() >= self.file.size();
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);
         }

@@ -112,7 +112,7 @@ impl Server {
         let (offset, rest) = request.split_first_chunk()?;
         let (length, name) = rest.split_first_chunk()?;
         let (file, offset) = (self.by_hidden_name.get(name)?, u64::from_ne_bytes(*offset));
-        let size = file.layout().size();
+        let size = file.size();
         let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
         if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
             self.fetcher.demand(
@@ -124,7 +124,7 @@ impl Server {
         }
         let (socket, mut waiting) = (Arc::new(socket), lock(&self.waiting));
         if !file.is_visible() {
-            tracing::debug!(event = "reader_held", file = %file.object().name, "reader waits for the whole file");
+            tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
             waiting.push((file.id(), Arc::clone(&socket)));
             let on_error = move |_| unix_socket::shut_down(socket.as_fd());
             self.fetcher.demand(
@@ -158,7 +158,7 @@ impl Server {
     }
 
     fn record(&self, file: &File) {
-        let (range, at_ns) = (ByteRange::new(0, file.layout().size()), ossc_sys::process::monotonic_ns());
+        let (range, at_ns) = (file.range(), ossc_sys::process::monotonic_ns());
         self.learner.on_probe_access(Access {
             file: file.id(),
             range,

@@ -27,7 +27,7 @@ impl<C: Connection + 'static> Worker<C> {
     /// peers are not trusted for it. False if the file has failed or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
-        while !self.shared.checksums.is_answered(file) && file.layout().size() > 0 {
+        while !self.shared.checksums.is_answered(file) && file.size() > 0 {
             let (checksums, object) = (&self.shared.checksums, file.object());
             let answered = if checksums.is_doubted(file) {
                 self.source

@@ -257,7 +257,7 @@ impl File {
     /// Has the kernel write the file to the disk in steps, until `is_cancelled` is true. A process cannot end during a step,
     /// and other programs wait behind it.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
-        let size = self.layout.size();
+        let size = self.size();
         let steps = (0..size)
             .step_by(WRITEBACK_STEP)
             .map(|at| ByteRange::new(at, size.min(at + WRITEBACK_STEP as u64)));
@@ -440,7 +440,7 @@ impl File {
         let mut disk = self.lock();
         // An abandoned request may still be writing.
         let exclusive = self.blocks.lock_exclusive();
-        let Some(completion) = disk.completion.filter(|_| self.layout.size() > 0) else {
+        let Some(completion) = disk.completion.filter(|_| self.size() > 0) else {
             return Ok(EvictOutcome::NotEvictable);
         };
         // Its entries match the same version and inode, so a restart would take the evicted blocks as ready.
@@ -460,8 +460,7 @@ impl File {
             return Err(error);
         }
         let before = self.allocated_bytes().unwrap_or(0);
-        file::punch_hole(self.kept(), self.layout.size())
-            .map_err(Error::io("free the space of", &self.path))?;
+        file::punch_hole(self.kept(), self.size()).map_err(Error::io("free the space of", &self.path))?;
         self.set_modified()?;
         Ok(EvictOutcome::Freed(before.saturating_sub(self.allocated_bytes().unwrap_or(0))))
     }

@@ -108,7 +108,7 @@ impl File {
     /// Whether the file has had the MD5 of its object.
     #[must_use]
     pub fn has_matched_md5(&self) -> bool {
-        self.md5().is_some() && self.verification.verified_crc64.get().is_some() && self.layout.size() > 0
+        self.md5().is_some() && self.verification.verified_crc64.get().is_some() && self.size() > 0
     }
 
     /// Whether the source has given a digest of the object.
@@ -163,25 +163,25 @@ impl File {
     /// Whether the file is complete, but was compared with no checksum of its source.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
-        self.is_complete() && self.verification.verified_crc64.get().is_none() && self.layout.size() > 0
+        self.is_complete() && self.verification.verified_crc64.get().is_none() && self.size() > 0
     }
 
     /// The digest that has to be calculated before the file is complete.
     fn pending_digest(&self) -> Option<&Digest> {
-        let is_known = || self.verification.verified_crc64.get().is_some() || self.layout.size() == 0;
+        let is_known = || self.verification.verified_crc64.get().is_some() || self.size() == 0;
         self.verification.digest().filter(|_| !is_known() && !self.is_complete())
     }
 
     /// Whether [`Self::finalize`] leaves the digest to [`Self::hash_next_block`].
     #[must_use]
     pub fn needs_hashing(&self) -> bool {
-        self.pending_digest().is_some() && self.layout.size() > MAX_INLINE_HASH
+        self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH
     }
 
     /// Whether several threads can be useful in [`Self::hash_next_block`].
     #[must_use]
     pub fn hashes_in_parallel(&self) -> bool {
-        self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.layout.size()))
+        self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
     }
 
     /// Adds the next bytes of a ready block to the digest; false if none is ready that no other thread hashes, or nothing is left
@@ -223,7 +223,7 @@ impl File {
         let (epoch, expected) = (self.epoch(), self.pending_digest()?);
         known.take_if(|known| known.epoch != epoch);
         let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
-            let waiting = VecDeque::from(Hasher::split(expected, self.layout.size(), MAX_INLINE_HASH));
+            let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
             Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
         });
         let block_of = |hasher: &Hasher| BlockIndex(self.layout.blocks_of(hasher.missing()).start);
@@ -285,7 +285,7 @@ impl File {
             self.verification.verified_crc64.get_or_init(|| crc64);
         }
         // An empty file has no bytes to lose.
-        disk.completion = Some(Completion { modified, verified, durable: self.layout.size() == 0 });
+        disk.completion = Some(Completion { modified, verified, durable: self.size() == 0 });
         self.complete.store(true, Ordering::Release);
         self.parallel_writer.unmap();
         drop(no_writes);

@@ -128,7 +128,7 @@ impl File {
             return Ok(());
         }
         let end = u64::try_from(bytes.len()).ok().and_then(|len| offset.checked_add(len));
-        let size = self.layout.size();
+        let size = self.size();
         let outcome = if end.is_none_or(|end| end > size) {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "the write ends after the end of the object"))
         } else if self.has_parallel_writes() {
@@ -227,7 +227,7 @@ impl File {
     /// pages, page faults cost more time than a copy.
     #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
-        self.has_parallel_writes() && self.stat.write_size.min(self.layout.size()) >= PIECE_SIZE
+        self.has_parallel_writes() && self.stat.write_size.min(self.size()) >= PIECE_SIZE
     }
 
     /// Receives at most `max` bytes of one block at this offset, without waiting. As with [`Self::write_at`], only
@@ -237,7 +237,7 @@ impl File {
         let _writing = self.blocks.lock_shared(block);
         if !self.is_complete()
             && !self.blocks.ready.is_ready(block)
-            && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.layout.size())
+            && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size())
         {
             match mapping.receive_at(socket, offset, max) {
                 Err(error) if error.raw_os_error() == Some(Errno::EFAULT as i32) => {}
@@ -265,7 +265,7 @@ impl File {
             // Another source was faster, so this checksum is not needed. A new mapping would prevent the eviction.
             return true;
         }
-        let mapping = self.parallel_writer.mapping(self.kept(), self.layout.size());
+        let mapping = self.parallel_writer.mapping(self.kept(), self.size());
         let is_complete = mapping.is_some_and(|mapping| mapping.add_to_checksum(offset, len, crc64));
         if !is_complete {
             // The next call maps the file again.

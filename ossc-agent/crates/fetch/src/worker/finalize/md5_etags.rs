@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::context::FetchContext;
 use crate::progress::FileState;
-use ossc_base::{ByteRange, Certainty};
+use ossc_base::Certainty;
 use ossc_modeldir::File;
 
 /// If so many of the smallest other files have a wrong MD5 as well, the ETags are none.
@@ -35,8 +35,8 @@ pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
 /// Waits until other files show whether the ETag of `file` is an MD5. If it is none, no such ETag is compared any more.
 pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     let mut others: Vec<_> =
-        alike(shared, file).filter(|other| other.id() != file.id() && other.layout().size() > 0).collect();
-    others.sort_by_key(|other| other.layout().size());
+        alike(shared, file).filter(|other| other.id() != file.id() && other.size() > 0).collect();
+    others.sort_by_key(|other| other.size());
     shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
     let mut planned = Vec::new();
     let is_md5 = loop {
@@ -54,7 +54,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
         for other in loading {
             if !planned.contains(&other.id()) {
                 planned.push(other.id());
-                shared.queue.plan(other.id(), ByteRange::new(0, other.layout().size()));
+                shared.queue.plan(other.id(), other.range());
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
