@@ -16,7 +16,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::folder::Folder;
 use super::{links, partial_files, paths, placement};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_config::HubCache;
 
@@ -65,7 +65,7 @@ impl BlobLocks {
     ///
     /// # Errors
     /// If the cache is read-only, or has no flock(2).
-    pub fn take(&mut self, objects: impl IntoIterator<Item = Object>) -> Result<Vec<Object>, Error> {
+    pub fn take(&mut self, objects: impl IntoIterator<Item = Object>) -> Result<Vec<Object>> {
         let mut taken = Vec::new();
         for object in objects {
             let is_taken = self.take_one(&object);
@@ -111,7 +111,7 @@ impl BlobLocks {
     }
 
     /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the file.
-    pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<(), Error> {
+    pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<()> {
         let shown = placement::show_complete(&self.cache, file);
         self.release(file.object());
         shown

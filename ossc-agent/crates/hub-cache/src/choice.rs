@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use self::repository::Repository;
 pub(super) use self::repository::is_setting;
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::{Config, Weights};
 use ossc_origin::{Client, Listing};
@@ -24,7 +24,7 @@ pub(super) async fn exclude_unread(
     client: &Client,
     listing: &mut Listing,
     snapshot: Option<PathBuf>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let Some(weights) = &config.weights else {
         for (id, source) in (0..).map(SourceId).zip(&config.sources) {
             if source.is_hub() && source.include.is_empty() && source.exclude.is_empty() {

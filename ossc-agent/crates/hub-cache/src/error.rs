@@ -3,6 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+/// The result of an operation of this crate.
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// Why a model cannot be shown in the cache.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]

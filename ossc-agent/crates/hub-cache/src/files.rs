@@ -18,7 +18,7 @@ use super::index::{self, Index};
 use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
 use super::{leftovers, links, model_dir, partial_files, paths, placement};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
 use ossc_modeldir::{Condition, File, FileRole, ModelFiles, series_of};
@@ -55,7 +55,7 @@ impl HubFiles {
         config: &Config,
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
-    ) -> Result<Option<Self>, Error> {
+    ) -> Result<Option<Self>> {
         let Some(cache) = &config.hub_cache else {
             return choice::exclude_unread(config, client, listing, None).await.map(|()| None);
         };
@@ -200,7 +200,7 @@ impl HubFiles {
         excluded: &mut Vec<Object>,
         is_listed: bool,
         wanted: impl Fn(Condition) -> bool,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         if is_listed && self.cache.hub == Hub::ModelScope {
             self.prepare_snapshot(objects, excluded)?;
         }
@@ -222,7 +222,7 @@ impl HubFiles {
     }
 
     /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale ones.
-    fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<(), Error> {
+    fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<()> {
         let (cache, loaded) = (&self.cache, LoadedFiles::read(&self.cache));
         self.stale = loaded.stale(missing.iter().chain(excluded));
         if missing.is_empty() {
@@ -242,7 +242,7 @@ impl HubFiles {
     }
 
     /// Removes what the cache shows of versions that the files of the load are about to replace.
-    pub fn withdraw(&self, model: &ModelFiles) -> Result<(), Error> {
+    pub fn withdraw(&self, model: &ModelFiles) -> Result<()> {
         if model.files().is_empty() {
             return Ok(());
         }
@@ -295,12 +295,12 @@ impl HubFiles {
     }
 
     /// Removes these files.
-    pub fn remove_outdated(&self, model: &ModelFiles) -> Result<(), Error> {
+    pub fn remove_outdated(&self, model: &ModelFiles) -> Result<()> {
         self.remove_from_snapshot(self.outdated(model))
     }
 
     /// Removes files from the snapshot.
-    fn remove_from_snapshot(&self, mut names: Vec<&String>) -> Result<(), Error> {
+    fn remove_from_snapshot(&self, mut names: Vec<&String>) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -317,7 +317,7 @@ impl HubFiles {
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
     /// locks that this returns if the load `holds_locks`.
-    pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>, Error> {
+    pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>> {
         let is_complete = model.is_complete();
         self.remove_outdated(model)?;
         if !is_complete {
@@ -352,7 +352,7 @@ impl HubFiles {
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.
-    pub fn show_file(&self, file: &File) -> Result<(), Error> {
+    pub fn show_file(&self, file: &File) -> Result<()> {
         let object = file.object();
         if placement::place_file(&self.cache, file)? {
             placement::unstage(&self.cache, file)?;
@@ -364,7 +364,7 @@ impl HubFiles {
     }
 
     /// huggingface_hub links the blobs that it asks for, and [`Self::link_whole_model`] the others.
-    fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<(), Error> {
+    fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<()> {
         if self.client == HubClient::Locking {
             Ok(())
         } else {
@@ -392,7 +392,7 @@ impl HubFiles {
     }
 
     /// Keeps the version of a load whose files are all complete.
-    pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<(), Error> {
+    pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<()> {
         self.link_whole_model(loaded);
         paths::change(&self.cache, |folder| {
             reference::conclude(folder, true).and(stale_files::end_update(folder))
@@ -400,7 +400,7 @@ impl HubFiles {
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
-    pub fn show(&self, loaded: &[Arc<File>]) -> Result<(), Error> {
+    pub fn show(&self, loaded: &[Arc<File>]) -> Result<()> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
         let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
         if all().next().is_none() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::folder::Folder;
 use super::paths::{self, BLOBS, LOADED, cached_commit, change};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 
@@ -39,7 +39,7 @@ pub(crate) fn withdraw<'a>(
     cache: &HubCache,
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
     let new: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entries).collect();
     change(cache, |folder| {
@@ -62,7 +62,7 @@ pub(crate) fn withdraw<'a>(
 }
 
 /// Removes all links into the model directory, so that the clients fetch these files themselves.
-pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
+pub fn unlink_staged(cache: &HubCache) -> Result<()> {
     change(cache, |folder| {
         remove_links(folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR))?;
         remove_broken_links(folder)
@@ -70,7 +70,7 @@ pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
 }
 
 /// Lets the clients find a visible file of the model directory through a symbolic link, unless it is handed over.
-pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
+pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
     change(cache, |folder| {
         let destination = paths::destination(cache, object)?;
         // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
@@ -90,7 +90,7 @@ pub(crate) fn link_snapshot<'a>(
     cache: &HubCache,
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
-) -> Result<(), Error> {
+) -> Result<()> {
     change(cache, |folder| {
         for object in objects {
             let (name, blob) =

@@ -9,13 +9,13 @@ use nix::unistd::{AccessFlags, eaccess};
 use super::folder::{self, Folder};
 use super::leftovers::restore_hidden_files;
 use super::paths::{LOADED, SNAPSHOTS, failed, is_mounted, is_plain};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_config::{Hub, HubCache};
 use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
 /// writers use the descriptor. The hidden files of the last load return to it.
-pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
+pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     let open = || {
         let folder = Folder::create(cache)?;
         if cache.hub == Hub::HuggingFace {
@@ -32,7 +32,7 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
 }
 
 /// Fails if no agent can load files into the cache, because it is read-only or its file system holds no readers. Writes nothing.
-pub fn check_loadable(cache: &HubCache) -> Result<(), Error> {
+pub fn check_loadable(cache: &HubCache) -> Result<()> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);
     let examine = || {

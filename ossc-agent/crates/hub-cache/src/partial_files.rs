@@ -17,7 +17,7 @@ use super::folder::Folder;
 use super::leftovers::{park_hidden_files, restore_hidden_files};
 use super::model_dir::open_model_dir;
 use super::paths;
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{File, FileRecord, ModelFiles, Staging};
@@ -115,7 +115,7 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: 
 ///
 /// # Errors
 /// If a file cannot be removed.
-pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<()> {
     if paths::is_mounted(cache) {
         return Ok(());
     }
@@ -156,13 +156,13 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
 ///
 /// # Errors
 /// If another load has the model directory, or a file cannot be removed.
-pub fn discard_hidden_files(cache: &HubCache) -> Result<(), Error> {
+pub fn discard_hidden_files(cache: &HubCache) -> Result<()> {
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, Duration::ZERO)?;
     discard(cache, &staging, |_| true)
 }
 
 /// Removes the incomplete files of these objects.
-fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) -> bool) -> Result<(), Error> {
+fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) -> bool) -> Result<()> {
     let records = staging.records()?;
     let needless = records.iter().filter(|it| !it.is_complete() && is_needless(it.object()));
     // Their ready files tell which files of the snapshot are stale after the next commit.

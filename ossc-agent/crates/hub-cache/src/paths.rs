@@ -8,7 +8,7 @@ use nix::fcntl::OFlag;
 
 use super::folder::Folder;
 use super::index;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 
@@ -77,7 +77,7 @@ pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// Enters the folder of the model for `work`, and names it in an error.
-pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<T>) -> Result<T, Error> {
+pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<T>) -> Result<T> {
     Folder::enter(cache).and_then(|folder| work(&folder)).map_err(failed(cache))
 }
 

@@ -22,7 +22,7 @@ use super::partial_files::remove_partial_files;
 use super::paths::{self, change, failed, is_mounted};
 use super::reference;
 use super::stale_files::is_unedited;
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles, STATE_DIR, Staging};
@@ -32,7 +32,7 @@ const OWNER_WRITE: u32 = 0o200;
 const OTHERS_READ: u32 = 0o004;
 
 /// Gives a complete, visible file of a load its place in the cache. Returns false for a model in memory, whose files stay.
-pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
+pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> {
     if is_mounted(cache) {
         return Ok(false);
     }
@@ -58,7 +58,7 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
 
 /// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it, and
 /// until [`release_cache`] if the load opens the file by that name.
-pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if !file.keeps_descriptor() {
         return Ok(());
     }
@@ -106,7 +106,7 @@ fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bo
 
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
 /// for the file. Fails if the eviction would destroy what the user has made of it.
-pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     let take_back = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, staged, opened) =
@@ -134,7 +134,7 @@ pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Err
 }
 
 /// Removes the destinations of files that `ModelFiles` has found to be damaged, and fetches again.
-pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<(), Error> {
+pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<()> {
     let replaced = linked.iter().filter_map(|object| model.find(&object.name));
     let mut replaced = replaced.filter(|file| file.lacks_bytes());
     change(cache, |folder| {
@@ -155,7 +155,7 @@ pub(crate) fn prepare(
     duplicates: &[Object],
     others: Option<[&[Object]; 2]>,
     wanted: impl Fn(Condition) -> bool,
-) -> Result<Option<HashSet<String>>, Error> {
+) -> Result<Option<HashSet<String>>> {
     let Some(folder) = Folder::enter(cache).ok().filter(|_| !is_mounted(cache)) else {
         return Ok(None);
     };
@@ -277,7 +277,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 /// Returns the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
 /// user can remove the rest with the hub's tools. Without the `model` of a load, does nothing while an agent has the model directory.
 pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
-    let release = || -> Result<(), Error> {
+    let release = || -> Result<()> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);
         // Also if a tmpfs is mounted there, which the agent unmounts.
@@ -348,7 +348,7 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
 }
 
 /// Lets the clients find a complete, visible file. One in memory gets a symbolic link.
-pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if place_file(cache, file)? { Ok(()) } else { link_staged(cache, file.object()) }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::folder::Folder;
 use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, change, has_reference, is_plain};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_config::{Hub, HubCache, is_commit};
 
 /// File with the lines branch, earlier commit and new commit, during an update. A new branch has an empty second line.
@@ -22,7 +22,7 @@ fn read(folder: &Folder) -> Option<[String; 3]> {
 }
 
 /// Records the commit that the branch names, before it moves to `commit`.
-pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<(), Error> {
+pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
     let is_other = |earlier: &String| cache.hub == Hub::HuggingFace && earlier != commit;
     let Some(named) = cached_commit(cache).filter(is_other) else { return Ok(()) };
     change(cache, |folder| {
@@ -34,7 +34,7 @@ pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<(), Error> {
 }
 
 /// Records that the branch does not exist, if it is about to be created for `commit`.
-pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Error> {
+pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     if !has_reference(cache) || cached_commit(cache).is_some() {
         return Ok(());
     }
@@ -45,7 +45,7 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Err
 
 /// Lets the branch name `earlier` again, or nothing, if its snapshot has lost files with the memory that they were in. A client that
 /// is offline would take the rest for the model.
-pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<(), Error> {
+pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
     let Some(named) = cached_commit(cache).filter(|_| has_reference(cache)) else { return Ok(()) };
     change(cache, |folder| {
         let (reference, mut has_lost) = (Path::new(REFS).join(&cache.revision), false);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::folder::Folder;
 use super::paths::{self, failed};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
@@ -121,7 +121,7 @@ impl<'a> LoadedFiles<'a> {
     }
 
     /// Stores the list with these objects, and without the files that are gone.
-    pub(crate) fn add<'b>(&self, objects: impl Iterator<Item = &'b Object>) -> Result<(), Error> {
+    pub(crate) fn add<'b>(&self, objects: impl Iterator<Item = &'b Object>) -> Result<()> {
         let known = self.files.iter().filter(|file| self.is_there(file)).cloned();
         let files: BTreeSet<_> = known.chain(objects.map(|object| self.of(object))).collect();
         let write = |folder: Folder| folder.write(LIST.as_ref(), &serde_json::to_vec(&files)?);
@@ -135,7 +135,7 @@ pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
 }
 
 /// Records whether the snapshot has a whole version that a load is about to replace.
-pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<(), Error> {
+pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
     let is_loaded = || {
         let records = ossc_modeldir::file_records(&cache.model_dir());
         paths::loaded_commit(cache).is_some()

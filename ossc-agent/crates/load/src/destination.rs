@@ -13,7 +13,7 @@ use std::{fs, io};
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
-use crate::error::Error;
+use crate::error::Result;
 
 use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
@@ -56,7 +56,7 @@ impl Destination {
     }
 
     /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the caller of sudo.
-    pub fn for_readers(config: &Config) -> Result<Self, Error> {
+    pub fn for_readers(config: &Config) -> Result<Self> {
         match Self::of(config) {
             Self::HubCache { cache, .. }
                 if !config.in_memory && ossc_hub_cache::check_loadable(&cache).is_err() =>
@@ -124,7 +124,7 @@ impl Destination {
     }
 
     /// Creates and opens the model directory, if another user can change where its path leads.
-    pub fn open(&self) -> Result<Option<fs::File>, Error> {
+    pub fn open(&self) -> Result<Option<fs::File>> {
         Ok(self.target().map(ossc_hub_cache::open_model_dir).transpose()?)
     }
 

@@ -19,7 +19,7 @@ use super::{
     Destination, End, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, Prepared, listing, other_users,
     target,
 };
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::FileCounts;
@@ -55,7 +55,7 @@ pub struct Download {
 pub trait DownloadObserver {
     /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
     /// a hub's clients, these are the objects that the cache lacks, one for each blob.
-    fn claim(&mut self, _config: &Config, _objects: &mut Vec<Object>) -> Result<(), Error> {
+    fn claim(&mut self, _config: &Config, _objects: &mut Vec<Object>) -> Result<()> {
         Ok(())
     }
     /// Before that.
@@ -79,7 +79,7 @@ pub async fn download(
     target: Target,
     observer: &mut impl DownloadObserver,
     on_progress: &mut dyn FnMut(Option<&LoadProgress>),
-) -> Result<Download, Error> {
+) -> Result<Download> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
     let policy = config.waiter.policy();
     // A running program waits for the files of the first layout.
@@ -142,7 +142,7 @@ pub async fn download(
 ///
 /// # Errors
 /// Those of the listing, and the refusal of an update.
-pub async fn dry_run(config: &Config, target: Target) -> Result<update::Preview, Error> {
+pub async fn dry_run(config: &Config, target: Target) -> Result<update::Preview> {
     let (client, destination, listing) = list(config, target, Instant::now()).await?;
     update::check(config, &destination, &client, &listing, Loader::Download).await?;
     Ok(update::preview(config, &destination, &listing))
@@ -165,11 +165,7 @@ async fn unless_ended<T>(
 }
 
 /// Lists the objects, and resolves the destination.
-async fn list(
-    config: &Config,
-    target: Target,
-    started: Instant,
-) -> Result<(Client, Destination, Listing), Error> {
+async fn list(config: &Config, target: Target, started: Instant) -> Result<(Client, Destination, Listing)> {
     let client = super::connect(config, Observers::default())?;
     let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
     let destination = target::resolve(config, target, &mut listing.objects);
@@ -196,7 +192,7 @@ async fn start(
     client: Client,
     mut listing: Listing,
     started: Instant,
-) -> Result<Start, Error> {
+) -> Result<Start> {
     let (files, bytes) = listing.totals();
     let files = FileCounts { total: files, complete: files, evicted: 0 };
     let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
@@ -262,7 +258,7 @@ async fn unverified_if_complete(
     client: &Client,
     model_dir: &Path,
     listing: &Listing,
-) -> Result<Option<usize>, Error> {
+) -> Result<Option<usize>> {
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
     let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
@@ -305,7 +301,7 @@ fn publish(
     load: &Load,
     file: &Arc<File>,
     observer: &mut impl DownloadObserver,
-) -> Result<(), Error> {
+) -> Result<()> {
     for file in publisher.add(load, file)? {
         observer.completed(file.object());
     }
@@ -332,7 +328,7 @@ impl RunningDownload {
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
         demanded: &[String],
         config: &Config,
-    ) -> Result<Download, Error> {
+    ) -> Result<Download> {
         self.fetch_next(demanded);
         let mut publisher = Publisher::new(&self.load);
         observer.started(&self.load, publisher.is_update);
@@ -404,7 +400,7 @@ impl RunningDownload {
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
         config: &Config,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         for file in self.load.pending.others() {
             publish(publisher, &self.load, file, observer)?;
         }

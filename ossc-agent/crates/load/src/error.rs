@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+/// The result of an operation of this crate.
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// Why a load failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]

@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
+use crate::error::Result;
 use crate::listing::locations;
 use crate::shards::ShardCheck;
 use crate::{Destination, Error, Listing, PendingFiles, Placement, Prepared, peer_bridge, update};
@@ -25,7 +26,7 @@ use ossc_peer::Peers;
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
 /// The event loop of a command that has no readers.
-pub fn runtime() -> Result<Runtime, Error> {
+pub fn runtime() -> Result<Runtime> {
     Ok(ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?)
 }
 
@@ -37,7 +38,7 @@ pub async fn lay_out(
     mut listing: Listing,
     start: StartOptions,
     started: Instant,
-) -> Result<Layout, Error> {
+) -> Result<Layout> {
     let destination = prepared.destination;
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
@@ -94,9 +95,7 @@ pub async fn lay_out(
 }
 
 /// Does work that may read all files, on a thread that the end of the process does not wait for.
-pub(super) async fn on_thread<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Error> {
+pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let (sender, done) = oneshot::channel();
     let run = async {
         thread::Builder::new().name("ossc-layout".into()).spawn(move || drop(sender.send(work())))?;
@@ -159,7 +158,7 @@ impl Layout {
         })
     }
 
-    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
+    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load> {
         let Self { model, destination, shards, hub, has_descriptors } = self;
         if !has_descriptors && config.peers.is_some() {
             tracing::warn!(

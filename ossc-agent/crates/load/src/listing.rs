@@ -13,7 +13,7 @@ use nix::sys::resource::{Resource, getrlimit};
 
 pub use self::checksums::{add_checksums, head_objects};
 use super::Destination;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
@@ -63,7 +63,7 @@ impl Listing {
 }
 
 /// The complete model of an earlier load, if its source cannot have changed: a commit of a hub.
-pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>> {
     if !destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
         return Ok(None);
     }
@@ -71,7 +71,7 @@ pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Opti
 }
 
 /// The model of an earlier load, if it is complete.
-pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>> {
     let Ok(listing) = recorded_listing(config, destination) else { return Ok(None) };
     if listing.objects.is_empty() {
         return Ok(Some(listing));
@@ -81,7 +81,7 @@ pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Op
 }
 
 /// The model as an earlier load has recorded it.
-pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing, Error> {
+pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing> {
     let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
     let copy_dir = copy_dir(config, destination);
     let Some(cache) = destination.cache() else {
@@ -108,7 +108,7 @@ pub(super) fn recorded_objects(
     config: &Config,
     model_dir: &Path,
     copy_dir: Option<&Path>,
-) -> Result<Vec<Object>, Error> {
+) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = ossc_modeldir::recorded_objects(directory)?;
         // The directory may contain another model, too.
@@ -121,7 +121,7 @@ pub(super) fn recorded_objects(
 }
 
 /// The objects of which a model directory has no complete file.
-pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>, Error> {
+pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>> {
     let is_complete = |object: &Object, file: &InspectedFile| {
         matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
     };
@@ -131,7 +131,7 @@ pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Objec
 }
 
 /// Whether the copy on a disk has a complete file for each of these objects.
-pub fn is_copied(config: &Config, destination: &Destination, objects: Vec<Object>) -> Result<bool, Error> {
+pub fn is_copied(config: &Config, destination: &Destination, objects: Vec<Object>) -> Result<bool> {
     match copy_dir(config, destination) {
         _ if objects.is_empty() => Ok(true),
         Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
@@ -162,11 +162,7 @@ fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
-pub async fn list(
-    config: &Config,
-    client: &Client,
-    connections: RangeInclusive<u32>,
-) -> Result<Listing, Error> {
+pub async fn list(config: &Config, client: &Client, connections: RangeInclusive<u32>) -> Result<Listing> {
     let (began, opened) = (Instant::now(), *connections.end());
     let select = async {
         let mut listing = client.list_and_connect(connections).await?;
@@ -202,7 +198,7 @@ pub async fn list(
 }
 
 /// The client of all sources of the model.
-pub fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
+pub fn connect(config: &Config, observers: Observers) -> Result<Client> {
     Ok(Client::for_sources(config.sources.iter(), observers)?)
 }
 

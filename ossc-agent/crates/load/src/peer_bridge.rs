@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{BlockIndex, FileId};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
@@ -15,7 +15,7 @@ pub(super) fn start(
     config: &Config,
     model: &Arc<ModelFiles>,
     audit: Option<AuditLog>,
-) -> Result<Option<Peers>, Error> {
+) -> Result<Option<Peers>> {
     let Some(peers) = &config.peers else { return Ok(None) };
     let buckets: Vec<String> = config.sources.iter().map(ossc_origin::Config::bucket_id).collect();
     Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), config.fetch.peer_slots(), audit)?))

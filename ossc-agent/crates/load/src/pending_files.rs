@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::{ByteSize, FileId};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher, Progress};
@@ -146,7 +146,7 @@ impl PendingFiles {
     ///
     /// # Errors
     /// If a write has failed, or all files are given up.
-    pub fn check(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) -> Result<(), Error> {
+    pub fn check(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) -> Result<()> {
         if let Some(source) = fetcher.write_error() {
             return Err(ossc_modeldir::Error::io("write into", self.model.model_dir())(source).into());
         }

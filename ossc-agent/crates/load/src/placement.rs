@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::destination::Destination;
 use crate::end::{End, Rest, Version};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::error_chain;
 use ossc_config::Policy;
 use ossc_hub_cache::{BlobLocks, HubFiles};
@@ -29,7 +29,7 @@ pub struct Placement {
 impl Placement {
     /// Lets programs find all files, which are visible in the model directory. The incomplete ones are behind a gate, or behind the
     /// locks of a hub's client.
-    pub fn show_gated(&mut self) -> Result<(), Error> {
+    pub fn show_gated(&mut self) -> Result<()> {
         if let Some(hub) = &self.hub {
             self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
         }
@@ -47,7 +47,7 @@ impl Placement {
     }
 
     /// Gives a complete file to that client. After an error, the client fetches the file.
-    pub fn unlock(&mut self, file: &File) -> Result<(), Error> {
+    pub fn unlock(&mut self, file: &File) -> Result<()> {
         Ok(self.locks.as_mut().map_or(Ok(()), |locks| locks.release_file(file))?)
     }
 
@@ -57,7 +57,7 @@ impl Placement {
     }
 
     /// Gives a complete, visible file its place.
-    pub fn place(&self, file: &File) -> Result<(), Error> {
+    pub fn place(&self, file: &File) -> Result<()> {
         Ok(self
             .destination
             .target()
@@ -65,12 +65,12 @@ impl Placement {
     }
 
     /// Removes the name in the model directory of a file that has its place elsewhere.
-    pub fn unstage(&self, file: &File) -> Result<(), Error> {
+    pub fn unstage(&self, file: &File) -> Result<()> {
         Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
     }
 
     /// Undoes [`Self::place`], before the file is evicted.
-    pub fn take_back(&self, file: &File) -> Result<(), Error> {
+    pub fn take_back(&self, file: &File) -> Result<()> {
         Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
@@ -95,7 +95,7 @@ impl Placement {
 
     /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` have read its files. The locks of
     /// a hub's client are released last.
-    pub fn finish(self, end: End, readers: &[u32]) -> Result<(), Error> {
+    pub fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         let (Self { destination, model, .. }, (version, rest)) = (&self, end.steps(self.policy.client));
         let saved = model.persist();
         match version {

@@ -3,7 +3,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use crate::destination::Destination;
-use crate::error::Error;
+use crate::error::Result;
 use crate::listing::Listing;
 use ossc_modeldir::Condition;
 
@@ -20,7 +20,7 @@ impl<'a> Prepared<'a> {
         destination: &'a Destination,
         listing: &mut Listing,
         wanted: impl Fn(Condition) -> bool,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let Listing { objects, excluded, is_recorded, hub } = listing;
         let is_changed = match (destination, hub) {
             (Destination::HubCache { .. }, Some(hub)) => {

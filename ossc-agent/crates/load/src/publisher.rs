@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{Destination, Load, update};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_config::Config;
 use ossc_modeldir::{File, FileRole};
 use ossc_origin::Client;
@@ -42,19 +42,14 @@ impl Publisher {
     }
 
     /// Takes a complete file. Returns the files that programs find from now on.
-    pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>, Error> {
+    pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>> {
         self.waiting.push(Arc::clone(file));
         self.first.retain(|index| index.id() != file.id());
         if self.is_update || !self.first.is_empty() { Ok(Vec::new()) } else { self.show_waiting(load) }
     }
 
     /// Switches to the new version, whose files are all complete.
-    pub(super) async fn finish(
-        &mut self,
-        load: &Load,
-        config: &Config,
-        client: &Client,
-    ) -> Result<(), Error> {
+    pub(super) async fn finish(&mut self, load: &Load, config: &Config, client: &Client) -> Result<()> {
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
@@ -72,7 +67,7 @@ impl Publisher {
         Ok(())
     }
 
-    fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {
+    fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>> {
         let mut files = std::mem::take(&mut self.waiting);
         files.sort_by_key(|file| FileRole::of(file.name()));
         for file in &files {

@@ -11,6 +11,7 @@ use ossc_config::Config;
 use ossc_modeldir::{ModelFiles, NewFiles, roll_back_update, series_of};
 
 use super::{Destination, Error, listing};
+use crate::error::Result;
 
 impl Destination {
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -54,7 +55,7 @@ impl Destination {
     }
 
     /// Prepares the files for a program that starts offline, without an agent. Fails if they have only some shards of a series.
-    pub fn check_offline(&self, config: &Config) -> Result<(), Error> {
+    pub fn check_offline(&self, config: &Config) -> Result<()> {
         let Self::Directory(model_dir) = self else { return Ok(()) };
         // The state may be another user's, or that of a running update.
         let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::{Destination, Listing};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::{Config, Hub};
@@ -78,7 +78,7 @@ impl ShardCheck {
 
     /// Fails if an index of the complete load names a shard that neither the source nor the directory has. With a `model`, reads through
     /// its descriptors, which no gate holds.
-    pub fn run(&self, model: Option<&ModelFiles>) -> Result<(), Error> {
+    pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let read = |name: &str| {
             let Some(file) = model.and_then(|model| model.find(name)) else {
                 return fs::read(self.model_dir.join(name)).ok();

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use self::rules::Update;
 use super::{Destination, Listing, listing, shards};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::Config;
@@ -56,7 +56,7 @@ pub async fn check(
     client: &Client,
     listing: &Listing,
     loader: Loader,
-) -> Result<(), Error> {
+) -> Result<()> {
     if !shards::applies(config, listing) || listing.hub.is_some() && !replaces_commit(config, listing) {
         return Ok(());
     }
@@ -105,11 +105,7 @@ pub async fn check(
 
 /// Lists the source again, before the old version goes. Fails if an upload has changed weights, an index or a configuration
 /// meanwhile, because those that it had not reached at the first listing are of the version before.
-pub(super) async fn check_unchanged(
-    config: &Config,
-    client: &Client,
-    model: &ModelFiles,
-) -> Result<(), Error> {
+pub(super) async fn check_unchanged(config: &Config, client: &Client, model: &ModelFiles) -> Result<()> {
     // A hub lists one commit.
     if config.force_update || config.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
@@ -127,7 +123,7 @@ pub(super) async fn check_unchanged(
 
 /// Lists the source again, if an agent has completed an update that it already shows. After a refusal the update is unfinished. A source
 /// that does not answer ends no program.
-pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -> Result<(), Error> {
+pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
         && model.has_previous_version()
         && let Ok(Err(refusal @ Error::IncompleteUpdate { .. })) =
@@ -217,11 +213,7 @@ pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, load
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.
-pub fn keep_loaded_version(
-    config: &Config,
-    destination: &Destination,
-    refusal: Error,
-) -> Result<Listing, Error> {
+pub fn keep_loaded_version(config: &Config, destination: &Destination, refusal: Error) -> Result<Listing> {
     destination.roll_back_abandoned(config);
     let Some(complete) = listing::complete_listing(config, destination)? else { return Err(refusal) };
     tracing::warn!(

@@ -13,7 +13,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use super::error::Error;
+use super::error::Result;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
 use super::ready_file::{Completion, Identity, ReadyRecord, combine_crcs};
@@ -80,7 +80,7 @@ pub(super) fn compare_files(
     inherited: &InheritedFds,
     cache_epoch: &str,
     compared: &HashMap<String, ReadyRecord>,
-) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>, Error> {
+) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let mut outcomes = Vec::with_capacity(unidentified.len());
     while !unidentified.is_empty() {
         let batch = unidentified.drain(..unidentified.len().min(MAX_OPEN_FILES)).collect();
@@ -95,7 +95,7 @@ fn compare_batch(
     inherited: &InheritedFds,
     cache_epoch: &str,
     compared: &HashMap<String, ReadyRecord>,
-) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>, Error> {
+) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let model = &directories.model;
     let known: Vec<Option<FileChecksums>> =
         unidentified.iter().map(|found| found.recorded_checksums(cache_epoch, compared)).collect();

@@ -26,7 +26,7 @@ use self::on_disk::{Journal, RecordState};
 use self::parallel_writer::ParallelWriter;
 use self::verification::{PendingComparison, Verification};
 use self::write::WriteClock;
-use super::error::Error;
+use super::error::{Context, Result};
 use super::object_path::ObjectPath;
 use super::ready_file::Completion;
 use super::ready_map::ReadyMap;
@@ -257,8 +257,8 @@ impl File {
     }
 
     /// Reads bytes of ready blocks, as pread(2).
-    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, Error> {
-        self.open().and_then(|file| file.read_at(buf, offset)).map_err(Error::io("read", &self.path))
+    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize> {
+        self.open().and_then(|file| file.read_at(buf, offset)).context("read", &self.path)
     }
 
     /// Whether `finalize` has succeeded, now or in an earlier run.
@@ -294,7 +294,7 @@ impl File {
 
     /// Sets the object's modification time, and returns it as the file system stores it. A thread that may not do so,
     /// because the file belongs to another user, leaves that to [`Self::persist`].
-    pub(super) fn set_modified(&self) -> Result<std::time::SystemTime, Error> {
+    pub(super) fn set_modified(&self) -> Result<std::time::SystemTime> {
         let set = || {
             let file = self.open()?;
             match (!self.is_unchangeable).then(|| file.set_modified(self.object.modified)) {
@@ -302,7 +302,7 @@ impl File {
                 _ => file.metadata()?.modified(),
             }
         };
-        set().map_err(Error::io("set the modification time of", &self.path))
+        set().context("set the modification time of", &self.path)
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {

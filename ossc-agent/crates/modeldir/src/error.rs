@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 
 use ossc_base::{ByteSize, InvalidObjectName};
 
+/// The result of an operation of this crate.
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// An error of `ModelFiles`.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -150,6 +153,18 @@ pub enum Error {
         path: PathBuf,
         source: io::Error,
     },
+}
+
+/// Turns the result of a system call into one of this crate.
+pub(crate) trait Context<T> {
+    /// Names the operation and the file, as [`Error::io`] does.
+    fn context(self, action: &'static str, path: &Path) -> Result<T>;
+}
+
+impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    fn context(self, action: &'static str, path: &Path) -> Result<T> {
+        self.map_err(Error::io(action, path))
+    }
 }
 
 /// Lists the obstacles: the first ones with path and kind, the others as a number.

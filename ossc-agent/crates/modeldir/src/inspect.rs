@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 
 use super::dir::{find_foreign, open_in};
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath};
 use super::ready_file::{Identity, ReadyRecord};
@@ -115,7 +115,7 @@ pub struct CorruptBlock {
 }
 
 /// Compares the model directory with a listing. Reports unlisted files only if their keys begin with `prefix`.
-pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<Inspection, Error> {
+pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<Inspection> {
     let model = ModelDir::open_existing(model_dir)?;
     let cache_epoch = model.cache_epoch()?;
     let mut records = state_dir::read_unlocked(&model)?;
@@ -149,7 +149,7 @@ fn inspect_file(
     model: &ModelDir,
     record: ReadyRecord,
     cache_epoch: &str,
-) -> Result<Result<InspectedFile, InvalidReason>, Error> {
+) -> Result<Result<InspectedFile, InvalidReason>> {
     let name = &record.name;
     let visible = match model.find(name) {
         Err(Error::PathOccupied { path, what }) => return Ok(Err(InvalidReason::ForeignFile { path, what })),
@@ -182,7 +182,7 @@ fn inspect_file(
 }
 
 /// The file that has the visible name, if no agent made it.
-fn foreign_file(model: &ModelDir, name: &ObjectPath) -> Result<Option<InvalidReason>, Error> {
+fn foreign_file(model: &ModelDir, name: &ObjectPath) -> Result<Option<InvalidReason>> {
     let taken = |path, what| Ok(Some(InvalidReason::ForeignFile { path, what }));
     match model.find(name) {
         Ok(Some(entry)) if !entry.is_ours => taken(model.path_of(name), entry.kind()),
@@ -235,14 +235,14 @@ impl InspectedFile {
     /// Reads every recorded block from the disk, bypassing the page cache if the file system allows it, and calculates a
     /// digest of the kind of `expected`. Blocks for as long as the disk takes. Fails if the file is
     /// removed or replaced meanwhile, for example by a newer version.
-    pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub, Error> {
+    pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub> {
         let model = ModelDir::open_existing(model_dir)?;
         let open =
             |extra| open_in(model.root(), &self.relative_path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra);
         // Some file systems do not support O_DIRECT (open(2)).
         let file = open(OFlag::O_DIRECT).or_else(|_| open(OFlag::empty()));
-        let file = file.map_err(Error::io("open", &self.path))?;
-        let stat = FileStat::of(&file).map_err(Error::io("examine", &self.path))?;
+        let file = file.context("open", &self.path)?;
+        let stat = FileStat::of(&file).context("examine", &self.path)?;
         if Identity::of(&stat) != self.record.identity {
             let source = std::io::Error::other("the file was replaced during the check");
             return Err(Error::io("read", &self.path)(source));
@@ -273,8 +273,8 @@ impl InspectedFile {
     }
 
     /// Has the next start fetch the file again. Only the user of the last load and root may do that.
-    pub fn mark_wrong(&self, model_dir: &Path) -> Result<(), Error> {
+    pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let model = ModelDir::open_existing(model_dir)?;
-        state_dir::mark_wrong(&model, &self.record).map_err(Error::io("record wrong bytes in", &self.path))
+        state_dir::mark_wrong(&model, &self.record).context("record wrong bytes in", &self.path)
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use super::error::Error;
+use super::error::Result;
 use super::file_role::{FileRole, Shardings, is_weights};
 use super::model_dir::ModelDir;
 use super::object_path::ObjectPath;
@@ -83,11 +83,7 @@ pub struct LoadedFile {
 
 /// The files that a load of `objects` from `locations` may cost: those of the previous version during an update, else the complete ones
 /// that programs see. Needs no lock, and opens none of them.
-pub fn loaded_files(
-    model_dir: &Path,
-    locations: &[Location],
-    objects: &[Object],
-) -> Result<Vec<LoadedFile>, Error> {
+pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
     let scope = scope(&records, locations, objects.iter());

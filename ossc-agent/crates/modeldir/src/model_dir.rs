@@ -19,7 +19,7 @@ use nix::unistd::{Gid, UnlinkatFlags, fchown, getegid, geteuid, getgroups, syncf
 use super::dir::{
     is_placeholder, is_unsupported, open_dir, open_for_reading, open_path, open_read_write, unless_dictated,
 };
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::ready_file::Identity;
 use super::rollback::Rollback;
@@ -55,7 +55,7 @@ pub(super) struct Entry {
 }
 
 /// Rejects a model directory on a FUSE mount whose server process has ended, because every access to it fails.
-pub fn check_mount(path: &Path) -> Result<(), Error> {
+pub fn check_mount(path: &Path) -> Result<()> {
     match fs::metadata(path) {
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {
             Err(Error::DeadMount { path: path.to_owned() })
@@ -72,8 +72,8 @@ impl ModelDir {
         root: Option<File>,
         is_ungated: bool,
         rollback: &mut Rollback,
-    ) -> Result<Self, Error> {
-        let path = std::path::absolute(path).map_err(Error::io("resolve", path))?;
+    ) -> Result<Self> {
+        let path = std::path::absolute(path).context("resolve", path)?;
         let model = match root {
             Some(root) => Self::of_root(root, path.clone())?,
             None => {
@@ -81,7 +81,7 @@ impl ModelDir {
                     let directory = directory.to_owned();
                     rollback.push(move || fs::remove_dir(directory));
                 };
-                file::create_public_dirs(&path, undo).map_err(Error::io("create directory", &path))?;
+                file::create_public_dirs(&path, undo).context("create directory", &path)?;
                 Self::open_existing(&path)?
             }
         };
@@ -91,14 +91,14 @@ impl ModelDir {
         }
     }
 
-    pub(super) fn open_existing(path: &Path) -> Result<Self, Error> {
-        let path = std::path::absolute(path).map_err(Error::io("resolve", path))?;
-        let root = file::open_with_flags(&path, OFlag::O_DIRECTORY).map_err(Error::io("open", &path))?;
+    pub(super) fn open_existing(path: &Path) -> Result<Self> {
+        let path = std::path::absolute(path).context("resolve", path)?;
+        let root = file::open_with_flags(&path, OFlag::O_DIRECTORY).context("open", &path)?;
         Self::of_root(root, path)
     }
 
-    fn of_root(root: File, path: PathBuf) -> Result<Self, Error> {
-        let file_system = FileSystem::of(&root).map_err(Error::io("examine", &path))?;
+    fn of_root(root: File, path: PathBuf) -> Result<Self> {
+        let file_system = FileSystem::of(&root).context("examine", &path)?;
         let mut model = Self {
             root: Arc::new(root),
             path,
@@ -155,13 +155,13 @@ impl ModelDir {
     }
 
     /// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.
-    pub(super) fn cache_epoch(&self) -> Result<Arc<str>, Error> {
-        self.cache_epoch_in(&file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?)
+    pub(super) fn cache_epoch(&self) -> Result<Arc<str>> {
+        self.cache_epoch_in(&file::boot_id().context("read", Path::new(file::BOOT_ID))?)
     }
 
     /// The same for a given boot.
-    pub(super) fn cache_epoch_in(&self, boot_id: &str) -> Result<Arc<str>, Error> {
-        let device = file::device_instance(&self.root).map_err(Error::io("examine", &self.path))?;
+    pub(super) fn cache_epoch_in(&self, boot_id: &str) -> Result<Arc<str>> {
+        let device = file::device_instance(&self.root).context("examine", &self.path)?;
         Ok(Arc::from(format!("{boot_id} {device}")))
     }
 
@@ -212,15 +212,15 @@ impl ModelDir {
     }
 
     /// Syncs the whole file system (syncfs(2)).
-    pub(super) fn sync(&self) -> Result<(), Error> {
-        syncfs(&*self.root).map_err(Error::io("sync the file system of", &self.path))
+    pub(super) fn sync(&self) -> Result<()> {
+        syncfs(&*self.root).context("sync the file system of", &self.path)
     }
 
     pub(super) fn path_of(&self, name: &ObjectPath) -> PathBuf {
         self.path.join(name.as_path())
     }
 
-    pub(super) fn find(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+    pub(super) fn find(&self, name: &ObjectPath) -> Result<Option<Entry>> {
         Entry::find(&self.root, name.as_path(), name, &self.own_files)
             .map_err(|error| self.lookup_error(name, "examine", error))
     }
@@ -262,7 +262,7 @@ impl ModelDir {
     }
 
     /// Opens the directory that contains a file.
-    pub(super) fn parent_of(&self, name: &ObjectPath) -> Result<Arc<File>, Error> {
+    pub(super) fn parent_of(&self, name: &ObjectPath) -> Result<Arc<File>> {
         if name.parent().is_empty() {
             return Ok(Arc::clone(&self.root));
         }
@@ -271,12 +271,12 @@ impl ModelDir {
             .map_err(|error| self.lookup_error(name, "open the directory of", error))
     }
 
-    pub(super) fn open_read_only(&self, name: &ObjectPath) -> Result<File, Error> {
-        open_for_reading(&self.root, name.as_path()).map_err(Error::io("open", &self.path_of(name)))
+    pub(super) fn open_read_only(&self, name: &ObjectPath) -> Result<File> {
+        open_for_reading(&self.root, name.as_path()).context("open", &self.path_of(name))
     }
 
-    pub(super) fn open_read_write(&self, name: &ObjectPath) -> Result<File, Error> {
-        open_read_write(&self.root, name.as_path()).map_err(Error::io("open", &self.path_of(name)))
+    pub(super) fn open_read_write(&self, name: &ObjectPath) -> Result<File> {
+        open_read_write(&self.root, name.as_path()).context("open", &self.path_of(name))
     }
 
     /// Creates the missing directories above `name`, and with `itself` the directory `name`, too.
@@ -285,7 +285,7 @@ impl ModelDir {
         name: &ObjectPath,
         itself: bool,
         rollback: &mut Rollback,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let mut parent = Arc::clone(&self.root);
         for directory in name.ancestors().chain(itself.then_some(name.as_str())) {
             let path = self.path.join(directory);
@@ -306,7 +306,7 @@ impl ModelDir {
                 // The umask must not keep readers out.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
                 unless_dictated(self.pass_group_on(&parent).and(fchmod(&*parent, mode)), self.is_local())
-                    .map_err(Error::io("set the mode of", &path))?;
+                    .context("set the mode of", &path)?;
             }
         }
         Ok(())
@@ -333,10 +333,10 @@ impl ModelDir {
         }
     }
 
-    pub(super) fn remove(&self, name: &ObjectPath) -> Result<(), Error> {
+    pub(super) fn remove(&self, name: &ObjectPath) -> Result<()> {
         let parent = self.parent_of(name)?;
         unlinkat(&*parent, name.file_name(), UnlinkatFlags::NoRemoveDir)
-            .map_err(Error::io("remove", &self.path_of(name)))
+            .context("remove", &self.path_of(name))
     }
 }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::data_file::File;
 use super::dir::{find_foreign, open_path};
-use super::error::Error;
+use super::error::{Context, Result};
 use super::file_role::FileRole;
 use super::object_path::ObjectPath;
 use super::rename::Directories;
@@ -89,19 +89,19 @@ impl ModelFiles {
 
     /// Writes the ready files that changed. They survive a restart of the agent, but not yet a power loss. Continues
     /// after a failure and returns the first error.
-    pub fn flush_records(&self) -> Result<(), Error> {
+    pub fn flush_records(&self) -> Result<()> {
         for_each_file(&self.files, File::persist)
     }
 
     /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
     /// needs; call it off the data path.
-    pub fn sync(&self) -> Result<(), Error> {
+    pub fn sync(&self) -> Result<()> {
         self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
     }
 
     /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions, and lets other users walk through the whole
     /// model directory.
-    pub fn persist(&self) -> Result<(), Error> {
+    pub fn persist(&self) -> Result<()> {
         self.sync()?;
         if !self.is_complete() || !self.pending().is_published {
             return Ok(());
@@ -145,7 +145,7 @@ impl ModelFiles {
     }
 
     /// Waits until the disk has stored the complete files, all ready files and all names, if the model replaces another version.
-    pub fn sync_update(&self) -> Result<(), Error> {
+    pub fn sync_update(&self) -> Result<()> {
         if !self.needs_sync.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -154,7 +154,7 @@ impl ModelFiles {
         self.directories.model.sync()
     }
 
-    fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<(), Error> {
+    fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<()> {
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -187,7 +187,7 @@ impl ModelFiles {
     }
 
     /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.
-    pub fn hide_incomplete(&self) -> Result<(), Error> {
+    pub fn hide_incomplete(&self) -> Result<()> {
         if !self.is_complete() {
             model_link::remove_for(self.directories.model.root());
         }
@@ -196,7 +196,7 @@ impl ModelFiles {
 
     /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
     /// incomplete file for the gate. After an error the names are as before, and the load has to end.
-    pub fn publish_all(&self) -> Result<(), Error> {
+    pub fn publish_all(&self) -> Result<()> {
         let (mut pending, mut switch, directories) = (self.pending(), Rollback::default(), &self.directories);
         let state = &directories.state;
         for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
@@ -259,14 +259,14 @@ impl ModelFiles {
 
     /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
     /// it is visible already, or if the id is unknown.
-    pub fn publish(&self, id: FileId) -> Result<(), Error> {
+    pub fn publish(&self, id: FileId) -> Result<()> {
         let mut rollback = Rollback::default();
         self.file(id).map_or(Ok(()), |file| file.publish(&mut rollback)).map(|()| drop(rollback.disarm()))
     }
 
     /// Hides incomplete files, calls `on_hidden`, and undoes what this start has changed. The directory is then as before,
     /// except that incomplete files are hidden. Does nothing the second time.
-    pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<(), Error> {
+    pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<()> {
         if std::mem::replace(&mut self.pending().is_rolled_back, true) {
             return Ok(());
         }
@@ -283,7 +283,7 @@ impl ModelFiles {
 
     /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if the model directory
     /// is this user's. No reader may be waiting any more. The next agent takes the state over again.
-    pub fn give_to_owner(&self) -> Result<(), Error> {
+    pub fn give_to_owner(&self) -> Result<()> {
         let (model, state) = (&self.directories.model, &self.directories.state);
         let has_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
         let Some(owner) = self.owner.filter(has_directory) else { return Ok(()) };
@@ -302,14 +302,14 @@ impl ModelFiles {
                 // Programs may still have an incomplete file open.
                 if file.is_complete() { owner.take(&*file.open()?, is_team) } else { Ok(()) }
             };
-            give().map_err(Error::io("change the owner of", file.path()))?;
+            give().context("change the owner of", file.path())?;
         }
         state.give_to(owner, is_team)
     }
 }
 
 /// Runs `step` for every file, also after a failure, and returns the first error.
-fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<(), Error>) -> Result<(), Error> {
+fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<()>) -> Result<()> {
     files.iter().map(|file| step(file)).fold(Ok(()), Result::and)
 }
 

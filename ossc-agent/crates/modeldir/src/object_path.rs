@@ -9,7 +9,7 @@ use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
-use super::error::Error;
+use super::error::{Error, Result};
 use super::file_role::FileRole;
 use ossc_base::text::hex;
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
@@ -91,7 +91,7 @@ pub(super) struct FileTree {
 
 /// Checks all names, each by itself and against the others, for a model directory whose path has `model_path_len`
 /// bytes.
-pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileTree, Error> {
+pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileTree> {
     let mut tree = FileTree::default();
     for object in objects {
         let invalid = |problem| Error::InvalidName { key: object.key.clone(), problem };
@@ -115,7 +115,7 @@ pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileT
 }
 
 impl FileTree {
-    fn check_conflicts(&self) -> Result<(), Error> {
+    fn check_conflicts(&self) -> Result<()> {
         let conflict = |first: &str, second: &str| {
             Err(Error::Conflict { first: first.to_owned(), second: second.to_owned() })
         };

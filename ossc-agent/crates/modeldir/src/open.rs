@@ -16,7 +16,7 @@ use nix::sys::stat::fchmod;
 
 use super::data_file::{Descriptor, File, Parts};
 use super::dir::{all_files, unless_dictated};
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::file_role::is_weights;
 use super::loaded::{self, Location};
 use super::model_dir::ModelDir;
@@ -84,13 +84,13 @@ impl ModelFiles {
     /// Checks names and space, then creates hidden files or resumes those of an earlier run. Complete files of an
     /// earlier run are ready at once, under their visible names. Blocks, for long if files must be compared by
     /// checksum. A failure is rolled back.
-    pub fn open(config: &Config, objects: Vec<Object>) -> Result<Self, Error> {
+    pub fn open(config: &Config, objects: Vec<Object>) -> Result<Self> {
         Self::open_with(config, objects, StartOptions::default())
     }
 
     /// `open` with options.
-    pub fn open_with(config: &Config, objects: Vec<Object>, start: StartOptions) -> Result<Self, Error> {
-        let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
+    pub fn open_with(config: &Config, objects: Vec<Object>, start: StartOptions) -> Result<Self> {
+        let boot_id = file::boot_id().context("read", Path::new(file::BOOT_ID))?;
         open(config, objects, start, &boot_id)
     }
 }
@@ -101,9 +101,9 @@ pub(super) fn open(
     objects: Vec<Object>,
     mut start: StartOptions,
     boot_id: &str,
-) -> Result<ModelFiles, Error> {
+) -> Result<ModelFiles> {
     let StartOptions { is_offline, is_ungated, is_staging, .. } = start;
-    let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
+    let base = std::path::absolute(&config.model_dir).context("resolve", &config.model_dir)?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
     if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > Object::MAX_SIZE) {
         return Err(Error::TooLarge { key: object.key.clone(), size: object.size });
@@ -273,12 +273,12 @@ pub(super) fn open(
 /// Hides every visible, incomplete file that an agent made. Called by a keeper whose agent died, and by an agent before
 /// it requests the listing. Fails if a running agent has the lock, or if the lock of an ended one is not released
 /// within `timeout`. Without a state directory there are no such files.
-pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<(), Error> {
+pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<()> {
     hide_incomplete_with(model_dir, timeout, model_link::remove_for)
 }
 
 /// Fails like [`hide_incomplete`] if an agent has the lock, and changes nothing.
-pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<(), Error> {
+pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<()> {
     StateDir::open(&ModelDir::open_existing(model_dir)?, timeout, &mut Rollback::default()).map(drop)
 }
 
@@ -288,7 +288,7 @@ pub fn hide_incomplete_with(
     model_dir: &Path,
     timeout: Duration,
     remove_link: impl FnOnce(&std::fs::File),
-) -> Result<(), Error> {
+) -> Result<()> {
     if !model_dir.join(STATE_DIR).exists() {
         return Ok(());
     }
@@ -324,7 +324,7 @@ pub fn hide_incomplete_with(
 /// The objects that the ready files of a model directory describe, in name order, without those that the last listing
 /// lacked. For a start without its store; the caller then requires each file to be complete. Fails if a ready file is
 /// damaged, because a model that lacks a file is worse than none.
-pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>, Error> {
+pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
     let records = state_dir::read_unlocked(&ModelDir::open_existing(model_dir)?)?;
     if let Some((path, _)) = records.damaged.into_iter().next() {
         return Err(Error::DamagedReadyFile { path });
@@ -388,7 +388,7 @@ fn apply_plan(
     keeps_descriptor: bool,
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
-) -> Result<File, Error> {
+) -> Result<File> {
     // A complete file keeps the block size that it was fetched with.
     let (block_size, keeps_mode) = match &plan {
         FilePlan::Keep { record, .. } => (record.layout.block_size(), options.is_staging),
@@ -440,15 +440,14 @@ fn apply_plan(
         model.make_directories(&name, false, rollback)?;
     }
     let path = model.path_of(&name);
-    let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
+    let stat = FileStat::of(&handle).context("examine", &path)?;
     // A program stays executable.
     if stat.mode & !0o111 != DATA_MODE.bits()
         && !is_unchangeable
         && (!keeps_mode || stat.mode == 0 && !visible)
     {
         // The umask or a chmod removed a bit, or a keeper all of them.
-        unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
-            .map_err(Error::io("set the mode of", &path))?;
+        unless_dictated(fchmod(&handle, DATA_MODE), model.is_local()).context("set the mode of", &path)?;
     }
     let file = File::new(Parts {
         id,
@@ -525,7 +524,7 @@ fn create_data_file(
     size: u64,
     is_sparse: bool,
     rollback: &mut Rollback,
-) -> Result<std::fs::File, Error> {
+) -> Result<std::fs::File> {
     let handle = directories.state.create_data(name, rollback)?;
     let path = directories.model.path_of(name);
     let failed = |action| Error::io(action, &path);
@@ -539,7 +538,7 @@ fn create_data_file(
 }
 
 /// Restores the ready files of `name` from before this start.
-fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<(), Error> {
+fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<()> {
     let current = match &known.current {
         Some(record) => {
             state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))

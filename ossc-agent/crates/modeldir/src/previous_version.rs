@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::control_socket::{ConnectOutcome, ControlSocket};
-use super::error::Error;
+use super::error::Result;
 use super::file_role::FileRole;
 use super::model_dir::ModelDir;
 use super::model_files::ModelFiles;
@@ -81,7 +81,7 @@ pub(super) fn prepare(
     is_ungated: bool,
     is_takeover: bool,
     rollback: &mut Rollback,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let (Directories { model, state }, has_changes) =
         (&**directories, records.by_hash.values().any(&changes));
     match whole_version(directories, records) {
@@ -130,14 +130,14 @@ fn new_files<'a>(
 }
 
 /// Hides the files that have these roles, in this order.
-fn hide(directories: &Directories, new: &[&ReadyRecord], roles: &[FileRole]) -> Result<(), Error> {
+fn hide(directories: &Directories, new: &[&ReadyRecord], roles: &[FileRole]) -> Result<()> {
     let with_role = |role| new.iter().filter(move |record| record.name.role() == role);
     let mut files = roles.iter().copied().flat_map(with_role);
     files.try_for_each(|record| directories.hide(&record.name, record.identity.ino))
 }
 
 /// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns whether there were any.
-fn restore(directories: &Directories) -> Result<bool, Error> {
+fn restore(directories: &Directories) -> Result<bool> {
     let Directories { model, state } = directories;
     let Some(mut old) = available(directories) else { return Ok(false) };
     let records = &state.read_records(model)?;
@@ -174,7 +174,7 @@ fn restore(directories: &Directories) -> Result<bool, Error> {
 
 /// Rolls back the update that an earlier load has left unfinished, if the previous version has keys below `prefix`. Returns whether
 /// that version is visible. Does nothing while a keeper holds readers, and fails while a load has the directory.
-pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> Result<bool, Error> {
+pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> Result<bool> {
     let Ok(model) = ModelDir::open_existing(model_dir) else { return Ok(false) };
     if !read(&model).iter().any(|file| file.key.starts_with(prefix)) {
         return Ok(false);
@@ -194,7 +194,7 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
 }
 
 /// Removes the hidden files of a load and its damaged ready files, and gives the visible ones their ready files back.
-fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Error> {
+fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     let records @ Records { by_hash, earlier, .. } = &state.read_records(model)?;
     records.damaged_hashes().iter().try_for_each(|hash| state.remove_record(hash))?;
     for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
@@ -251,7 +251,7 @@ impl ModelFiles {
     }
 
     /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
-    pub fn roll_back_update(&self) -> Result<(), Error> {
+    pub fn roll_back_update(&self) -> Result<()> {
         if restore(&self.directories)? {
             self.create_link();
         }
@@ -259,7 +259,7 @@ impl ModelFiles {
     }
 
     /// Makes a complete update an unfinished one: its new files are hidden, and none of their blocks is ready.
-    pub fn revoke_update(&self) -> Result<(), Error> {
+    pub fn revoke_update(&self) -> Result<()> {
         let old = identities(&self.directories.model);
         let new =
             self.files.iter().filter(|file| old.get(&file.name).is_none_or(|it| it.ino != file.inode().ino));
@@ -269,7 +269,7 @@ impl ModelFiles {
 
     /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
     /// Also forgets the programs that have read the update.
-    pub fn confirm_update(&self) -> Result<(), Error> {
+    pub fn confirm_update(&self) -> Result<()> {
         if !self.awaits_sync() {
             self.directories.state.remove_ready(PREVIOUS)?;
         }
@@ -277,7 +277,7 @@ impl ModelFiles {
     }
 
     /// Adds these processes to the programs that have read the update, if this load is one.
-    pub fn add_update_readers(&self, pids: &[u32]) -> Result<(), Error> {
+    pub fn add_update_readers(&self, pids: &[u32]) -> Result<()> {
         if !self.has_previous_version() {
             return Ok(());
         }

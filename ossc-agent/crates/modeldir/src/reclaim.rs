@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::dir::{open_for_reading, open_path};
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
@@ -36,7 +36,7 @@ pub(super) struct UnusedFiles {
 }
 
 /// Finds the hidden data files that no plan uses.
-pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> Result<UnusedFiles, Error> {
+pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> Result<UnusedFiles> {
     let used = |(name, _, plan): &(ObjectPath, _, FilePlan)| match plan {
         FilePlan::Keep { location: FileLocation::Hidden, .. } | FilePlan::Resume { visible: false, .. } => {
             Some(directories.state.data_name(name))
@@ -65,9 +65,9 @@ pub(super) fn free_space(
     unused: &mut UnusedFiles,
     mut needed: SpaceNeeded,
     inherited: &InheritedFds,
-) -> Result<(), Error> {
+) -> Result<()> {
     let model = &directories.model;
-    let space = FreeSpace::of(&**model.root()).map_err(Error::io("examine", model.path()))?;
+    let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
     unused.in_place.iter().for_each(|(_, bytes)| needed.add_reclaimed(*bytes));
     if needed.check(space, model.path()).is_ok() {
         return Ok(());
@@ -197,7 +197,7 @@ impl SpaceNeeded {
     }
 
     /// Fails if the load does not fit.
-    pub(super) fn check(self, space: FreeSpace, path: &Path) -> Result<(), Error> {
+    pub(super) fn check(self, space: FreeSpace, path: &Path) -> Result<()> {
         if self.new_files > 0 || self.bytes > 0 {
             let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
             let reserve = fixed + self.bytes / RESERVE_DIVISOR;
@@ -226,7 +226,7 @@ pub(super) fn free_names<'a>(
     (records, cache_epoch): (&Records, &str),
     may_go: impl Fn(&ReadyRecord) -> bool,
     rollback: &mut Rollback,
-) -> Result<(), Error> {
+) -> Result<()> {
     let Directories { model, state } = &**directories;
     let files: HashSet<&str> = listed.clone().map(ObjectPath::as_str).collect();
     let folders: HashSet<&str> = listed.flat_map(ObjectPath::ancestors).collect();

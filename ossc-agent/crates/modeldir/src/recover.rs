@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 
 use nix::unistd::geteuid;
 
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
@@ -183,7 +183,7 @@ pub(super) fn hide_incomplete(
     known: &VersionRecords,
     cache_epoch: &str,
     inherited: &InheritedFds,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let entry = match directories.model.find(name) {
         Ok(Some(entry)) if entry.is_ours => entry,
         // No agent made this file. If it is in the way, `plan_file` reports it.
@@ -245,7 +245,7 @@ pub(super) fn plan_file(
     expected: &ExpectedFile<'_>,
     mut known: VersionRecords,
     inherited: &InheritedFds,
-) -> Result<PlanOutcome, Error> {
+) -> Result<PlanOutcome> {
     let ExpectedFile { name, cache_epoch, .. } = *expected;
     // Obstacles are reported below.
     let found = directories.model.find(name);
@@ -308,7 +308,7 @@ pub(super) fn plan_hidden(
     expected: &ExpectedFile<'_>,
     mut known: VersionRecords,
     former: Option<VisibleFile>,
-) -> Result<FilePlan, Error> {
+) -> Result<FilePlan> {
     if let Some(entry) = directories.state.find_data(expected.name)?.filter(|entry| entry.is_ours) {
         let stat = &entry.stat;
         if let Some(record) = known.current.take_if(|record| expected.is_complete(record, stat)) {
@@ -343,9 +343,9 @@ fn has_hole(
     name: &ObjectPath,
     stat: &FileStat,
     inherited: &InheritedFds,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let file = inherited.open_read_only(&directories.model, name, stat.ino)?;
-    file::has_hole(&file).map_err(Error::io("examine", &directories.model.path_of(name)))
+    file::has_hole(&file).context("examine", &directories.model.path_of(name))
 }
 
 /// Descriptors on the file system of the model directory, with their inode numbers, until they are taken.
@@ -354,7 +354,7 @@ pub(super) struct InheritedFds(Vec<(u64, File)>);
 
 impl InheritedFds {
     /// Selects the regular files on the file system of `model`.
-    pub(super) fn new(descriptors: Vec<OwnedFd>, model: &ModelDir) -> Result<Self, Error> {
+    pub(super) fn new(descriptors: Vec<OwnedFd>, model: &ModelDir) -> Result<Self> {
         let failed = || Error::io("examine", model.path());
         let root = FileStat::of(model.root()).map_err(failed())?;
         let mut files = Vec::with_capacity(descriptors.len());
@@ -373,14 +373,9 @@ impl InheritedFds {
     }
 
     /// Opens the visible file `name` with this inode number for reading, without waiting for a gate.
-    pub(super) fn open_read_only(
-        &self,
-        model: &ModelDir,
-        name: &ObjectPath,
-        ino: u64,
-    ) -> Result<File, Error> {
+    pub(super) fn open_read_only(&self, model: &ModelDir, name: &ObjectPath, ino: u64) -> Result<File> {
         match self.0.iter().find(|(known, _)| *known == ino) {
-            Some((_, file)) => file.try_clone().map_err(Error::io("open", &model.path_of(name))),
+            Some((_, file)) => file.try_clone().context("open", &model.path_of(name)),
             None => model.open_read_only(name),
         }
     }

@@ -15,7 +15,7 @@ use nix::sys::stat::fstatat;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
 
 use super::dir::{file_names, is_placeholder, is_unsupported, open_path};
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
@@ -51,7 +51,7 @@ pub(super) struct VisibleFile {
 
 impl Directories {
     /// Locks a model directory for a process that loads nothing.
-    pub(super) fn lock(model: ModelDir, timeout: Duration) -> Result<Self, Error> {
+    pub(super) fn lock(model: ModelDir, timeout: Duration) -> Result<Self> {
         let mut rollback = Rollback::default();
         let state = StateDir::open(&model, timeout, &mut rollback)?;
         rollback.disarm();
@@ -63,7 +63,7 @@ impl Directories {
         self: &Arc<Self>,
         rollback: &mut Rollback,
         name: &ObjectPath,
-        step: impl FnOnce(&Self, &ObjectPath) -> Result<(), Error> + Send + 'static,
+        step: impl FnOnce(&Self, &ObjectPath) -> Result<()> + Send + 'static,
     ) {
         let (directories, name) = (Arc::clone(self), name.clone());
         rollback.push(move || step(&directories, &name).map_err(io::Error::other));
@@ -75,12 +75,11 @@ impl Directories {
         name: &ObjectPath,
         former: Option<VisibleFile>,
         rollback: &mut Rollback,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let (parent, incoming) = (self.model.parent_of(name)?, self.state.incoming());
         let (hidden, path) = (self.state.data_name(name), self.model.path_of(name));
         let rename = |flags| {
-            renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags)
-                .map_err(Error::io("publish", &path))
+            renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags).context("publish", &path)
         };
         match (self.move_to((incoming, &hidden), (&parent, name.file_name())), former) {
             (Err(Errno::EEXIST), Some(former)) if self.model.identity_of(name) == Some(former.identity) => {
@@ -98,7 +97,7 @@ impl Directories {
                 rename(RenameFlags::RENAME_EXCHANGE)?;
             }
             (Err(Errno::EEXIST), _) => {}
-            (moved, _) => return moved.map_err(Error::io("publish", &path)),
+            (moved, _) => return moved.context("publish", &path),
         }
         Err(Error::PathOccupied { path, what: "a file that appeared during the start" })
     }
@@ -141,7 +140,7 @@ impl Directories {
         name: &ObjectPath,
         former: VisibleFile,
         rollback: &mut Rollback,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let is_visible = || self.model.identity_of(name) == Some(former.identity);
         if !is_visible() {
             return Ok(());
@@ -165,11 +164,11 @@ impl Directories {
         name: &ObjectPath,
         former: VisibleFile,
         rollback: &mut Rollback,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let (parent, mut leaf) = (self.model.parent_of(name)?, earlier_name(&name.hash()));
         let link = |dir: &File, leaf: &str| {
             self.link((&parent, name.file_name()), (dir, leaf))
-                .map_err(Error::io("make a backup link of", &self.model.path_of(name)))
+                .context("make a backup link of", &self.model.path_of(name))
         };
         if former.is_edited {
             let is_free = |leaf: &String| open_path(&parent, leaf).is_err();
@@ -204,7 +203,7 @@ impl Directories {
     }
 
     /// Gives the backup `leaf` its name again. With `may_replace`, a file that has that name becomes the hidden one.
-    pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<(), Error> {
+    pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
         self.model.make_directories(name, false, &mut created)?;
@@ -218,12 +217,12 @@ impl Directories {
             }
             moved => moved,
         };
-        shown.map_err(Error::io("move back", &self.model.path_of(name)))
+        shown.context("move back", &self.model.path_of(name))
     }
 
     /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing
     /// if another file has the visible name.
-    pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<(), Error> {
+    pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<()> {
         let is_it = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
         if self.model.find(name)?.is_some_and(is_it)
             && self.move_aside(name, &self.state.data_name(name), is_it)?
@@ -234,23 +233,18 @@ impl Directories {
     }
 
     /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected one. Returns whether it is.
-    fn move_aside(
-        &self,
-        name: &ObjectPath,
-        leaf: &str,
-        is_it: impl Fn(Entry) -> bool,
-    ) -> Result<bool, Error> {
+    fn move_aside(&self, name: &ObjectPath, leaf: &str, is_it: impl Fn(Entry) -> bool) -> Result<bool> {
         let (_closed, parent) = (self.state.close()?, self.model.parent_of(name)?);
         let (incoming, path, is_local) =
             (self.state.incoming(), self.model.path_of(name), self.model.is_local());
         // Elsewhere a rename may take no flags, and may change the inode number.
         let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
-        renameat2(&*parent, name.file_name(), incoming, leaf, flags).map_err(Error::io("hide", &path))?;
+        renameat2(&*parent, name.file_name(), incoming, leaf, flags).context("hide", &path)?;
         if !is_local || self.state.find_hidden(name, leaf)?.is_some_and(is_it) {
             return Ok(true);
         }
         let moved = self.move_to((incoming, leaf), (&parent, name.file_name()));
-        moved.map(|()| false).map_err(Error::io("move back", &path))
+        moved.map(|()| false).context("move back", &path)
     }
 }
 

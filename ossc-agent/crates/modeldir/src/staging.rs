@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::linkat;
 
-use super::error::Error;
+use super::error::{Context, Result};
 use super::model_dir::ModelDir;
 use super::model_files::ModelFiles;
 use super::ready_file::{Identity, ReadyRecord};
@@ -53,11 +53,11 @@ pub enum Condition {
 }
 
 /// The ready files of a model directory that are not damaged. Needs no lock.
-pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>, Error> {
+pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>> {
     records_of(&ModelDir::open_existing(model_dir)?)
 }
 
-fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>, Error> {
+fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>> {
     let cache_epoch = model.cache_epoch()?;
     let wrap =
         |record: ReadyRecord| FileRecord { is_of_this_epoch: record.cache_epoch == *cache_epoch, record };
@@ -100,9 +100,9 @@ impl FileRecord {
     }
 
     /// Makes the condition of its file [`Condition::Damaged`]. Only the user of the last load and root may do that.
-    pub fn mark_wrong(&self, model_dir: &Path) -> Result<(), Error> {
+    pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let marked = state_dir::mark_wrong(&ModelDir::open_existing(model_dir)?, &self.record);
-        marked.map_err(Error::io("record wrong bytes in", model_dir))
+        marked.context("record wrong bytes in", model_dir)
     }
 }
 
@@ -120,29 +120,29 @@ impl ModelFiles {
 
 impl Staging {
     /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has ended.
-    pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self, Error> {
+    pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self> {
         let model = ModelDir::open(model_dir, Some(root), true, &mut Rollback::default())?;
         Ok(Self(Arc::new(Directories::lock(model.shared_with_team(), timeout)?)))
     }
 
     /// See [`file_records`].
-    pub fn records(&self) -> Result<Vec<FileRecord>, Error> {
+    pub fn records(&self) -> Result<Vec<FileRecord>> {
         records_of(&self.0.model)
     }
 
     /// Gives the file of a record its name in the model directory again, as a further hard link.
-    pub fn link(&self, record: &FileRecord, file: &fs::File) -> Result<(), Error> {
+    pub fn link(&self, record: &FileRecord, file: &fs::File) -> Result<()> {
         let (model, name, mut rollback) = (&self.0.model, &record.record.name, Rollback::default());
         model.make_directories(name, false, &mut rollback)?;
         let (parent, flags) = (model.parent_of(name)?, AtFlags::AT_SYMLINK_FOLLOW);
         linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), flags)
-            .map_err(Error::io("link", &model.path_of(name)))?;
+            .context("link", &model.path_of(name))?;
         rollback.disarm();
         Ok(())
     }
 
     /// Removes ready files together with the hidden data files of their names, unless a visible file has the name.
-    pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<(), Error> {
+    pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<()> {
         self.discard_data(records)?.iter().try_for_each(|hash| self.0.state.remove_record(hash))
     }
 
@@ -150,7 +150,7 @@ impl Staging {
     pub fn discard_data<'a>(
         &self,
         records: impl IntoIterator<Item = &'a FileRecord>,
-    ) -> Result<HashSet<String>, Error> {
+    ) -> Result<HashSet<String>> {
         let (Directories { model, state }, mut hashes) = (&*self.0, HashSet::new());
         for FileRecord { record, .. } in records {
             if model.find(&record.name)?.is_none() {
@@ -166,7 +166,7 @@ impl Staging {
     }
 
     /// Lets other users read the ready files, unless a file is hidden.
-    pub fn share(&self) -> Result<(), Error> {
+    pub fn share(&self) -> Result<()> {
         self.0.state.share()
     }
 }

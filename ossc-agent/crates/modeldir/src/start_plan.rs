@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use super::compare::{self, CompareOutcome, UnidentifiedFile};
-use super::error::Error;
+use super::error::{Error, Result};
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
@@ -66,7 +66,7 @@ pub(super) fn plan_start(
     mut records: Records,
     inherited: &InheritedFds,
     options: PlanOptions<'_>,
-) -> Result<StartPlan, Error> {
+) -> Result<StartPlan> {
     let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
         options;
     let compared = std::mem::take(&mut records.compared);
@@ -214,7 +214,7 @@ fn stays_as_it_is(
     known: &VersionRecords,
     entry: Option<&Entry>,
     cache_epoch: &str,
-) -> Result<bool, Error> {
+) -> Result<bool> {
     let Some(entry) = entry else {
         let Some(hidden) = directories.state.find_data(name)? else { return Ok(false) };
         let record = known.for_inode(&hidden.stat).filter(|record| !record.is_unlisted);
@@ -232,7 +232,7 @@ const MIN_RENAMED_SIZE: u64 = 256 << 10;
 
 /// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name, or one whose own
 /// object has gone or changed. Only the checksum of the object can identify it, so the caller requests that. Changes nothing, and needs no lock.
-pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>, Error> {
+pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
     if !model_dir.exists() {
         return Ok(Vec::new());
     }

@@ -33,7 +33,7 @@ use self::lock::Lock;
 use super::dir::{
     create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write, remove_if_exists,
 };
-use super::error::Error;
+use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir, OwnFiles};
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::ready_file::ReadyRecord;
@@ -78,7 +78,7 @@ pub(super) struct Records {
 impl StateDir {
     /// Opens and locks the state directory of a model directory, and creates it if it does not exist. Waits up to
     /// `timeout` for a lock that is not that of a running load.
-    pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self, Error> {
+    pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
         let open = |parent: &Arc<File>, name, path: &Path, rollback: &mut Rollback| match model.is_team() {
@@ -94,7 +94,7 @@ impl StateDir {
         let incoming = open(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
         let ready = open(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
         if model.is_team() {
-            trust::remove_work_of_others(&ready).map_err(Error::io("clean", &path))?;
+            trust::remove_work_of_others(&ready).context("clean", &path)?;
         }
         let failed = || Error::io("set the modes in", &path);
         let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
@@ -109,22 +109,22 @@ impl StateDir {
     }
 
     /// Names this process as a load, which keeps the lock for long.
-    pub(super) fn record_load(&self) -> Result<(), Error> {
-        self.lock.write_pid(std::process::id()).map_err(Error::io("lock", &self.path))
+    pub(super) fn record_load(&self) -> Result<()> {
+        self.lock.write_pid(std::process::id()).context("lock", &self.path)
     }
 
     /// Lets other users read the directory, unless it has a hidden file.
-    pub(super) fn share(&self) -> Result<(), Error> {
-        self.access.share().map_err(Error::io("set the modes in", &self.path))
+    pub(super) fn share(&self) -> Result<()> {
+        self.access.share().context("set the modes in", &self.path)
     }
 
     /// Closes the directory to other users, until a file is hidden in it.
-    pub(super) fn close(&self) -> Result<MutexGuard<'_, bool>, Error> {
-        self.access.close().map_err(Error::io("set the modes in", &self.path))
+    pub(super) fn close(&self) -> Result<MutexGuard<'_, bool>> {
+        self.access.close().context("set the modes in", &self.path)
     }
 
     /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard links.
-    pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<(), Error> {
+    pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<()> {
         let give = |dir: &File| {
             for name in file_names(dir)? {
                 let entry = open_path(dir, &name)?;
@@ -139,11 +139,11 @@ impl StateDir {
             .into_iter()
             .rev()
             .try_for_each(give)
-            .map_err(Error::io("change the owner of", &self.path))
+            .context("change the owner of", &self.path)
     }
 
     /// Reads the ready files. A visible file of an earlier version gets its own back, if a power loss has damaged that of the update.
-    pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records, Error> {
+    pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records> {
         let mut records = read_records(&self.ready, &self.path.join(READY_DIR), model)?;
         for (hash, record) in &records.earlier {
             if !records.by_hash.contains_key(hash) && model.identity_of(&record.name) == Some(record.identity)
@@ -161,7 +161,7 @@ impl StateDir {
     /// Replacing it makes ext4 write the new file to the disk at once (`ext4_alloc_da_blocks` in `ext4_rename`), with
     /// the directory locked, and free the blocks of the old one. On a disk that a load keeps busy, either takes
     /// seconds, in which no other ready file could be written.
-    pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<(), Error> {
+    pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
         let is_last = sync || record.completion.is_some_and(|completion| completion.durable);
         self.write_record_as(&record.name.hash(), record, sync, is_last)
     }
@@ -169,7 +169,7 @@ impl StateDir {
     /// Records that a file was synced, after its ready file was. Overwrites a small ready file, because replacing 10 000
     /// of them frees as many blocks, for which a disk that is mounted with `discard` takes half a minute. After a power
     /// loss in this moment, a damaged ready file says no less than the old one: the file is compared by its checksum.
-    pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<(), Error> {
+    pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<()> {
         let hash = record.name.hash();
         let overwrite = || -> io::Result<bool> {
             let bytes = record.encode()?;
@@ -188,20 +188,20 @@ impl StateDir {
     }
 
     /// Writes the ready file of a complete version that another one is to replace.
-    pub(super) fn write_earlier(&self, record: &ReadyRecord) -> Result<(), Error> {
+    pub(super) fn write_earlier(&self, record: &ReadyRecord) -> Result<()> {
         self.write_record_as(&earlier_name(&record.name.hash()), record, false, true)
     }
 
     /// Makes the current ready file of a name, if there is one, that of its earlier version.
-    pub(super) fn make_record_earlier(&self, hash: &str) -> Result<(), Error> {
+    pub(super) fn make_record_earlier(&self, hash: &str) -> Result<()> {
         match renameat(&*self.ready, hash, &*self.ready, earlier_name(hash).as_str()) {
             Err(Errno::ENOENT) => Ok(()),
-            renamed => renamed.map_err(Error::io("rename", &self.ready_path(hash))),
+            renamed => renamed.context("rename", &self.ready_path(hash)),
         }
     }
 
     /// Keeps the checksums of a file that was read, so that no later start reads it again.
-    pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<(), Error> {
+    pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<()> {
         self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, false, true)
     }
 
@@ -212,18 +212,18 @@ impl StateDir {
         record: &ReadyRecord,
         sync: bool,
         is_last: bool,
-    ) -> Result<(), Error> {
-        let bytes = record.encode().map_err(Error::io("write ready file", &self.ready_path(hash)))?;
+    ) -> Result<()> {
+        let bytes = record.encode().context("write ready file", &self.ready_path(hash))?;
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
     /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, so it is not read as one.
-    pub(super) fn write_note(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    pub(super) fn write_note(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let written = self.write_ready(name, bytes, false, true);
         self.remove_temporaries(name).and(written)
     }
 
-    fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<(), Error> {
+    fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<()> {
         let attempt = || -> io::Result<()> {
             // Another node may write the same ready file.
             let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
@@ -242,26 +242,26 @@ impl StateDir {
             }
             if sync { self.ready.sync_all() } else { Ok(()) }
         };
-        attempt().map_err(Error::io("write ready file", &self.ready_path(hash)))
+        attempt().context("write ready file", &self.ready_path(hash))
     }
 
     /// Opens the journal of one object for appending; many threads may append at once.
-    pub(super) fn open_journal(&self, hash: &str) -> Result<File, Error> {
+    pub(super) fn open_journal(&self, hash: &str) -> Result<File> {
         let name = format!("{hash}{JOURNAL_SUFFIX}");
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_APPEND | OFlag::O_NOFOLLOW;
-        create_in(&self.ready, &name, flags, FILE_MODE).map_err(Error::io("open", &self.ready_path(&name)))
+        create_in(&self.ready, &name, flags, FILE_MODE).context("open", &self.ready_path(&name))
     }
 
     /// Removes the journal, the temporary ready file and the checksums of a comparison, which a complete file does not
     /// need.
-    pub(super) fn remove_temporaries(&self, hash: &str) -> Result<(), Error> {
+    pub(super) fn remove_temporaries(&self, hash: &str) -> Result<()> {
         let temporary = format!("{}{TEMPORARY_SUFFIX}", self.data_suffix);
         let mut suffixes = [JOURNAL_SUFFIX, &temporary, COMPARED_SUFFIX].into_iter();
         suffixes.try_for_each(|suffix| self.remove_ready(&format!("{hash}{suffix}")))
     }
 
     /// Removes the ready file of one object with its journal and temporary file, if they exist.
-    pub(super) fn remove_record(&self, hash: &str) -> Result<(), Error> {
+    pub(super) fn remove_record(&self, hash: &str) -> Result<()> {
         self.remove_temporaries(hash)?;
         self.remove_wrong_mark(hash)?;
         self.remove_ready(hash)
@@ -273,8 +273,8 @@ impl StateDir {
     }
 
     /// Removes a file among the ready files, if it exists.
-    pub(super) fn remove_ready(&self, name: &str) -> Result<(), Error> {
-        remove_if_exists(&self.ready, name).map_err(Error::io("remove", &self.ready_path(name)))
+    pub(super) fn remove_ready(&self, name: &str) -> Result<()> {
+        remove_if_exists(&self.ready, name).context("remove", &self.ready_path(name))
     }
 
     /// File name of the hidden data file of a name.
@@ -283,7 +283,7 @@ impl StateDir {
     }
 
     /// Gives a hidden data file that has only the hash as its name the name of this cache epoch. Some releases make such files.
-    pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<(), Error> {
+    pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<()> {
         if self.data_suffix.is_empty()
             || self.find_data(name)?.is_some()
             || self.find_hidden(name, &name.hash())?.is_none()
@@ -294,34 +294,33 @@ impl StateDir {
     }
 
     /// The hidden data file of a name, if there is one.
-    pub(super) fn find_data(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+    pub(super) fn find_data(&self, name: &ObjectPath) -> Result<Option<Entry>> {
         self.find_hidden(name, &self.data_name(name))
     }
 
-    pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>, Error> {
+    pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>> {
         Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
-            .map_err(Error::io("examine", &self.data_path(hash)))
+            .context("examine", &self.data_path(hash))
     }
 
     /// The hidden data file of an earlier version.
-    pub(super) fn find_earlier(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+    pub(super) fn find_earlier(&self, name: &ObjectPath) -> Result<Option<Entry>> {
         self.find_hidden(name, &earlier_name(&name.hash()))
     }
 
     /// Renames a hidden data file. The new name must be free.
-    pub(super) fn rename_data(&self, from: &str, to: &str) -> Result<(), Error> {
-        renameat(&*self.incoming, from, &*self.incoming, to)
-            .map_err(Error::io("rename", &self.data_path(from)))
+    pub(super) fn rename_data(&self, from: &str, to: &str) -> Result<()> {
+        renameat(&*self.incoming, from, &*self.incoming, to).context("rename", &self.data_path(from))
     }
 
     /// Removes the ready file of an earlier version, if there is one.
-    pub(super) fn remove_earlier_record(&self, hash: &str) -> Result<(), Error> {
+    pub(super) fn remove_earlier_record(&self, hash: &str) -> Result<()> {
         self.remove_ready(&earlier_name(hash))
     }
 
     /// Removes all earlier versions but those with these hashes, and returns the number of their data files.
-    pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize, Error> {
-        let list = |dir| file_names(dir).map_err(Error::io("list", &self.path));
+    pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize> {
+        let list = |dir| file_names(dir).context("list", &self.path);
         let data = list(&self.incoming)?.into_iter().filter(|name| is_earlier(name)).count();
         for name in list(&self.ready)?.into_iter().chain(list(&self.incoming)?) {
             if let Some(hash) = name.strip_suffix(EARLIER_SUFFIX).filter(|hash| !kept.contains(*hash)) {
@@ -333,37 +332,37 @@ impl StateDir {
     }
 
     /// Opens the hidden data file of a name for reading and writing.
-    pub(super) fn open_data(&self, name: &ObjectPath) -> Result<File, Error> {
+    pub(super) fn open_data(&self, name: &ObjectPath) -> Result<File> {
         let hash = self.data_name(name);
-        open_read_write(&self.incoming, Path::new(&hash)).map_err(Error::io("open", &self.data_path(&hash)))
+        open_read_write(&self.incoming, Path::new(&hash)).context("open", &self.data_path(&hash))
     }
 
     /// Opens it for reading.
-    pub(super) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File, Error> {
+    pub(super) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File> {
         let hash = self.data_name(name);
-        open_for_reading(&self.incoming, &hash).map_err(Error::io("open", &self.data_path(&hash)))
+        open_for_reading(&self.incoming, &hash).context("open", &self.data_path(&hash))
     }
 
     /// Creates the hidden data file of a name, which must not exist. The file is empty and read-only for its readers.
-    pub(super) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File, Error> {
+    pub(super) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File> {
         let hash = self.data_name(name);
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL;
-        let file = create_in(&self.incoming, &hash, flags, DATA_MODE)
-            .map_err(Error::io("create", &self.data_path(&hash)))?;
+        let file =
+            create_in(&self.incoming, &hash, flags, DATA_MODE).context("create", &self.data_path(&hash))?;
         let incoming = Arc::clone(&self.incoming);
         rollback.push(move || remove_if_exists(&incoming, &hash));
         Ok(file)
     }
 
     /// Removes a hidden data file, if there is one.
-    pub(super) fn remove_data(&self, hash: &str) -> Result<(), Error> {
-        remove_if_exists(&self.incoming, hash).map_err(Error::io("remove", &self.data_path(hash)))
+    pub(super) fn remove_data(&self, hash: &str) -> Result<()> {
+        remove_if_exists(&self.incoming, hash).context("remove", &self.data_path(hash))
     }
 
     /// Every hidden data file: its file name and the bytes it occupies.
-    pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>, Error> {
+    pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>> {
         let mut sized = Vec::new();
-        for name in file_names(&self.incoming).map_err(Error::io("list", &self.path.join(INCOMING_DIR)))? {
+        for name in file_names(&self.incoming).context("list", &self.path.join(INCOMING_DIR))? {
             match open_path(&self.incoming, &name).and_then(|found| FileStat::of(&found)) {
                 Ok(stat) => sized.push((name, stat.allocated)),
                 // The load of another node may have published it meanwhile.
@@ -385,7 +384,7 @@ impl StateDir {
     }
 
     /// Removes the mark of one object, if it has one.
-    pub(super) fn remove_wrong_mark(&self, hash: &str) -> Result<(), Error> {
+    pub(super) fn remove_wrong_mark(&self, hash: &str) -> Result<()> {
         self.remove_ready(&format!("{hash}{WRONG_SUFFIX}"))
     }
 }
@@ -403,7 +402,7 @@ impl Records {
 }
 
 /// Reads the ready files of a model directory without its lock; empty if it has none.
-pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
+pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records> {
     let path = model.path().join(STATE_DIR).join(READY_DIR);
     match open_ready(model) {
         Ok(ready) => read_records(&ready, &path, model),
@@ -427,9 +426,9 @@ pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<Ready
     read_record(&open_ready(model).ok()?, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
 
-fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records, Error> {
+fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> {
     let (mut records, model_path_len) = (Records::default(), model.path_len());
-    let names = file_names(ready).map_err(Error::io("list", path))?;
+    let names = file_names(ready).context("list", path)?;
     let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
     for hash in names {
         if hash.ends_with(TEMPORARY_SUFFIX) || hash.ends_with(JOURNAL_SUFFIX) {
@@ -499,10 +498,10 @@ pub(super) fn is_earlier(name: &str) -> bool {
 }
 
 /// Finds the hidden data file of a name without the lock.
-pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<Option<Entry>> {
     let relative = hidden_path(model, name);
     Entry::find(model.root(), &relative, name, model.own_files())
-        .map_err(Error::io("examine", &model.path().join(relative)))
+        .context("examine", &model.path().join(relative))
 }
 
 /// Path of the hidden data file of a name, below the model directory.

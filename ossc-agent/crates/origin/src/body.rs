@@ -12,7 +12,7 @@ use std::{fmt, io};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use super::error::Error;
+use super::error::{Error, Result};
 use super::response::ResponseHead;
 use super::sources::directory::FileReader;
 use ossc_base::{Digest, TcpSample};
@@ -116,14 +116,14 @@ impl<'a> Body<'a> {
     }
 
     /// The next bytes, lent from a buffer: `max`, or as many as the buffer (2 MiB) or the range still has. None at the end of the range.
-    pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Error> {
+    pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>> {
         self.fill(max).await?;
         self.finish_if_received();
         Ok(self.pieces.lend(max))
     }
 
     /// Waits for the bytes that `next` returns for the same `max`; `next` then returns at once.
-    pub async fn fill(&mut self, max: usize) -> Result<(), Error> {
+    pub async fn fill(&mut self, max: usize) -> Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
             if wanted == 0 || self.file.is_some() && !self.received().is_empty() {
@@ -145,7 +145,7 @@ impl<'a> Body<'a> {
     }
 
     /// Waits for the first of these bytes, and receives those at hand. A consumer that takes them at once holds no buffer while it waits.
-    pub async fn fill_some(&mut self, max: usize) -> Result<(), Error> {
+    pub async fn fill_some(&mut self, max: usize) -> Result<()> {
         let wanted = self.pieces.missing(max, self.remaining);
         if wanted == 0 || !self.pieces.received().is_empty() {
             return Ok(());
@@ -166,7 +166,7 @@ impl<'a> Body<'a> {
 
     /// Has `sink` take the next bytes: at least one and at most `max`, as many as arrive soon. 0 at the end of the range. Only for
     /// a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
-    pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
+    pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize> {
         let count = self.try_receive_into(sink, max).await.map_err(|error| self.fail(error))?;
         self.finish_if_received();
         Ok(count)
@@ -198,7 +198,7 @@ impl<'a> Body<'a> {
     }
 
     /// Receives at most `wanted` bytes into the buffer. A file fills the whole buffer.
-    async fn receive(&mut self, wanted: usize) -> Result<(), Error> {
+    async fn receive(&mut self, wanted: usize) -> Result<()> {
         if let Some(file) = &mut self.file {
             let count = file.read(&mut self.pieces, self.remaining).await?;
             return self.record(Ok(Ok(count))).map(|_| ());
@@ -214,7 +214,7 @@ impl<'a> Body<'a> {
         self.record(received).map(|_| ())
     }
 
-    async fn try_receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
+    async fn try_receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize> {
         let max = max.min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         if max == 0 {
             return Ok(0);
@@ -225,7 +225,7 @@ impl<'a> Body<'a> {
         self.record(received)
     }
 
-    async fn wait_readable(&mut self, bytes: usize) -> Result<(), Error> {
+    async fn wait_readable(&mut self, bytes: usize) -> Result<()> {
         self.waiting_since.get_or_insert_with(Instant::now);
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let waited = stream.wait_readable(bytes).await;
@@ -233,7 +233,7 @@ impl<'a> Body<'a> {
     }
 
     /// Records received bytes, and returns their number.
-    fn record(&mut self, received: Result<io::Result<usize>, Elapsed>) -> Result<usize, Error> {
+    fn record(&mut self, received: Result<io::Result<usize>, Elapsed>) -> Result<usize> {
         let waited = self.waiting_since.take().map_or(Duration::ZERO, |since| since.elapsed());
         let count = match received {
             Ok(Ok(0)) => return Err(self.short_body()),

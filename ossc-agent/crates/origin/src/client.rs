@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::clock;
 use super::config::Config;
 use super::connection::Connection;
-use super::error::{Error, sanitize_for_log};
+use super::error::{Error, Result, sanitize_for_log};
 use super::http_source::HttpSource;
 use super::list::choose::{Selection, summarize_names};
 use super::list::listed::Listing;
@@ -38,7 +38,7 @@ pub struct Client {
 
 impl Client {
     /// The client of one source. Sends nothing; reads the trust stores if TLS is needed.
-    pub fn new(config: Config) -> Result<Self, Error> {
+    pub fn new(config: Config) -> Result<Self> {
         Self::for_sources([&config], Observers::default())
     }
 
@@ -46,7 +46,7 @@ impl Client {
     pub fn for_sources<'a>(
         configs: impl IntoIterator<Item = &'a Config>,
         observers: Observers,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let mut configs = configs.into_iter().peekable();
         let observer = RequestObserver::new(observers, configs.peek().map_or(&[], |config| &config.nics));
         let sources = configs.map(|config| LocatedSource::new(config, Arc::clone(&observer)).map(Arc::new));
@@ -80,17 +80,17 @@ impl Client {
     }
 
     /// Current metadata of a listed object, with its digest if the source has one. May take a request for each part.
-    pub async fn head(&self, object: &Object) -> Result<Object, Error> {
+    pub async fn head(&self, object: &Object) -> Result<Object> {
         let current = source_of(&self.sources, object)?.source.head(object).await?;
         Ok(Object { source: object.source, ..current })
     }
 
     /// The contents of a listed object, with the retries of a listing. The caller limits its size.
-    pub async fn read(&self, object: &Object) -> Result<Vec<u8>, Error> {
+    pub async fn read(&self, object: &Object) -> Result<Vec<u8>> {
         self.read_start(object, object.size).await
     }
 
-    async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>, Error> {
+    async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>> {
         let (mut connection, mut retry) = (self.connection(None), RetryState::default());
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < length {
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
-    pub async fn check_readable(&self, object: &Object) -> Result<(), Error> {
+    pub async fn check_readable(&self, object: &Object) -> Result<()> {
         self.read_start(object, object.size.min(1)).await.map(drop)
     }
 
@@ -129,7 +129,7 @@ impl Client {
     }
 
     /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.
-    pub async fn commit(&self) -> Result<Option<String>, Error> {
+    pub async fn commit(&self) -> Result<Option<String>> {
         for source in self.sources.iter().filter_map(|located| located.source.http()) {
             if let Some(commit) = source.commit().await? {
                 return Ok(Some(commit));
@@ -147,7 +147,7 @@ impl Client {
     /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
     /// The log names archived objects and those that are left out. Meanwhile it opens connections to each source, so that the
     /// first requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.
-    pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
+    pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
         if !archived.is_empty() {
@@ -163,12 +163,12 @@ impl Client {
     }
 
     /// The same without connections, and without a log line about archived objects.
-    pub async fn list_with_archived(&self) -> Result<Listing, Error> {
+    pub async fn list_with_archived(&self) -> Result<Listing> {
         self.list_sources(0..=0).await
     }
 
     /// Lists all sources at the same time. Of several errors, that of the first source is returned.
-    async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
+    async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let (near, distant) = connections.into_inner();
         let mut listings: FuturesOrdered<_> =
             self.sources.iter().map(|source| list_source(source, near, distant)).collect();
@@ -202,19 +202,19 @@ impl Client {
     }
 
     /// The first source. The probes of the doctor are for a client that has only one.
-    fn source(&self) -> Result<&dyn HttpSource, Error> {
+    fn source(&self) -> Result<&dyn HttpSource> {
         let only = self.sources.first().and_then(|located| located.source.http());
         only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
     }
 
     /// Asks a hub for the repository once: a listing waits while the hub limits requests, and this returns the error.
-    pub async fn probe_rate_limit(&self) -> Result<(), Error> {
+    pub async fn probe_rate_limit(&self) -> Result<()> {
         let Ok(source) = self.source() else { return Ok(()) };
         source.probe_rate_limit().await
     }
 
     /// Addresses of the endpoint's host name, or of the proxy's if one is set.
-    pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>, Error> {
+    pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>> {
         let authority = self.source()?.session().endpoint.authority();
         let lookup = tokio::net::lookup_host(authority.next_hop()).await;
         let found =
@@ -229,7 +229,7 @@ impl Client {
     }
 
     /// Sends one request to the endpoint. Any response counts as success.
-    pub async fn probe_endpoint(&self) -> Result<EndpointProbe, Error> {
+    pub async fn probe_endpoint(&self) -> Result<EndpointProbe> {
         let (session, started_at) = (self.source()?.session(), Instant::now());
         let failed = |error| Error::transport(&session.endpoint.authority().host_header(), "HEAD /", error);
         let response = session.probe("/", PROBE_TIMEOUT).await.map_err(failed)?;
@@ -252,7 +252,7 @@ fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
 }
 
 /// The objects of a source. Meanwhile, so many connections to a `near` or a `distant` store are opened.
-async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Selection, Error> {
+async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Selection> {
     let server = || located.session().map(|session| session.endpoint.authority());
     let assumed = server();
     connect_ahead(located, near);

@@ -14,7 +14,7 @@ use super::credentials::cache::CredentialCache;
 use super::credentials::instance_role::InstanceRole;
 use super::credentials::source::CredentialSource;
 use super::endpoint::{AddressingStyle, Endpoint};
-use super::error::Error;
+use super::error::{Error, Result};
 use super::location::{Location, Parsed};
 use super::provider::Provider;
 use super::session::{Session, Signer};
@@ -69,7 +69,7 @@ pub struct Kind {
 }
 
 /// A source, or what is wrong with its settings.
-type Opened = Result<Source, Error>;
+type Opened = Result<Source>;
 
 /// A hub, by the layout of its clients' cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,7 +192,7 @@ impl Config {
     }
 
     /// The endpoint as it is written, of a server that needs no bucket in its requests.
-    pub(crate) fn plain_endpoint(&self) -> Result<Endpoint, Error> {
+    pub(crate) fn plain_endpoint(&self) -> Result<Endpoint> {
         let (server, base) = uri::split_address(self.endpoint.trim());
         let server =
             Authority::parse(server).map_err(|reason| Error::setting("endpoint", &self.endpoint, reason))?;
@@ -213,7 +213,7 @@ impl Config {
         endpoint: Endpoint,
         signer: impl Signer + 'static,
         observer: Arc<RequestObserver>,
-    ) -> Result<Session, Error> {
+    ) -> Result<Session> {
         // The error does not quote the address, because it may contain a password.
         let proxy = self.proxy.as_ref().map(Proxy::parse).transpose();
         let proxy = proxy.map_err(|reason| Error::setting("origin proxy", "***", reason))?.map(Arc::new);

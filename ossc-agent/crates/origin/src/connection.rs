@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Response};
 use super::credentials::Credentials;
-use super::error::{Error, ErrorResponse};
+use super::error::{Error, ErrorResponse, Result};
 use super::http_source::{Archive, Ask, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
@@ -120,7 +120,7 @@ impl Connection {
     /// Requests `range` of `object` at its listed version. Returns when the head is checked: right start, end and total, right
     /// ETag. One attempt, apart from the faults that it corrects (see the head of this file). If the future is dropped, the
     /// connection is closed, and the next call opens a new one.
-    pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>, Error> {
+    pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
         let accepts_whole = std::mem::take(&mut self.accepts_whole);
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {
@@ -200,7 +200,7 @@ impl Connection {
     }
 
     /// Digest of the whole object, if the source has one.
-    pub async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, Error> {
+    pub async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
         let Some(source) = located.source.http().filter(|_| object.digest.is_none()) else {
             return Ok(object.digest.clone());
@@ -215,7 +215,7 @@ impl Connection {
     }
 
     /// The same with the sizes of all parts, which may take a request for each.
-    pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>, Error> {
+    pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>> {
         let Some(source) = source_of(&self.sources, object)?.source.http() else {
             return Ok(object.digest.clone());
         };
@@ -225,7 +225,7 @@ impl Connection {
     /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The
     /// error then names both versions. If it is the same version, but weak or in another letter case, the
     /// next attempt sends it as the server writes it.
-    async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<(), Error> {
+    async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<()> {
         if error.service().is_none_or(|service| service.status != 412) {
             return Err(error);
         }
@@ -243,7 +243,7 @@ impl Connection {
     }
 
     /// Sends the request once. None if the object has another route now, at which it is to be requested.
-    async fn attempt(&mut self, get: &mut Get<'_>) -> Result<Option<Response>, Error> {
+    async fn attempt(&mut self, get: &mut Get<'_>) -> Result<Option<Response>> {
         let &mut Get { source, session, object, range, target, .. } = get;
         let route = source.route(object).await?;
         let is_in_storage = route.as_ref().is_some_and(|route| !route.is_at_hub);
@@ -316,7 +316,7 @@ impl Connection {
         get: &Get<'_>,
         credentials: Option<Arc<Credentials>>,
         route: Option<Arc<Route>>,
-    ) -> Result<Zeroizing<String>, Error> {
+    ) -> Result<Zeroizing<String>> {
         let clock_offset = get.session.clock.offset_seconds();
         let signed_head = match self.signed_head.take() {
             Some(last)
@@ -337,7 +337,7 @@ impl Connection {
         target: &str,
         request: &str,
         info: RequestInfo<'_>,
-    ) -> Result<Response, Error> {
+    ) -> Result<Response> {
         let timeout = session.request_timeout;
         let route = self.signed_head.as_ref().and_then(|head| head.route.as_deref());
         let to = route.map_or_else(|| session.endpoint.authority(), |route| &route.server);
@@ -381,7 +381,7 @@ impl Connection {
 impl Get<'_> {
     /// Checks a successful response. If the server has sent the whole object, it drops the bytes before the range, and the
     /// connection if more follow. That is done only for a small object, or if the caller accepts it.
-    async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<(), Error> {
+    async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<()> {
         let &Self { object, range, target, .. } = self;
         let Response { head, stream, .. } = response;
         head.check_range(target, object, range, route.map(|route| &*route.pin))?;
@@ -418,7 +418,7 @@ impl Get<'_> {
 }
 
 /// The digest of the current version, if that is the listed one.
-async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> Result<Option<Digest>, Error> {
+async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> Result<Option<Digest>> {
     let current = source.head(listed, ask).await?;
     if current.etag == listed.etag {
         Ok(current.digest)
@@ -459,7 +459,7 @@ async fn round_trip(
     target: &str,
     request: &str,
     timeout: Duration,
-) -> Result<ResponseHead, Error> {
+) -> Result<ResponseHead> {
     let work = async {
         let head = stream.round_trip([request.as_bytes(), &[]], MAX_HEAD, response::parse_final).await?;
         head.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())

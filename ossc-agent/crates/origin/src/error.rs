@@ -15,6 +15,9 @@ use crate::provider::Reaction;
 use ossc_base::ETag;
 use ossc_http::proxy;
 
+/// The result of an operation of this crate.
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// Failure of a request or of the client's set-up.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::error::Error;
+use super::error::Result;
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use super::route::Route;
@@ -56,7 +56,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     fn session(&self) -> &Session;
 
     /// The objects at the prefix of the session, in key order.
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error>;
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection>;
 
     /// Finds out what the settings do not say, such as the region. False if it has to be tried again.
     async fn locate(&self) -> bool {
@@ -64,7 +64,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// Current metadata of a listed object, with its digest.
-    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object> {
         Ok(object.clone())
     }
 
@@ -97,12 +97,12 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// Where to request an object; None = at the endpoint, by its key.
-    async fn route(&self, _: &Object) -> Result<Option<Arc<Route>>, Error> {
+    async fn route(&self, _: &Object) -> Result<Option<Arc<Route>>> {
         Ok(None)
     }
 
     /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.
-    async fn commit(&self) -> Result<Option<String>, Error> {
+    async fn commit(&self) -> Result<Option<String>> {
         Ok(None)
     }
 
@@ -112,7 +112,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// Sends one request whose error shows a rate limit, for which a listing would wait.
-    async fn probe_rate_limit(&self) -> Result<(), Error> {
+    async fn probe_rate_limit(&self) -> Result<()> {
         Ok(())
     }
 }

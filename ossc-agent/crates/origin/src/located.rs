@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 use super::config::Config;
-use super::error::Error;
+use super::error::{Error, Result};
 use super::list::patterns::ObjectFilter;
 use super::session::Session;
 use super::source::Source;
@@ -27,7 +27,7 @@ pub(crate) struct LocatedSource {
 pub(crate) type Sources = Arc<[Arc<LocatedSource>]>;
 
 impl LocatedSource {
-    pub(crate) fn new(config: &Config, observer: Arc<RequestObserver>) -> Result<Self, Error> {
+    pub(crate) fn new(config: &Config, observer: Arc<RequestObserver>) -> Result<Self> {
         let source = (config.kind.open)(config, observer)?;
         Ok(Self {
             source,
@@ -53,6 +53,6 @@ impl LocatedSource {
 }
 
 /// The source that has listed an object.
-pub(crate) fn source_of<'a>(sources: &'a Sources, object: &Object) -> Result<&'a Arc<LocatedSource>, Error> {
+pub(crate) fn source_of<'a>(sources: &'a Sources, object: &Object) -> Result<&'a Arc<LocatedSource>> {
     sources.get(usize::from(object.source.0)).ok_or_else(|| Error::NoObject { target: object.key.clone() })
 }

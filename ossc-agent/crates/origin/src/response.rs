@@ -7,7 +7,7 @@
 use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
 
-use super::error::Error;
+use super::error::{Error, Result};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
 use ossc_http::secret::Secret;
@@ -149,7 +149,7 @@ impl ResponseHead {
         object: &Object,
         range: ByteRange,
         pin: Option<&OnceLock<ETag>>,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let refuse = |reason: String| {
             let id = self.request_id().unwrap_or("none");
             Err(Error::protocol(target, format!("{reason} (request id {id})")))

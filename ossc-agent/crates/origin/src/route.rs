@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::task::JoinHandle;
 
-use super::error::Error;
+use super::error::Result;
 use ossc_base::{ETag, lock};
 use ossc_http::authority::Authority;
 use ossc_http::secret::Secret;
@@ -102,7 +102,7 @@ pub(crate) struct Routes {
 pub(crate) struct FileRoute {
     current: Mutex<Option<Arc<Route>>>,
     /// The request to the hub, which continues if the load gives up waiting: the next try then gets its result.
-    pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route, Error>>>>,
+    pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route>>>>,
     /// ETag of the first response for a file that may change. All its addresses must have that version.
     pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
 }

@@ -15,7 +15,7 @@ use super::clock::ServerClock;
 use super::credentials::Credentials;
 use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
-use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
+use super::error::{Error, ErrorResponse, Result, ServiceError, sanitize_for_log};
 use super::provider::Reaction;
 use super::response::is_same_second;
 use super::route::{Route, Routes};
@@ -50,10 +50,10 @@ pub(crate) trait Signer: Debug + Send + Sync {
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
-    ) -> Result<Vec<Header>, Error>;
+    ) -> Result<Vec<Header>>;
 
     /// The path and query to send, with a signature if that belongs there.
-    fn sign_target(&self, target: &str, _: Option<&Credentials>, _now: SystemTime) -> Result<String, Error> {
+    fn sign_target(&self, target: &str, _: Option<&Credentials>, _now: SystemTime) -> Result<String> {
         Ok(target.to_owned())
     }
 
@@ -121,7 +121,7 @@ impl Session {
         key: &str,
         query: &[(&str, &str)],
         credentials: Option<&Credentials>,
-    ) -> Result<String, Error> {
+    ) -> Result<String> {
         let target = format!("{}?{}", self.endpoint.path(key), uri::query(&self.whole_query(query)));
         self.signer.sign_target(target.trim_end_matches('?'), credentials, self.clock.now())
     }
@@ -134,7 +134,7 @@ impl Session {
         query: &[(&str, &str)],
         headers: &[(&'static str, &str)],
         credentials: Option<&Credentials>,
-    ) -> Result<Vec<Header>, Error> {
+    ) -> Result<Vec<Header>> {
         let headers = &[headers, self.signer.headers()].concat();
         let mut signed: Vec<Header> =
             headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
@@ -228,12 +228,12 @@ impl Session {
         key: &str,
         query: &[(&str, &str)],
         headers: &[(&'static str, &str)],
-    ) -> Result<Response, Error> {
+    ) -> Result<Response> {
         self.send(&ControlRequest { method, key, query, headers, route: None }).await
     }
 
     /// Sends a request until it succeeds (200), or until a retry cannot help.
-    pub(crate) async fn send(&self, request: &ControlRequest<'_>) -> Result<Response, Error> {
+    pub(crate) async fn send(&self, request: &ControlRequest<'_>) -> Result<Response> {
         let mut recovery = AuthRecovery::default();
         let mut retry = RetryState::default();
         let mut attempt = 0;
@@ -265,7 +265,7 @@ impl Session {
         request: &ControlRequest<'_>,
         attempt: u32,
         recovery: &mut AuthRecovery,
-    ) -> Result<Response, Error> {
+    ) -> Result<Response> {
         let &ControlRequest { ref method, key, query, headers, route } = request;
         self.wait_for_pause().await;
         let credentials = self.credentials.get(&self.dialer).await?;

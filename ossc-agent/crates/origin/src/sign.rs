@@ -16,7 +16,7 @@ mod tests;
 use hmac::{KeyInit, Mac};
 use zeroize::Zeroizing;
 
-use super::error::Error;
+use super::error::{Error, Result};
 
 /// The signed parts of a request.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +52,7 @@ fn header_lines(headers: &[(&str, &str)], is_selected: impl Fn(&str) -> bool) ->
 }
 
 /// A keyed hash of `data`.
-pub(crate) fn mac<M: KeyInit + Mac>(key: &[u8], data: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
+pub(crate) fn mac<M: KeyInit + Mac>(key: &[u8], data: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
     let mac = <M as KeyInit>::new_from_slice(key)
         .map_err(|_| Error::Signing { reason: "the access key secret has an invalid length" })?;
     Ok(Zeroizing::new(mac.chain_update(data).finalize().into_bytes().to_vec()))

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::error::Error;
+use super::error::Result;
 use super::http_source::{Ask, HttpSource};
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
@@ -34,7 +34,7 @@ impl Source {
     }
 
     /// The objects of the model, in key order.
-    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         match self {
             Self::Http(source) => source.list(filter).await,
             Self::Directory(directory) => directory.list(filter).await,
@@ -42,7 +42,7 @@ impl Source {
     }
 
     /// Current metadata of a listed object, with its exact digest.
-    pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
+    pub(crate) async fn head(&self, object: &Object) -> Result<Object> {
         match self {
             Self::Http(source) => source.head(object, Ask::All).await,
             Self::Directory(directory) => directory.head(object).await,

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::gguf::{self, without_part};
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::{ByteSize, Object};
 use ossc_config::Weights;
 use ossc_modeldir::split_folder;
@@ -80,7 +80,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// The files that an engine with these weights surely reads: the weights, and the small files beside them.
-    pub(super) async fn read_by(&self, weights: &Weights) -> Result<Names, Error> {
+    pub(super) async fn read_by(&self, weights: &Weights) -> Result<Names> {
         let names: Vec<_> = self.files.keys().copied().collect();
         let weights = match weights {
             Weights::All | Weights::AllFormats => names.into_iter().map(str::to_owned).collect(),
@@ -120,7 +120,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// A JSON file. None if it is missing, too large, or not of this form.
-    async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
+    async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         let Some(object) = self.files.get(path) else { return Ok(None) };
         let parsed = if object.size <= MAX_DOCUMENT_BYTES {
             serde_json::from_slice(&self.reader.read(object).await?).ok()
@@ -158,7 +158,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// The index of these weights and the files that it names; None if there is no index.
-    async fn of_index(&self, weights: &str) -> Result<Option<Names>, Error> {
+    async fn of_index(&self, weights: &str) -> Result<Option<Names>> {
         let path = format!("{weights}{INDEX}");
         if !self.has(&path) {
             return Ok(None);
@@ -169,7 +169,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// [`Weights::Indexed`].
-    async fn indexed(&self) -> Result<Names, Error> {
+    async fn indexed(&self) -> Result<Names> {
         if let Some(names) = self.of_index("model.safetensors").await? {
             return Ok(names);
         }
@@ -180,7 +180,7 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot has the shards of the index, and then reads only the other
     /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
-    async fn all_safetensors(&self) -> Result<Names, Error> {
+    async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
         let is_skipped = !needed.is_empty()
             && needed.iter().all(|name| name.ends_with(INDEX) || self.is_in_snapshot(name));
@@ -199,7 +199,7 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// The files of weights that `from_pretrained` reads. Empty if the folder has a variant, such as `model.fp16.safetensors`,
     /// which the program may ask for instead.
-    async fn of_library(&self, weights: &str) -> Result<Names, Error> {
+    async fn of_library(&self, weights: &str) -> Result<Names> {
         let is_variant = |(_, name): (&str, &str)| {
             let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
             stem.is_some_and(|stem| stem.contains('.'))
@@ -217,7 +217,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// The weights on which vLLM and transformers agree, else the only model of the repository.
-    async fn of_any_program(&self) -> Result<Names, Error> {
+    async fn of_any_program(&self) -> Result<Names> {
         if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
             let is_ambiguous =
                 self.has_consolidated() || self.has(&weights) && self.has(&format!("{weights}{INDEX}"));
@@ -235,7 +235,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// The components that `model_index.json` names. Diffusers takes safetensors only if every component with weights has them.
-    async fn of_pipeline(&self) -> Result<Names, Error> {
+    async fn of_pipeline(&self) -> Result<Names> {
         let index: BTreeMap<String, Value> = self.document("model_index.json").await?.unwrap_or_default();
         // `"vae": ["diffusers", "AutoencoderKL"]`; one that is not used has `[null, null]`.
         let components = index.iter().filter(|(_, class)| class.get(1).is_some_and(Value::is_string));

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use tokio::task::JoinSet;
 
-use crate::error::Error;
+use crate::error::Result;
 use ossc_base::Object;
 
 /// Most concurrent requests for checksums.
@@ -18,7 +18,7 @@ pub async fn add_checksums(
     client: &ossc_origin::Client,
     model_dir: &Path,
     objects: &mut [Object],
-) -> Result<(), Error> {
+) -> Result<()> {
     let indices = ossc_modeldir::objects_needing_checksum(model_dir, objects)?;
     if !indices.is_empty() {
         tracing::info!(
@@ -38,7 +38,7 @@ pub async fn add_checksums(
 pub async fn head_objects(
     client: &ossc_origin::Client,
     objects: impl Iterator<Item = &Object>,
-) -> Result<Vec<Object>, Error> {
+) -> Result<Vec<Object>> {
     let (mut objects, mut requests, mut responses) = (objects.enumerate(), JoinSet::new(), BTreeMap::new());
     loop {
         for (index, object) in objects.by_ref().take(MAX_PARALLEL - requests.len()) {

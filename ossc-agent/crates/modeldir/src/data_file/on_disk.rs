@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, RwLock};
 
 use super::{DiskState, File};
-use crate::error::Error;
+use crate::error::{Context, Error, Result};
 use crate::journal::JournalKey;
 use crate::model_dir::Entry;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
@@ -53,7 +53,7 @@ impl RecordState {
 
 impl File {
     /// Restores what an earlier run recorded about this inode, unless the disk has lost bytes since.
-    pub(crate) fn restore(&self, record: &ReadyRecord) -> Result<(), Error> {
+    pub(crate) fn restore(&self, record: &ReadyRecord) -> Result<()> {
         if let Err(error) = self.check_writeback() {
             tracing::warn!(
                 event = "file_bytes_lost",
@@ -96,19 +96,19 @@ impl File {
     }
 
     /// Sets the owner mark on a complete file that another program made.
-    pub(crate) fn ensure_owner_mark(&self) -> Result<(), Error> {
+    pub(crate) fn ensure_owner_mark(&self) -> Result<()> {
         let own_files = self.directories.model.own_files();
         if self.is_unchangeable {
             own_files.insert(&self.name, Identity::of(&self.stat));
             return Ok(());
         }
         let marked = self.open().and_then(|file| own_files.mark(&file, &self.name));
-        marked.map_err(Error::io("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path))
+        marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path)
     }
 
     /// Gives the file its visible name, unless it has it. The rollback hides it again and restores the file that
     /// had the name before.
-    pub(crate) fn publish(&self, rollback: &mut Rollback) -> Result<(), Error> {
+    pub(crate) fn publish(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
         if self.visible.load(Ordering::Acquire) {
             return Ok(());
@@ -145,12 +145,12 @@ impl File {
     }
 
     /// Hides the file, unless it is complete.
-    pub(crate) fn hide_incomplete(&self) -> Result<(), Error> {
+    pub(crate) fn hide_incomplete(&self) -> Result<()> {
         // A complete file is locked for as long as the disk needs to store its ready file.
         if self.is_complete() { Ok(()) } else { self.hide(&self.lock()) }
     }
 
-    fn hide(&self, disk: &DiskState) -> Result<(), Error> {
+    fn hide(&self, disk: &DiskState) -> Result<()> {
         if disk.completion.is_some() || self.is_unproven() || !self.visible.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
@@ -167,7 +167,7 @@ impl File {
 
     /// Writes the ready file if it is out of date. If the disk has lost bytes, no block is ready any more, and the
     /// error is returned.
-    pub(crate) fn persist(&self) -> Result<(), Error> {
+    pub(crate) fn persist(&self) -> Result<()> {
         if self.is_unproven() {
             return Ok(());
         }
@@ -194,7 +194,7 @@ impl File {
 
     /// Writes the ready file if it is out of date. The file can become complete during the write, which may wait for a
     /// virus scanner that waits for this file.
-    pub fn flush_record(&self) -> Result<(), Error> {
+    pub fn flush_record(&self) -> Result<()> {
         let disk = self.lock();
         let _recording = lock(&self.record.writer);
         if !self.record.set_dirty(false) {
@@ -207,24 +207,24 @@ impl File {
 
     /// [`Self::flush_record`] for a file that has just become complete. In memory, it also removes the temporary files, which
     /// would delay the end of the load. On a busy disk, that would delay the next ready file.
-    pub fn record_completion(&self) -> Result<(), Error> {
+    pub fn record_completion(&self) -> Result<()> {
         if self.is_on_disk() { self.flush_record() } else { self.persist() }
     }
 
     /// Waits until the ready file of a complete file says so. Does not wait for a sync of the file.
-    pub fn flush_completion(&self) -> Result<(), Error> {
+    pub fn flush_completion(&self) -> Result<()> {
         if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }
     }
 
     /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first. If the disk lost
     /// bytes, the file is hidden and none of its blocks is ready. With `synced`, the whole file system was synced after the
     /// file became complete, and will be synced again for the ready file.
-    pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<(), Error> {
+    pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<()> {
         let (Some(completion), generation) = (self.lock().completion, self.generation()) else {
             return Ok(());
         };
         // Without the lock, because this waits for the disk.
-        let opened = self.open().map_err(Error::io("open", &self.path))?;
+        let opened = self.open().context("open", &self.path)?;
         let outcome = match synced {
             true => file::check_writeback(&opened),
             false => {
@@ -268,11 +268,11 @@ impl File {
 
     /// Syncs the written bytes to the disk and drops them from the page cache. If the disk lost bytes, no block of the
     /// file is ready.
-    pub fn sync_and_drop_page_cache(&self) -> Result<(), Error> {
+    pub fn sync_and_drop_page_cache(&self) -> Result<()> {
         if let Err(source) = self.kept().sync_data() {
             return Err(self.mark_lost(&mut self.lock(), source));
         }
-        file::drop_page_cache(self.kept()).map_err(Error::io("release the page cache of", &self.path))
+        file::drop_page_cache(self.kept()).context("release the page cache of", &self.path)
     }
 
     /// Fails if the disk has lost bytes of this file and the kernel has not reported that loss yet.
@@ -309,7 +309,7 @@ impl File {
     }
 
     /// Writes the ready file if it is out of date. The caller's lock prevents changes during the write.
-    pub(super) fn write_record(&self, disk: &DiskState, sync: bool) -> Result<(), Error> {
+    pub(super) fn write_record(&self, disk: &DiskState, sync: bool) -> Result<()> {
         let _recording = lock(&self.record.writer);
         if self.record.set_dirty(false) {
             self.write_ready_file(&self.to_record(disk.completion), sync)
@@ -318,7 +318,7 @@ impl File {
         }
     }
 
-    fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<(), Error> {
+    fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
         self.directories.state.write_record(record, sync).inspect_err(|_| _ = self.record.set_dirty(true))
     }
 
@@ -347,7 +347,7 @@ impl File {
 
     /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
     /// for a virus scanner, which may be waiting for this very block.
-    pub(crate) fn open_journal(&self) -> Result<(), Error> {
+    pub(crate) fn open_journal(&self) -> Result<()> {
         if self.layout.block_count() > 1 && self.keeps_descriptor() {
             let journal = self.directories.state.open_journal(&self.name.hash())?;
             *ignore_poison(self.journal.file.write()) = Some(journal);
@@ -372,9 +372,9 @@ impl File {
     }
 
     /// Empties the journal, because its blocks are no longer ready. New blocks will be committed.
-    pub(super) fn truncate_journal(&self) -> Result<(), Error> {
+    pub(super) fn truncate_journal(&self) -> Result<()> {
         if let Some(journal) = &*ignore_poison(self.journal.file.read()) {
-            return journal.set_len(0).map_err(Error::io("empty the journal of", &self.path));
+            return journal.set_len(0).context("empty the journal of", &self.path);
         }
         self.remove_temporaries()?;
         self.open_journal()
@@ -392,15 +392,15 @@ impl File {
     }
 
     /// Removes the journal and the temporary files, which a complete file does not need.
-    pub(super) fn remove_temporaries(&self) -> Result<(), Error> {
+    pub(super) fn remove_temporaries(&self) -> Result<()> {
         drop(ignore_poison(self.journal.file.write()).take());
         self.directories.state.remove_temporaries(&self.name.hash())
     }
 
     /// Whether another process has the file open or mapped. This process must not die of SIGIO, which it gets if the
     /// file is opened during the check.
-    pub fn is_in_use(&self) -> Result<bool, Error> {
-        lease::is_open_elsewhere(self.kept().as_fd()).map_err(Error::io("ask for a lease on", &self.path))
+    pub fn is_in_use(&self) -> Result<bool> {
+        lease::is_open_elsewhere(self.kept().as_fd()).context("ask for a lease on", &self.path)
     }
 
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
@@ -417,7 +417,7 @@ impl File {
     }
 
     /// Drops the file from the page cache, if it is complete, synced, and not open elsewhere.
-    pub fn drop_page_cache(&self) -> Result<EvictOutcome, Error> {
+    pub fn drop_page_cache(&self) -> Result<EvictOutcome> {
         let disk = self.lock();
         if !disk.completion.is_some_and(|completion| completion.durable) {
             return Ok(EvictOutcome::NotEvictable);
@@ -426,7 +426,7 @@ impl File {
             return Ok(EvictOutcome::InUse);
         }
         let before = file::cached_bytes(self.kept());
-        file::drop_page_cache(self.kept()).map_err(Error::io("release the page cache of", &self.path))?;
+        file::drop_page_cache(self.kept()).context("release the page cache of", &self.path)?;
         let after = file::cached_bytes(self.kept());
         Ok(EvictOutcome::Freed(before.unwrap_or(0).saturating_sub(after.unwrap_or(0))))
     }
@@ -436,7 +436,7 @@ impl File {
     ///
     /// Safe if the agent dies at any step. First all blocks are marked as missing, so that each process that opens the file is held. Then
     /// the kernel confirms that none has it open. Then the ready file records that no block is ready. Only then are the bytes freed.
-    pub fn evict(&self) -> Result<EvictOutcome, Error> {
+    pub fn evict(&self) -> Result<EvictOutcome> {
         let mut disk = self.lock();
         // An abandoned request may still be writing.
         let exclusive = self.blocks.lock_exclusive();
@@ -460,7 +460,7 @@ impl File {
             return Err(error);
         }
         let before = self.allocated_bytes().unwrap_or(0);
-        file::punch_hole(self.kept(), self.size()).map_err(Error::io("free the space of", &self.path))?;
+        file::punch_hole(self.kept(), self.size()).context("free the space of", &self.path)?;
         self.set_modified()?;
         Ok(EvictOutcome::Freed(before.saturating_sub(self.allocated_bytes().unwrap_or(0))))
     }

@@ -12,7 +12,7 @@ use nix::sys::stat::fchmod;
 
 use super::{File, READ_SIZE};
 use crate::compare::{FileToRead, Reading};
-use crate::error::Error;
+use crate::error::{Context, Error, Result};
 use crate::ready_file::{Completion, ReadyRecord, combine_crcs};
 use crate::recover::UnprovenFile;
 use crate::state_dir::DATA_MODE;
@@ -186,7 +186,7 @@ impl File {
 
     /// Adds the next bytes of a ready block to the digest; false if none is ready that no other thread hashes, or nothing is left
     /// to do. Keeps neither writers nor readers waiting.
-    pub fn hash_next_block(&self) -> Result<bool, Error> {
+    pub fn hash_next_block(&self) -> Result<bool> {
         let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
         let read = self.hash_range(range, &mut hasher);
         if let Some(progress) =
@@ -202,10 +202,10 @@ impl File {
     }
 
     /// Adds a range of ready blocks to a digest.
-    pub fn hash_range(&self, range: ByteRange, hasher: &mut Hasher) -> Result<(), Error> {
+    pub fn hash_range(&self, range: ByteRange, hasher: &mut Hasher) -> Result<()> {
         let hash = |bytes: &[u8]| hasher.update(bytes);
         let read = self.open().and_then(|file| verifier::read(&file, range, &mut vec![0; READ_SIZE], hash));
-        read.map_err(Error::io("read", &self.path))
+        read.context("read", &self.path)
     }
 
     /// Records that a digest of several files has proven the bytes of this full one.
@@ -248,13 +248,13 @@ impl File {
     /// Compares the checksums of all blocks with those of the object, and marks the file as complete if they agree. After a
     /// mismatch, the caller has to call `invalidate`. Takes milliseconds even for a terabyte. Opens no file, because
     /// open(2) may wait for a virus scanner that waits for this file: [`Self::flush_record`] writes the ready file.
-    pub fn finalize(&self) -> Result<FinalizeOutcome, Error> {
+    pub fn finalize(&self) -> Result<FinalizeOutcome> {
         while !self.needs_hashing() && self.hash_next_block()? {}
         self.finalize_with(self.pending_digest())
     }
 
     /// [`Self::finalize`], which compares the CRC-64 and this digest.
-    pub(super) fn finalize_with(&self, digest: Option<&Digest>) -> Result<FinalizeOutcome, Error> {
+    pub(super) fn finalize_with(&self, digest: Option<&Digest>) -> Result<FinalizeOutcome> {
         let outcome =
             |verified| if verified { FinalizeOutcome::Verified } else { FinalizeOutcome::Unverified };
         let mut disk = self.lock();
@@ -319,10 +319,10 @@ impl File {
 
     /// Reads the whole file. If it is the listed object, it is complete from now on; otherwise nothing changes, and the
     /// next start knows that without reading it again.
-    pub fn compare(&self) -> Result<bool, Error> {
+    pub fn compare(&self) -> Result<bool> {
         let Some(expected) = self.comparison.expected() else { return Ok(true) };
         let polynomial = self.object.polynomial;
-        let examine = || FileStat::of(self.kept()).map_err(Error::io("examine", &self.path));
+        let examine = || FileStat::of(self.kept()).context("examine", &self.path);
         let mut stat = examine()?;
         let sums = loop {
             let file = FileToRead {
@@ -334,7 +334,7 @@ impl File {
                 digest: None,
             };
             let read = Reading::resume(&self.directories, &self.cache_epoch, vec![file]).finish().pop();
-            let read = read.transpose().map_err(Error::io("read", &self.path))?;
+            let read = read.transpose().context("read", &self.path)?;
             let before = std::mem::replace(&mut stat, examine()?);
             // Another program may still write to it.
             if stat.size != expected.stat.size {
@@ -348,7 +348,7 @@ impl File {
             return Ok(false);
         }
         self.ensure_owner_mark()?;
-        fchmod(self.kept(), DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
+        fchmod(self.kept(), DATA_MODE).context("set the mode of", &self.path)?;
         self.layout.blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
         self.finalize_with(None)?;
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.

@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
 
 use super::{File, READ_SIZE};
-use crate::error::Error;
+use crate::error::{Context, Error, Result};
 use crate::ready_file::ReadyRecord;
 use crate::recover::{Validity, validate};
 use crate::verifier;
@@ -102,14 +102,14 @@ impl File {
 
     /// Writes fetched bytes; only `commit` makes their blocks ready. Called by many workers at a time. Bytes of a ready
     /// block or a complete file are discarded.
-    pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+    pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let _writing = self.blocks.lock_shared(self.block_at(offset));
         self.write(offset, bytes)
     }
 
     /// Writes and commits a whole block that another source is also fetching, unless it is ready already. No other
     /// write of the block runs at the same time, and later bytes of the block from the other source are discarded.
-    pub fn write_block_if_missing(&self, block: BlockIndex, bytes: &[u8], crc64: u64) -> Result<(), Error> {
+    pub fn write_block_if_missing(&self, block: BlockIndex, bytes: &[u8], crc64: u64) -> Result<()> {
         let _alone = self.blocks.lock_block(block);
         if !self.blocks.ready.is_ready(block) {
             self.write(self.layout.range_of(block).start(), bytes)?;
@@ -123,7 +123,7 @@ impl File {
         BlockIndex(u32::try_from(offset / self.layout.block_size().bytes()).unwrap_or(u32::MAX))
     }
 
-    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         if !self.lacks_bytes() || self.blocks.ready.is_ready(self.block_at(offset)) {
             return Ok(());
         }
@@ -188,7 +188,7 @@ impl File {
     /// may access each slice that is whole. Commits the block with its last slice, and returns true then.
     ///
     /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded on the disk.
-    pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool, Error> {
+    pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool> {
         let (layout, ready, block) = (self.layout, &self.blocks.ready, self.block_at(start));
         let _alone = self.blocks.lock_block(block);
         if self.generation() != generation || !self.lacks_bytes() || ready.is_ready(block) {
@@ -206,13 +206,13 @@ impl File {
             ready.set_slices(block, slices);
             return Ok(false);
         }
-        self.commit(block, self.read_crc64(block).map_err(Error::io("read", &self.path))?);
+        self.commit(block, self.read_crc64(block).context("read", &self.path)?);
         Ok(true)
     }
 
     /// Keeps the slices that a request for the whole block has written before `end`, so that parts can complete the block.
     /// True if they were all that the block lacked.
-    pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool, Error> {
+    pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool> {
         self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
     }
 

@@ -17,7 +17,7 @@ use nix::unistd::{UnlinkatFlags, fchownat, geteuid, unlinkat};
 use super::layout::{FILE_MODE, INCOMING_DIR, LOCK_FILE, READY_DIR, open_directory, read_whole};
 use super::lock::busy;
 use crate::dir::{create_in, file_names, open_dir, open_for_reading, open_path, remove_if_exists};
-use crate::error::Error;
+use crate::error::{Context, Error, Result};
 use crate::model_dir::ModelDir;
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
@@ -58,7 +58,7 @@ pub(super) fn has_closed_lock(state: &File) -> bool {
 }
 
 /// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
-pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>, Error> {
+pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>> {
     let failed = || Error::io("take over", path);
     let locked = open_for_reading(old, LOCK_FILE).ok();
     if let Some(lock) = locked.as_ref().filter(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock))) {
@@ -105,9 +105,9 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         // NFS and others only rename without flags.
         drop(locked);
         empty_old().map_err(failed())?;
-        renameat(root, NEW_STATE_DIR, root, STATE_DIR).map_err(Error::io("take over", path))?;
+        renameat(root, NEW_STATE_DIR, root, STATE_DIR).context("take over", path)?;
     } else {
-        exchanged.map_err(Error::io("take over", path))?;
+        exchanged.context("take over", path)?;
         empty_old().map_err(failed())?;
         if let Err(error) = unlinkat(root, NEW_STATE_DIR, UnlinkatFlags::RemoveDir) {
             tracing::warn!(event = "old_state_dir_kept", %error, "cannot remove the empty {NEW_STATE_DIR} of a download");

@@ -10,7 +10,7 @@ use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::dir::{open_dir, open_for_reading};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::rollback::Rollback;
 
 /// Mode of its directories: closed to other users, so that hidden data files stay hidden.
@@ -58,7 +58,7 @@ pub(super) fn open_directory(
     name: &str,
     path: &Path,
     rollback: &mut Rollback,
-) -> Result<Arc<File>, Error> {
+) -> Result<Arc<File>> {
     match mkdirat(&**parent, name, DIRECTORY_MODE) {
         Ok(()) => {
             let (parent, name) = (Arc::clone(parent), name.to_owned());

@@ -17,7 +17,7 @@ use nix::sys::stat::{Mode, fchmod, fstatat, major, minor};
 
 use super::layout::{FILE_MODE, LOCK_FILE, TEAM_FILE_MODE};
 use crate::dir::{create_in, open_for_reading, remove_if_exists, state_dir, unless_dictated};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
 use ossc_sys::file::FileStat;
@@ -57,7 +57,7 @@ impl Lock {
         path: &Path,
         has_other_users: bool,
         rollback: &mut Rollback,
-    ) -> Result<Arc<Self>, Error> {
+    ) -> Result<Arc<Self>> {
         let failed = |error: io::Error| Error::io("lock", &path.join(LOCK_FILE))(error);
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
         let open_once = || create_in(dir, LOCK_FILE, flags, FILE_MODE);
@@ -125,7 +125,7 @@ pub(super) fn busy(lock: &File, path: &Path) -> Error {
 }
 
 /// Repeats `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
-pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T>) -> Result<T> {
     let (deadline, mut is_logged) = (Instant::now() + timeout, false);
     loop {
         match acquire() {

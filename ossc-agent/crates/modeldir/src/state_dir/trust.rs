@@ -19,12 +19,12 @@ use super::layout::{
     DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory,
 };
 use crate::dir::{create_in, file_names, remove_if_exists, unless_dictated};
-use crate::error::Error;
+use crate::error::{Context, Error, Result};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use crate::rollback::Rollback;
 
 /// The state directory `dir` or the one that replaces it, and whether other users may lock it for a load of their own.
-pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool), Error> {
+pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool)> {
     let failed = || Error::io("examine", path);
     let about = dir.metadata().map_err(failed())?;
     let is_own = about.uid() == geteuid().as_raw();
@@ -66,7 +66,7 @@ pub(super) fn open_team_directory(
     name: &str,
     path: &Path,
     rollback: &mut Rollback,
-) -> Result<Arc<File>, Error> {
+) -> Result<Arc<File>> {
     let dir = open_directory(parent, name, path, rollback).or_else(|error| {
         unlinkat(&**parent, name, UnlinkatFlags::RemoveDir).map_err(|_| error)?;
         open_directory(parent, name, path, rollback)
@@ -76,7 +76,7 @@ pub(super) fn open_team_directory(
             model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO)),
             false,
         )
-        .map_err(Error::io("set the mode of", path))?;
+        .context("set the mode of", path)?;
     }
     Ok(dir)
 }

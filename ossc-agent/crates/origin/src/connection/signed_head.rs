@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::response::parse_etag;
 use crate::route::Route;
 use crate::session::{Headers, Session};
@@ -47,7 +47,7 @@ impl SignedHead {
         credentials: Option<Arc<Credentials>>,
         route: Option<Arc<Route>>,
         form: Form,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         let etag = parse_etag(object.etag.as_str())
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
         let clock_offset = client.clock.offset_seconds();

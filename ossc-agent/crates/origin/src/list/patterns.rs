@@ -6,7 +6,7 @@
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// Files and folders that version control, download tools, desktops and notebooks leave beside a model, at any depth.
 /// `.msc`, `.mv` and `.mdl` are ModelScope's.
@@ -90,7 +90,7 @@ pub(crate) struct MatchedPatterns {
 
 impl ObjectFilter {
     /// Checks and compiles the user's patterns.
-    pub(crate) fn new(include: &[String], exclude: &[String]) -> Result<Self, Error> {
+    pub(crate) fn new(include: &[String], exclude: &[String]) -> Result<Self> {
         let is_everything = |pattern: &String| MATCH_ALL.contains(&pattern.as_str());
         // `aws s3 cp` selects only these files by `--exclude '*' --include '*.safetensors'`.
         let (everything, exclude): (Vec<_>, Vec<_>) = exclude.iter().cloned().partition(is_everything);
@@ -146,7 +146,7 @@ impl ObjectFilter {
 }
 
 impl GlobList {
-    fn new(setting: &'static str, texts: Vec<String>) -> Result<Self, Error> {
+    fn new(setting: &'static str, texts: Vec<String>) -> Result<Self> {
         let mut set = GlobSetBuilder::new();
         let reason = "it is not a valid pattern: close brackets and braces, and put '**' between slashes";
         for text in &texts {

@@ -12,18 +12,14 @@ use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::Result;
 use ossc_http::secret::Secret;
 
 /// Signed query parameters, of those that the agent sends (`oss2` `_subresource_key_set`, which has neither `prefix`
 /// nor `max-keys`, `list-type` and `encoding-type`).
 const SIGNED_PARAMETERS: [&str; 3] = ["continuation-token", "location", "symlink"];
 
-pub(crate) fn sign(
-    request: &Request<'_>,
-    credentials: &Credentials,
-    now: SystemTime,
-) -> Result<Vec<Header>, Error> {
+pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: SystemTime) -> Result<Vec<Header>> {
     let date = httpdate::fmt_http_date(now);
     let mut added: Vec<Header> = vec![("date", Zeroizing::new(date.clone()))];
     if let Some(token) = &credentials.security_token {
@@ -55,7 +51,7 @@ pub(super) fn string_to_sign(request: &Request<'_>, date: &str) -> Zeroizing<Str
 }
 
 /// Base64 of the HMAC-SHA1.
-pub(super) fn signature(secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
+pub(super) fn signature(secret: &Secret, string_to_sign: &str) -> Result<String> {
     Ok(STANDARD.encode(mac::<Hmac<Sha1>>(secret.expose().as_bytes(), string_to_sign.as_bytes())?))
 }
 

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::text::hex;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
@@ -84,7 +84,7 @@ pub(super) struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn new(scheme: &'a Scheme<'a>, now: SystemTime, region: &str) -> Result<Self, Error> {
+    pub(super) fn new(scheme: &'a Scheme<'a>, now: SystemTime, region: &str) -> Result<Self> {
         let now = Timestamp::try_from(now)
             .map_err(|_| Error::Signing { reason: "the clock of this machine is out of range: set it" })?;
         Ok(Self {
@@ -107,7 +107,7 @@ pub(crate) fn sign(
     region: &str,
     credentials: &Credentials,
     now: SystemTime,
-) -> Result<Vec<Header>, Error> {
+) -> Result<Vec<Header>> {
     let scope = Scope::new(scheme, now, region)?;
     let mut added: Vec<Header> = vec![
         (scheme.hash_header, Zeroizing::new(scheme.payload_hash.to_owned())),
@@ -176,7 +176,7 @@ pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
 }
 
 /// Lower-case hex of the string to sign under the key derived for the scope.
-pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
+pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String> {
     let Scheme { key_prefix, service, scope_end, .. } = scope.scheme;
     let mut key = Zeroizing::new([key_prefix, secret.expose()].concat().into_bytes());
     for part in [scope.date.as_str(), &scope.region, service, scope_end] {

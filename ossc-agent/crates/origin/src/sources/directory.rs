@@ -19,7 +19,7 @@ use self::listing::PROVIDER;
 pub use self::thread_pool::MAX_PARALLEL_READS;
 use crate::config::{Config, Kind};
 use crate::credentials::source::CredentialSource;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::location::{Location, Parsed, decode};
 use crate::settings::{SettingError, Settings};
 use crate::source::Source;
@@ -88,7 +88,7 @@ impl Config {
     }
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let (target, step) = (config.url(), "change to the user who called sudo to read");
     let failed = |source| Error::File { target, step, source, advice: String::new() };
     Directory::open(config, observer).map(Source::Directory).map_err(failed)

@@ -18,7 +18,7 @@ use crate::session::Session;
 use super::hub::{self, expand, url};
 use crate::config::{ClientCache, Config, Kind};
 use crate::credentials::source::CredentialSource;
-use crate::error::{Error, ErrorResponse, ServiceError};
+use crate::error::{Error, ErrorResponse, Result, ServiceError};
 use crate::http_source::HttpSource;
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables};
@@ -131,7 +131,7 @@ struct LargeFile {
     oid: String,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let repository = Repository::open(config, HubHeaders::default(), observer)?;
     Ok(Source::Http(Box::new(HuggingFace { repository: repository.into(), commit: OnceCell::new() })))
 }
@@ -143,7 +143,7 @@ impl HuggingFace {
         format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
     }
 
-    async fn pinned(&self) -> Result<&Commit, Error> {
+    async fn pinned(&self) -> Result<&Commit> {
         let find = || async {
             let response = self.ask_for_commit().await?;
             parse_commit(&response.body, &self.repository.name)
@@ -153,7 +153,7 @@ impl HuggingFace {
     }
 
     /// Sends the first request. The stored token of `hf auth login` expires unless the client renews it, and a public model needs none.
-    async fn ask_for_commit(&self) -> Result<Response, Error> {
+    async fn ask_for_commit(&self) -> Result<Response> {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
@@ -199,7 +199,7 @@ impl HttpSource for HuggingFace {
         &self.repository.session
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let Commit { repository, id, time } = self.pinned().await?;
         let first = format!("{}/api/models/{repository}/tree/{id}?recursive=true", self.repository.base());
         let (mut target, mut files) = (first.clone(), Vec::new());
@@ -219,18 +219,18 @@ impl HttpSource for HuggingFace {
         Err(self.repository.bad_listing(&format!("it has more than {MAX_PAGES} pages")))
     }
 
-    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>, Error> {
+    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         let Commit { repository, id, .. } = self.pinned().await?;
         let target =
             format!("{}/{repository}/resolve/{id}/{}", self.repository.base(), uri::path(&object.key));
         self.repository.route(object, &target).await.map(Some)
     }
 
-    async fn probe_rate_limit(&self) -> Result<(), Error> {
+    async fn probe_rate_limit(&self) -> Result<()> {
         self.repository.ask_once(&self.first_target()).await
     }
 
-    async fn commit(&self) -> Result<Option<String>, Error> {
+    async fn commit(&self) -> Result<Option<String>> {
         Ok(Some(self.pinned().await?.id.clone()))
     }
 }

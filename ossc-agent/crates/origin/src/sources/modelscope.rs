@@ -18,7 +18,7 @@ use crate::session::Session;
 use super::hub::{self, expand, url};
 use crate::config::{ClientCache, Config, Kind};
 use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
-use crate::error::Error;
+use crate::error::Result;
 use crate::http_source::HttpSource;
 use crate::location::{Location, Parsed};
 use crate::provider::Provider;
@@ -164,7 +164,7 @@ struct Entry {
     committed_date: Option<u64>,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let mut repository = Repository::open(config, HEADERS, observer)?;
     repository.session.routes.is_mutable = true;
     Ok(Source::Http(Box::new(ModelScope {
@@ -187,7 +187,7 @@ impl HttpSource for ModelScope {
         &self.repository.session
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let response = self.repository.get(&(self.target("repo/files") + "&Recursive=True"), &[]).await?;
         let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
         *lock(&self.last_commits) =
@@ -200,12 +200,12 @@ impl HttpSource for ModelScope {
         lock(&self.last_commits).clone()
     }
 
-    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>, Error> {
+    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         let target = format!("{}&FilePath={}", self.target("repo"), uri::component(&object.key));
         self.repository.route(object, &target).await.map(Some)
     }
 
-    async fn probe_rate_limit(&self) -> Result<(), Error> {
+    async fn probe_rate_limit(&self) -> Result<()> {
         self.repository.ask_once(&self.target("repo/files")).await
     }
 

@@ -8,7 +8,7 @@ use hyper::Method;
 use super::page;
 use super::signer::AzureSigner;
 use crate::config::Config;
-use crate::error::Error;
+use crate::error::Result;
 use crate::http_source::{Ask, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
@@ -25,7 +25,7 @@ use ossc_http::uri;
 #[derive(Debug)]
 struct Container(Session);
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let name = config.bucket.split('@').next().unwrap_or_default();
     let mut endpoint = config.plain_endpoint()?;
     endpoint.base = format!("{}/{name}", uri::path(&endpoint.base));
@@ -39,11 +39,11 @@ impl HttpSource for Container {
         &self.0
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         listing::list(self, filter).await
     }
 
-    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object> {
         Ok(self.stat(&object.key).await?.object)
     }
 }
@@ -51,7 +51,7 @@ impl HttpSource for Container {
 impl Bucket for Container {
     const PAGING: Paging = Paging::Encoded;
 
-    async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
+    async fn stat(&self, key: &str) -> Result<ListedObject> {
         let response = self.0.request(Method::HEAD, key, &[], &[]).await?;
         let header = |name| response.header(name).unwrap_or_default();
         let mut found = head::parse(&self.0, key, &response)?;
@@ -59,7 +59,7 @@ impl Bucket for Container {
         Ok(found)
     }
 
-    async fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> Result<Page, Error> {
+    async fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> Result<Page> {
         let mut query = vec![("restype", "container"), ("comp", "list"), ("include", "metadata")];
         query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
         if let Some(Cursor::Token(marker)) = cursor {

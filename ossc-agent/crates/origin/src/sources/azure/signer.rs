@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use super::url::is_sas;
 use crate::clock::format_time;
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::session::{Headers, Signer};
 use crate::sign::{Header, Request, mac};
 use ossc_http::uri;
@@ -30,7 +30,7 @@ const VALIDITY: Duration = Duration::from_secs(20 * 60);
 pub(super) struct AzureSigner(pub(super) String);
 
 impl AzureSigner {
-    fn create_sas(&self, keys: &Credentials, now: SystemTime) -> Result<String, Error> {
+    fn create_sas(&self, keys: &Credentials, now: SystemTime) -> Result<String> {
         let key = STANDARD.decode(keys.access_key_secret.expose()).map(Zeroizing::new);
         let key = key.map_err(|_| Error::Signing {
             reason: "the key of the storage account is not base64: copy it again",
@@ -56,17 +56,12 @@ impl Signer for AzureSigner {
         _: Option<&str>,
         keys: &Credentials,
         _: SystemTime,
-    ) -> Result<Vec<Header>, Error> {
+    ) -> Result<Vec<Header>> {
         let token = keys.bearer_token().filter(|token| !is_sas(token));
         Ok(Vec::from_iter(token.map(|_| keys.authorization())))
     }
 
-    fn sign_target(
-        &self,
-        target: &str,
-        keys: Option<&Credentials>,
-        now: SystemTime,
-    ) -> Result<String, Error> {
+    fn sign_target(&self, target: &str, keys: Option<&Credentials>, now: SystemTime) -> Result<String> {
         // The path of a container has no slash at its end.
         let target = target.replace("/?", "?");
         let sas = match keys.map(|keys| (keys, keys.bearer_token())) {

@@ -4,7 +4,7 @@
 
 use std::time::SystemTime;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http_source::{OBJECT_TYPE_HEADER, SYMLINK};
 use crate::list::listed::ListedObject;
 use crate::response::parse_etag;
@@ -26,7 +26,7 @@ pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
 }
 
 /// The object that a response describes, without a digest. For a symbolic link: its target.
-pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject, Error> {
+pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject> {
     let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
     if response.header("etag").is_none()
         && response.header("content-type").is_some_and(|kind| kind.starts_with("text/html"))

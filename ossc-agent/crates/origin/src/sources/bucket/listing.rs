@@ -6,7 +6,7 @@ use futures_util::{StreamExt as _, stream};
 use hyper::Method;
 
 use super::page::{Cursor, Page, Paging, parse};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http_source::HttpSource;
 use crate::list::choose::{Selection, is_weight, select_some};
 use crate::list::listed::ListedObject;
@@ -26,19 +26,15 @@ pub(crate) trait Bucket: HttpSource {
     const PAGING: Paging;
 
     /// Metadata of one object, with its digest. For a symbolic link: those of its target.
-    fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send;
+    fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send;
 
     /// The same as the first request to the store.
-    fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send {
+    fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send {
         self.stat(key)
     }
 
     /// One page of the objects below a prefix; by default that of ListObjectsV2.
-    fn page(
-        &self,
-        prefix: &str,
-        cursor: Option<&Cursor>,
-    ) -> impl Future<Output = Result<Page, Error>> + Send {
+    fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> impl Future<Output = Result<Page>> + Send {
         async move {
             let (session, mut query) = (self.session(), vec![("max-keys", MAX_KEYS)]);
             query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
@@ -59,7 +55,7 @@ pub(crate) trait Bucket: HttpSource {
 
 /// The objects at the prefix. Without a trailing slash, it is one object or a folder. An empty object beside a folder of the same
 /// name is the folder's marker.
-pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection, Error> {
+pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let prefix = session.prefix.as_str();
     if prefix.is_empty() || prefix.ends_with('/') {
@@ -111,7 +107,7 @@ pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedO
     page.objects.into_iter().find(|one| one.object.key == key)
 }
 
-async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection, Error> {
+async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let listed = list_all_pages(bucket, prefix).await?;
     let (chosen, excluded) =
@@ -120,7 +116,7 @@ async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter)
 }
 
 /// All objects below a prefix, in key order.
-async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<ListedObject>, Error> {
+async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<ListedObject>> {
     let refuse = |reason: String| bucket.session().bad_listing(prefix, &reason);
     let is_plain = B::PAGING == Paging::Plain;
     let mut objects: Vec<ListedObject> = Vec::new();
@@ -161,10 +157,7 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 
 /// Gives symbolic links the size and version of their targets, and detects which archived objects of S3 are restored,
 /// because its listing does not say it. A link without a readable target is left out, unless it is a weight file.
-async fn resolve_symlinks<B: Bucket>(
-    bucket: &B,
-    listed: Vec<ListedObject>,
-) -> Result<Vec<ListedObject>, Error> {
+async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
     let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
     let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };

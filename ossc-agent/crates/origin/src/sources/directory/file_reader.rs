@@ -15,7 +15,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::listing::Directory;
 use super::thread_pool::JobHandle;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use ossc_base::{ByteRange, Object};
 use ossc_http::buffer_pool::PooledBuffer;
 use ossc_http::piece_buffer::PieceBuffer;
@@ -46,7 +46,7 @@ impl Directory {
         object: &Object,
         range: ByteRange,
         info: RequestInfo<'_>,
-    ) -> Result<(FileReader, ObservedRequest), Error> {
+    ) -> Result<(FileReader, ObservedRequest)> {
         let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.observer.start(info));
         let open = move || {
             let file = directory.access.open(&directory.path_of(&key)?)?;
@@ -74,7 +74,7 @@ impl Directory {
 
 impl FileReader {
     /// Fills an empty buffer with the first of the range's `remaining` bytes, and returns their number. Cancel safe.
-    pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize, Error> {
+    pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize> {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
             let (file, range) = (file.clone(), ByteRange::new(*end - remaining, *end));

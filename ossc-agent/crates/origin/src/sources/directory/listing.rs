@@ -17,7 +17,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
 use crate::config::Config;
-use crate::error::{Error, sanitize_for_log};
+use crate::error::{Error, Result, sanitize_for_log};
 use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -80,7 +80,7 @@ impl Directory {
         sanitize_for_log(&format!("file://{}/{key}", self.bucket))
     }
 
-    pub(crate) async fn list(self: &Arc<Self>, filter: &ObjectFilter) -> Result<Selection, Error> {
+    pub(crate) async fn list(self: &Arc<Self>, filter: &ObjectFilter) -> Result<Selection> {
         let (directory, prefix) = (self.clone(), &self.prefix);
         let mut observed = self.observer.start(RequestInfo::control(Operation::List, prefix, 1));
         let walked = self.pool.spawn(move || directory.walk()).wait(self.timeout).await;
@@ -91,7 +91,7 @@ impl Directory {
         walked.select(self, filter)
     }
 
-    pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object, Error> {
+    pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object> {
         let (directory, key) = (self.clone(), object.key.clone());
         let stat = move || {
             let path = directory.path_of(&key)?;
@@ -353,7 +353,7 @@ impl Walked {
         });
     }
 
-    fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
+    fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
         let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
         let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {

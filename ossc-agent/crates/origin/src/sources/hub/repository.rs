@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::formats::split_off_copies;
 use crate::config::Config;
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -51,7 +51,7 @@ impl Signer for HubHeaders {
         _: Option<&str>,
         keys: &Credentials,
         _: SystemTime,
-    ) -> Result<Vec<Header>, Error> {
+    ) -> Result<Vec<Header>> {
         let token = keys.access_key_secret.expose();
         let cookie = self.cookie.map(|name| ("cookie", format!("{name}={token}").into()));
         Ok([keys.authorization()].into_iter().chain(cookie).collect())
@@ -59,11 +59,7 @@ impl Signer for HubHeaders {
 }
 
 impl Repository {
-    pub(crate) fn open(
-        config: &Config,
-        headers: HubHeaders,
-        observer: Arc<RequestObserver>,
-    ) -> Result<Self, Error> {
+    pub(crate) fn open(config: &Config, headers: HubHeaders, observer: Arc<RequestObserver>) -> Result<Self> {
         let Config { bucket: name, region, .. } = config;
         let is_part = |part: &str| is_host_name(part) && part.len() <= 96;
         if config.is_hub() && (name.split('/').count() > 2 || !name.split('/').all(is_part)) {
@@ -99,11 +95,7 @@ impl Repository {
     }
 
     /// Sends a GET, and follows its redirects, such as those for former names. Only those of a registry may lead to another server.
-    pub(crate) async fn get(
-        &self,
-        target: &str,
-        headers: &[(&'static str, &str)],
-    ) -> Result<Response, Error> {
+    pub(crate) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Result<Response> {
         let mut route = self.at_hub(target);
         for _ in 0..=MAX_REDIRECTS {
             let response = self.ask(Method::GET, "", &route, headers).await?;
@@ -129,20 +121,20 @@ impl Repository {
         key: &str,
         route: &Route,
         headers: &[(&'static str, &str)],
-    ) -> Result<Response, Error> {
+    ) -> Result<Response> {
         let region = self.headers.region.zip(self.session.endpoint.region());
         let headers = &[headers, region.as_slice()].concat();
         self.session.send(&ControlRequest { method, key, query: &[], headers, route: Some(route) }).await
     }
 
     /// Sends a GET once.
-    pub(crate) async fn ask_once(&self, target: &str) -> Result<(), Error> {
+    pub(crate) async fn ask_once(&self, target: &str) -> Result<()> {
         let request = ControlRequest { route: Some(&self.at_hub(target)), ..Default::default() };
         self.session.attempt(&request, 1, &mut AuthRecovery::default()).await.map(drop)
     }
 
     /// The model among all files: those at the prefix, which is a folder or a file. Without patterns, a hub gives one format of the weights.
-    pub(crate) fn select(&self, mut files: Vec<Object>, filter: &ObjectFilter) -> Result<Selection, Error> {
+    pub(crate) fn select(&self, mut files: Vec<Object>, filter: &ObjectFilter) -> Result<Selection> {
         let prefix = self.session.prefix.as_str();
         let is_folder = prefix.is_empty() || prefix.ends_with('/');
         let is_below = |rest: &str| is_folder || rest.is_empty() || rest.starts_with('/');

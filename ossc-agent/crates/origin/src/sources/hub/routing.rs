@@ -10,7 +10,7 @@ use hyper::Method;
 use sha2::{Digest as _, Sha256};
 
 use super::repository::Repository;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 
@@ -24,7 +24,7 @@ const MIN_STORED_BYTES: u64 = 1 << 20;
 
 impl Repository {
     /// Where to request the file that has this path and query at the hub.
-    pub(crate) async fn route(self: &Arc<Self>, object: &Object, target: &str) -> Result<Arc<Route>, Error> {
+    pub(crate) async fn route(self: &Arc<Self>, object: &Object, target: &str) -> Result<Arc<Route>> {
         let file = self.session.routes.of(&object.key);
         if let Some(route) = file.get() {
             return Ok(route);
@@ -51,7 +51,7 @@ impl Repository {
 
     /// Asks the hub where a file is, and follows redirects as huggingface_hub does: with the token to the hub itself, and
     /// to no other server before the bytes are requested. Small files are mostly at the hub.
-    async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route, Error> {
+    async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
             return self.pin_contents(&url, object, &route).await.and(Ok(route));
@@ -79,7 +79,7 @@ impl Repository {
 
     /// Reads a small file of a branch, and compares its contents with the SHA-256 of the listing: the branch may have got
     /// another version since. From then on, the file has to keep the ETag of this response.
-    async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<(), Error> {
+    async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
         let Some(pin) = &self.session.routes.of(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
         let listed = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256);
@@ -95,7 +95,7 @@ impl Repository {
     }
 
     /// Compares size and id of a file with those of the listing, where the hub's response has them.
-    fn check_version(url: &str, response: &Response, object: &Object) -> Result<(), Error> {
+    fn check_version(url: &str, response: &Response, object: &Object) -> Result<()> {
         let found = response.any_header(&["x-linked-etag", "etag"]).map(|etag| etag.trim_start_matches("W/"));
         // Mirrors may have ids of another kind.
         let found =

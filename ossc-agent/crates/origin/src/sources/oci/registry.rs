@@ -19,7 +19,7 @@ use super::tar::TarIndex;
 use crate::config::Config;
 use crate::credentials::cache::CredentialCache;
 use crate::credentials::source::CredentialSource;
-use crate::error::{Error, sanitize_for_log};
+use crate::error::{Error, Result, sanitize_for_log};
 use crate::http_source::{Archive, HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::patterns::ObjectFilter;
@@ -54,7 +54,7 @@ struct Contents {
     archives: HashMap<String, Arc<Archive>>,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
     let session = &mut repository.session;
     if session.proxy.is_some() {
@@ -81,7 +81,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 
 impl Registry {
     /// A manifest and its digest.
-    async fn manifest(&self, reference: &str) -> Result<(Manifest, String), Error> {
+    async fn manifest(&self, reference: &str) -> Result<(Manifest, String)> {
         let target = format!("{}/manifests/{reference}", self.path);
         let response = self.repository.get(&target, &[("accept", MEDIA_TYPES)]).await?;
         let expected = sha256(reference).or_else(|| sha256(response.header("docker-content-digest")?));
@@ -98,11 +98,7 @@ impl Registry {
     }
 
     /// The files of a layer, and how to check those that have no digest.
-    async fn files(
-        &self,
-        layer: Layer,
-        created: SystemTime,
-    ) -> Result<(Vec<Object>, Option<Archive>), Error> {
+    async fn files(&self, layer: Layer, created: SystemTime) -> Result<(Vec<Object>, Option<Archive>)> {
         let object = |name: &str, size, id: &str, digest| {
             let name = name.strip_prefix("./").unwrap_or(name);
             let checked =
@@ -130,7 +126,7 @@ impl Registry {
     }
 
     /// The headers of a tar layer. They may have changed on the way, so each error allows another try.
-    async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex, Error> {
+    async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
         let (target, blob) = (self.session().object_url(""), format!("{}/blobs/sha256:{digest}", self.path));
         let invalid = |reason: &str| {
             Error::protocol(&target, format!("layer sha256:{digest}: {}", sanitize_for_log(reason)))
@@ -156,7 +152,7 @@ impl Registry {
         Ok(index)
     }
 
-    async fn read_contents(&self) -> Result<Contents, Error> {
+    async fn read_contents(&self) -> Result<Contents> {
         let (mut manifest, version) = self.manifest(&self.reference).await?;
         if let Some(digest) = manifest.in_index() {
             manifest = self.manifest(&format!("sha256:{digest}")).await?.0;
@@ -181,7 +177,7 @@ impl Registry {
         }
     }
 
-    async fn contents(&self) -> Result<&Contents, Error> {
+    async fn contents(&self) -> Result<&Contents> {
         let mut retry = RetryState::default();
         loop {
             match self.contents.get_or_try_init(|| self.read_contents()).await {
@@ -201,7 +197,7 @@ impl HttpSource for Registry {
         &self.repository.session
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         self.repository.select(self.contents().await?.files.clone(), filter)
     }
 
@@ -220,13 +216,13 @@ impl HttpSource for Registry {
     }
 
     /// No HEAD asks for the address of a blob, because public ECR refuses that (github.com/distribution/distribution/issues/4383).
-    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>, Error> {
+    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
         let file = self.session().routes.of(&object.key);
         Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))
     }
 
-    async fn commit(&self) -> Result<Option<String>, Error> {
+    async fn commit(&self) -> Result<Option<String>> {
         Ok(Some(self.contents().await?.version.clone()))
     }
 }

@@ -14,7 +14,7 @@ use super::endpoint::{advice_on_setting, resolve};
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, ServiceError};
+use crate::error::{Result, ServiceError};
 use crate::http_source::{Ask, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
@@ -51,7 +51,7 @@ struct LocationConstraint {
     region: String,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
     Ok(Source::Http(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?, signer })))
@@ -68,7 +68,7 @@ impl Signer for OssSigner {
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
-    ) -> Result<Vec<Header>, Error> {
+    ) -> Result<Vec<Header>> {
         match region.filter(|_| !self.is_v1) {
             Some(region) => v4::sign(&v4::OSS, request, region, credentials, now),
             None => v1::sign(request, credentials, now),
@@ -94,7 +94,7 @@ impl HttpSource for OssBucket {
         &self.session
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         listing::list(self, filter).await
     }
 
@@ -106,7 +106,7 @@ impl HttpSource for OssBucket {
         !needs_region || !is_signed.await || discover_region(session).await
     }
 
-    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object> {
         Ok(self.stat(&object.key).await?.object)
     }
 
@@ -118,7 +118,7 @@ impl HttpSource for OssBucket {
 impl Bucket for OssBucket {
     const PAGING: Paging = Paging::Encoded;
 
-    async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
+    async fn stat(&self, key: &str) -> Result<ListedObject> {
         let mut found = self.stat_itself(key).await?;
         if found.is_symlink {
             found.object.digest = self.digest_of_target(&found.object).await;
@@ -128,7 +128,7 @@ impl Bucket for OssBucket {
 }
 
 impl OssBucket {
-    async fn stat_itself(&self, key: &str) -> Result<ListedObject, Error> {
+    async fn stat_itself(&self, key: &str) -> Result<ListedObject> {
         let response = self.session.request(Method::HEAD, key, &[], &[]).await?;
         let mut found = head::parse(&self.session, key, &response)?;
         found.object.digest = crc64_xz(&|name| response.header(name));

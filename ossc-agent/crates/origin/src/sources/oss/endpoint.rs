@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use super::codes::PROVIDER;
 use super::domain::{self, AliyunEndpoint};
 use crate::endpoint::{AddressingStyle, Endpoint};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::sources::bucket::check_name;
 use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;
@@ -27,7 +27,7 @@ pub(crate) fn resolve(
     bucket: &str,
     style: Option<AddressingStyle>,
     region: Option<&str>,
-) -> Result<Endpoint, Error> {
+) -> Result<Endpoint> {
     check_bucket(bucket).map_err(|reason| Error::setting("bucket", bucket, reason))?;
     let mut authority =
         parse_endpoint(text, bucket).map_err(|reason| Error::setting("endpoint", text, reason))?;
@@ -75,7 +75,7 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
 }
 
 /// The id of a region that the user has given. OSS's own endpoints need the exact id, other servers may have any names.
-fn parse_region(text: &str, is_official: bool) -> Result<String, Error> {
+fn parse_region(text: &str, is_official: bool) -> Result<String> {
     let city = is_official.then(|| domain::region_of_city(text)).flatten();
     match city.or_else(|| domain::region_id(text)) {
         Some(id) => Ok(id),

@@ -14,7 +14,7 @@ use super::stores::DEFAULT_REGION;
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, REGION_HEADER};
+use crate::error::{Error, REGION_HEADER, Result};
 use crate::http_source::{Ask, HeaderLookup, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
@@ -45,7 +45,7 @@ struct S3Bucket {
     parts: PartRequests,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     at(
         resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?,
         config,
@@ -54,11 +54,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 }
 
 /// The bucket at a resolved endpoint.
-pub(crate) fn at(
-    endpoint: Endpoint,
-    config: &Config,
-    observer: Arc<RequestObserver>,
-) -> Result<Source, Error> {
+pub(crate) fn at(endpoint: Endpoint, config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
     let session = Arc::new(session);
@@ -80,7 +76,7 @@ impl Signer for S3Signer {
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
-    ) -> Result<Vec<Header>, Error> {
+    ) -> Result<Vec<Header>> {
         match credentials.bearer_token() {
             Some(_) => Ok(vec![credentials.authorization()]),
             None => v4::sign(&v4::S3, request, region.unwrap_or(DEFAULT_REGION), credentials, now),
@@ -94,7 +90,7 @@ impl HttpSource for S3Bucket {
         &self.session
     }
 
-    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         listing::list(self, filter).await
     }
 
@@ -102,7 +98,7 @@ impl HttpSource for S3Bucket {
         self.session.endpoint.region().is_some() || discover_region(&self.session).await
     }
 
-    async fn head(&self, object: &Object, ask: Ask) -> Result<Object, Error> {
+    async fn head(&self, object: &Object, ask: Ask) -> Result<Object> {
         Ok(self.describe(&object.key, ask).await?.object)
     }
 
@@ -134,11 +130,11 @@ impl HttpSource for S3Bucket {
 impl Bucket for S3Bucket {
     const PAGING: Paging = Paging::Plain;
 
-    async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
+    async fn stat(&self, key: &str) -> Result<ListedObject> {
         self.describe(key, Ask::FirstAndLast).await
     }
 
-    async fn first_stat(&self, key: &str) -> Result<ListedObject, Error> {
+    async fn first_stat(&self, key: &str) -> Result<ListedObject> {
         let found = self.stat(key).await;
         if !has_status(&found, &[400, 403]) {
             return found;
@@ -151,7 +147,7 @@ impl Bucket for S3Bucket {
 
 impl S3Bucket {
     /// Sends a HEAD, and more of them for the parts of a composite checksum.
-    async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject, Error> {
+    async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject> {
         let headers = self.get_headers(true);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
         if !headers.is_empty() && has_status(&response, &[400]) {
@@ -177,7 +173,7 @@ impl S3Bucket {
     }
 }
 
-fn has_status<T>(result: &Result<T, Error>, statuses: &[u16]) -> bool {
+fn has_status<T>(result: &Result<T>, statuses: &[u16]) -> bool {
     result.as_ref().err().and_then(Error::service).is_some_and(|error| statuses.contains(&error.status))
 }
 

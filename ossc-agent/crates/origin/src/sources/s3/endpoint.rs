@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::stores::{DEFAULT_REGION, Store};
 use crate::aws_domains::{aws_domain, strip_aws_domain};
 use crate::endpoint::{AddressingStyle, Endpoint};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::sources::bucket::check_name;
 use crate::sources::oss::domain::region_id;
 use ossc_http::address::is_host_name;
@@ -23,7 +23,7 @@ pub(crate) fn resolve(
     bucket: &str,
     style: Option<AddressingStyle>,
     region: Option<&str>,
-) -> Result<Endpoint, Error> {
+) -> Result<Endpoint> {
     check_bucket(bucket).map_err(|reason| Error::setting("bucket", bucket, reason))?;
     if let Some(region) = region.filter(|region| !is_host_name(region)) {
         return Err(Error::setting("region", region, "write the id of the region, such as eu-west-1"));
