@@ -73,7 +73,6 @@ impl Exit {
     }
 
     /// The number the shell sees.
-    #[must_use]
     pub fn code(self) -> u8 {
         self.0
     }

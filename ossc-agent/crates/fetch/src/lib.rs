@@ -190,7 +190,6 @@ impl Fetcher {
     }
 
     /// Current progress of the load. Cheap; takes the queue's lock.
-    #[must_use]
     pub fn progress(&self) -> Progress {
         let files = self.shared.model.files();
         Progress {
@@ -203,21 +202,18 @@ impl Fetcher {
     }
 
     /// A number that grows while bytes arrive or are hashed, and why the latest request failed.
-    #[must_use]
     pub fn activity(&self) -> (u64, LastFailure) {
         let steps = self.shared.total_progress() + self.shared.hashers.hashed_blocks();
         (steps, self.shared.last_failure.with(|last| last.clone()))
     }
 
     /// The error of the first write that has failed. The fetcher tries such blocks again and again.
-    #[must_use]
     pub fn write_error(&self) -> Option<std::io::Error> {
         self.shared.write_error.get().map(|errno| (*errno).into())
     }
 
     /// Started and queued blocks of each priority, the most urgent first. Holds the queue's lock while it counts the
     /// requested blocks: less than a millisecond for each thousand.
-    #[must_use]
     pub fn priority_stats(&self) -> Vec<PriorityStats> {
         self.shared.queue.priority_stats()
     }
@@ -229,7 +225,6 @@ impl Fetcher {
     }
 
     /// State of each file.
-    #[must_use]
     pub fn file_states(&self) -> Vec<FileState> {
         let states = self.shared.queue.file_states().into_iter().zip(self.shared.model.files());
         states.map(|(state, file)| if file.is_complete() { FileState::Complete } else { state }).collect()
@@ -250,13 +245,11 @@ impl Fetcher {
     }
 
     /// Numbers of complete and evicted files.
-    #[must_use]
     pub fn file_counts(&self) -> FileCounts {
         FileCounts::of(&self.file_states())
     }
 
     /// Connections to the object store, in total and for each NIC.
-    #[must_use]
     pub fn connection_stats(&self) -> ConnectionStats {
         let (active, max) = self.shared.connections.active_and_max();
         ConnectionStats { active, max, nics: self.shared.nics.stats() }

@@ -46,7 +46,6 @@ impl HiddenReaders {
     }
 
     /// What to do about it.
-    #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
             Self::NoCapability => "grant CAP_SYS_PTRACE, so that single reads wait instead",

@@ -63,7 +63,6 @@ impl ControlSocket {
     }
 
     /// Its name in the state directory.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         self.name
     }

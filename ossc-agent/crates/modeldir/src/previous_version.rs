@@ -245,7 +245,6 @@ pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
 
 impl ModelFiles {
     /// Whether a rollback would have a version to return to. That of a hub's cache is not kept here.
-    #[must_use]
     pub fn has_previous_version(&self) -> bool {
         available(&self.directories).is_some()
     }

@@ -53,7 +53,6 @@ impl LogFile {
     }
 
     /// Path of the file.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

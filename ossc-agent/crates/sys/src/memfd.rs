@@ -45,7 +45,6 @@ impl SharedMemory {
     }
 
     /// Number of words.
-    #[must_use]
     pub fn words(&self) -> usize {
         self.memory.len() / WORD_BYTES
     }

@@ -180,7 +180,6 @@ impl ServiceError {
     }
 
     /// Whether the proxy answered instead of the store.
-    #[must_use]
     pub fn is_from_proxy(&self) -> bool {
         self.proxy.is_some()
     }
@@ -198,7 +197,6 @@ impl ServiceError {
     }
 
     /// Whether the store does not accept the access key or its signature.
-    #[must_use]
     pub fn is_about_keys(&self) -> bool {
         ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken", "AuthenticationFailed"]
             .contains(&self.code.as_str())

@@ -75,7 +75,6 @@ pub struct Remote {
 
 impl Remote {
     /// The address.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -98,7 +97,6 @@ impl Remote {
     }
 
     /// Whether the address has left a request unanswered, on any connection, and has answered none since.
-    #[must_use]
     pub fn is_silent(&self) -> bool {
         matches!(self.outcomes.get(self.address), Some((Outcome::Silent, _)))
     }
