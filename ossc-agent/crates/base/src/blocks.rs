@@ -150,12 +150,6 @@ pub struct Extent {
     pub blocks: Range<u32>,
 }
 
-impl fmt::Display for Extent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "file {} blocks {}..{}", self.file.0, self.blocks.start, self.blocks.end)
-    }
-}
-
 /// Bytes `start..end` of a file; `end` is not part of it. Never has `end < start`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ByteRange {

@@ -37,7 +37,6 @@ mod worker;
 mod worker_threads;
 mod write_slots;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -67,12 +66,6 @@ use ossc_peer::Peers;
 pub struct Fetcher {
     shared: Arc<FetchContext>,
     threads: Arc<WorkerThreads>,
-}
-
-impl fmt::Debug for Fetcher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fetcher").field("progress", &self.progress()).finish_non_exhaustive()
-    }
 }
 
 impl Fetcher {

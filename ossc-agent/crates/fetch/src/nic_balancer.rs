@@ -31,7 +31,7 @@ pub(super) struct NicBalancer {
     epoch: Instant,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct NicState {
     /// Active connections through this NIC.
     connections: u32,
@@ -41,7 +41,7 @@ struct NicState {
 }
 
 /// Bytes received through a NIC.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct RxCounter {
     bytes: AtomicU64,
     /// Nanoseconds from the epoch to the last byte received; 0 if there was none.
@@ -49,7 +49,6 @@ struct RxCounter {
 }
 
 /// Bytes received through each NIC up to a point in time; empty if there is only one NIC.
-#[derive(Debug)]
 pub(super) struct RxSnapshot(Vec<u64>);
 
 /// How a request through a NIC failed.

@@ -46,7 +46,7 @@ impl Part {
 }
 
 /// How the bytes of a read are fetched before the rest of their blocks.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(super) struct PartPolicy {
     /// Most bytes of a part.
     pub(super) part_bytes: u64,
@@ -80,7 +80,6 @@ impl PartPolicy {
 }
 
 /// A block with parts. The sets of slices have one bit for each.
-#[derive(Debug)]
 struct SplitBlock {
     file: FileId,
     block: BlockIndex,
@@ -103,7 +102,7 @@ struct SplitBlock {
 }
 
 /// All blocks with parts, in the order of their first readers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
     /// Bytes of the budget for hedging that are used.

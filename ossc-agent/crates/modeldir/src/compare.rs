@@ -37,7 +37,6 @@ const MIN_RECORDED_FILE: u64 = 1 << 20;
 const MAX_OPEN_FILES: usize = 256;
 
 /// A file that only its checksum can identify.
-#[derive(Debug)]
 pub(super) struct UnidentifiedFile {
     pub(super) name: ObjectPath,
     /// The listed object with this name, if there is one.
@@ -49,7 +48,6 @@ pub(super) struct UnidentifiedFile {
 }
 
 /// Result of comparing a file.
-#[derive(Debug)]
 pub(super) enum CompareOutcome {
     /// It is the listed object.
     ListedObject(Box<ReadyRecord>),

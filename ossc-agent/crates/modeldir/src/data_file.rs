@@ -100,7 +100,6 @@ struct DiskState {
 }
 
 /// Arguments of [`File::new`], which does not access the disk itself.
-#[derive(Debug)]
 pub(super) struct Parts {
     pub(super) id: FileId,
     pub(super) object: Object,

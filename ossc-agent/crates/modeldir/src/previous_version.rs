@@ -28,7 +28,7 @@ use ossc_sys::{file, procfs};
 const PREVIOUS: &str = "files.old";
 
 /// A file of the previous version, as it is stored.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct PreviousFile {
     name: String,
     key: String,

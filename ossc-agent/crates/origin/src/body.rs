@@ -63,7 +63,7 @@ pub struct Body<'a> {
 }
 
 /// Measures the rate of the body. Only time spent waiting for the network counts, not the consumer's.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct MinRateCheck {
     bytes: u64,
     waited: Duration,

@@ -46,7 +46,6 @@ pub(super) enum Listener {
 }
 
 /// State of the status server.
-#[derive(Debug)]
 pub struct ServerState {
     /// Status of the load.
     pub view: Arc<StatusCollector>,

@@ -26,7 +26,6 @@ const SEARCH_LIMIT: Duration = Duration::from_secs(60);
 const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
 
 /// Locks the incomplete files of a load.
-#[derive(Debug)]
 pub(super) struct FileLock {
     model_dir: PathBuf,
     group: OwnedFd,
@@ -37,7 +36,7 @@ pub(super) struct FileLock {
     status: LockState,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct LockedFiles {
     /// `None` without incomplete files, and if the kernel refuses the lock.
     lock: Option<KernelLock>,

@@ -62,7 +62,7 @@ pub struct ServiceError {
 }
 
 /// The parts of a response that describe an error, from `http` or from the data path.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) provider: &'static Provider,
     pub(crate) status: u16,
@@ -113,7 +113,7 @@ impl<'a> ErrorResponse<'a> {
 }
 
 /// The error document. All fields may be missing.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ErrorDocument {
     code: String,

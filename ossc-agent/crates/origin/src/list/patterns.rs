@@ -82,7 +82,6 @@ struct GlobList {
 }
 
 /// Which patterns have matched a name.
-#[derive(Debug)]
 pub(crate) struct MatchedPatterns {
     include: Vec<bool>,
     exclude: Vec<bool>,

@@ -22,7 +22,6 @@ use ossc_http::uri;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// What differs between the signatures of two protocols.
-#[derive(Debug)]
 pub(crate) struct Scheme<'a> {
     pub(super) algorithm: &'static str,
     /// Prefix of the secret in the derivation of the key.
@@ -73,7 +72,6 @@ pub(crate) fn sts(payload_hash: &str) -> Scheme<'_> {
 }
 
 /// Credential scope: the day, region and service that a signature is valid for.
-#[derive(Debug)]
 pub(super) struct Scope<'a> {
     scheme: &'a Scheme<'a>,
     /// `YYYYMMDDTHHMMSSZ`.

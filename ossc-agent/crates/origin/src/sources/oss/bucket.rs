@@ -44,7 +44,7 @@ struct OssBucket {
 }
 
 /// The response of GetBucketLocation, with a region such as `oss-cn-hangzhou`.
-#[derive(Debug, Deserialize)]
+#[derive(Deserialize)]
 #[serde(rename = "LocationConstraint")]
 struct LocationConstraint {
     #[serde(rename = "$text", default)]
