@@ -6,7 +6,6 @@ use ossc_origin::Hub;
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct HubCache {
     /// The hub.
     pub hub: Hub,

@@ -182,21 +182,6 @@ pub(crate) fn has_firmware_entry(name: &str, value: &str) -> bool {
 }
 
 #[cfg(test)]
-impl Variables for Vec<(&str, &str)> {
-    fn get_raw(&self, name: &str) -> Option<&str> {
-        self.iter().rev().find(|(known, _)| *known == name).map(|(_, value)| *value)
-    }
-
-    fn get(&self, name: &str) -> Option<&str> {
-        self.get_raw(name).filter(|value| !value.is_empty())
-    }
-
-    fn path(&self, _: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
-        Ok(given.to_owned())
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use ossc_http::authority::Authority;

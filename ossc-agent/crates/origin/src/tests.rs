@@ -20,12 +20,28 @@ pub(super) mod server;
 mod stores;
 mod tls;
 
+use std::path::{Path, PathBuf};
+
 use super::*;
 use ossc_base::{ETag, Object};
 
 const BUCKET: &str = "examplebucket";
 const KEY: &str = "models/a b.gguf";
 const ETAG: &str = "\"5B3C1A2E053D763E1B002CC607C5A0FE-26\"";
+
+impl Variables for Vec<(&str, &str)> {
+    fn get_raw(&self, name: &str) -> Option<&str> {
+        self.iter().rev().find(|(known, _)| *known == name).map(|(_, value)| *value)
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.get_raw(name).filter(|value| !value.is_empty())
+    }
+
+    fn path(&self, _: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
+        Ok(given.to_owned())
+    }
+}
 
 fn config(endpoint: &str, prefix: &str) -> Config {
     Config {

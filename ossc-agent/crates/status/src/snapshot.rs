@@ -362,7 +362,6 @@ pub struct FileStatus {
     pub blocks: String,
 }
 
-#[expect(clippy::cast_precision_loss, reason = "an approximate speed is enough")]
 pub(super) fn as_f64(bytes: u64) -> f64 {
     bytes as f64
 }

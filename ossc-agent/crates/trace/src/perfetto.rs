@@ -114,7 +114,6 @@ impl FormatWriter for Perfetto {
 }
 
 /// Nanoseconds as the microseconds with a fraction that the format counts in.
-#[expect(clippy::cast_precision_loss, reason = "exact to the nanosecond for three months")]
 fn microseconds(ns: u64) -> f64 {
     ns as f64 / 1000.0
 }
