@@ -9,6 +9,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/magic.h>
 #include <pthread.h>
 #include <sched.h>
 #include <stdarg.h>
@@ -21,6 +22,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/vfs.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -137,6 +139,15 @@ int open64(const char *path, int flags, ...)
             limit * pages / 2);
     lseek(file, 0, SEEK_SET);
     return file;
+}
+
+/* A tmpfs stands for the model's disk, so that the real one has no part in a result. */
+int fstatfs64(int file, struct statfs64 *about)
+{
+    int status = syscall(SYS_fstatfs, file, about);
+    if (!status && about->f_type == TMPFS_MAGIC && setting("LARGE_WRITE") > 0)
+        about->f_type = EXT4_SUPER_MAGIC;
+    return status;
 }
 
 int fanotify_mark(int group, unsigned flags, uint64_t mask, int directory, const char *path)

@@ -26,7 +26,7 @@ const MAX_LINK_RATE: u64 = 250_000_000;
 const METHOD: &str = "\
 ## Method
 
-- **One effect.** The engine's own files are in the page cache with their bytecode, its caches are those of an earlier start, and `run` has `--no-warm`.
+- **One effect.** The engine's own files are in memory with their bytecode, its caches are those of an earlier start, and `run` has `--no-warm`.
 - **The model** is GPT-2 in one file, in the S3 dialect of the test server, which answers after 30 ms. Its `config.json` names no data type, so
   [vLLM reads the header early](../reference/readers.md#programs-that-only-read).
 - **The link** needs as long for the weights as the engine did, in one start before the rounds, until it mapped them. That is where a start during the

@@ -9,6 +9,8 @@ use jiff::Timestamp;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::agent_log::Event;
+use crate::bench::memory::MemoryReserve;
+use crate::bench::mount::{Mount, TMPFS_OPTIONS};
 use crate::bench::reader::Done;
 use crate::bench::{PREFIX, Workload, compile};
 use crate::cmd::{self, ChildGuard};
@@ -123,6 +125,9 @@ impl Model {
     pub(super) fn load(&self, case: Case, options: &str, scratch: &Path) -> Result<Outcome> {
         let (folder, workload) = (tempfile::tempdir_in(scratch)?, case.workload());
         let (work, rate) = (folder.path(), case.gigabits * 125_000_000 / SCALE);
+        // A tmpfs has no FAN_PRE_ACCESS.
+        let has_tmpfs = case.program != Program::HeldAtMmap;
+        let _mount = has_tmpfs.then(|| Mount::tmpfs(work.to_owned(), TMPFS_OPTIONS)).transpose()?;
         let mut store = Settings {
             synthetic: workload.objects(),
             dialect: if case.program == Program::HubDownload { Dialect::HuggingFace } else { Dialect::Oss },
@@ -146,6 +151,8 @@ impl Model {
         }
         let commands: Result<Vec<_>> =
             (1..=case.nodes).map(|node| self.command(case, options, node, &server, work)).collect();
+        let nodes = u64::from(case.nodes);
+        let _memory = MemoryReserve::with_margin(workload.bytes() * nodes, rate * nodes / 4)?;
         let (began, log) =
             (Timestamp::now(), File::options().create(true).append(true).open(work.join("log"))?);
         let spawn = |mut command: Command| {

@@ -127,12 +127,15 @@ impl Host {
             tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in("/var/tmp")?;
         let at = |name: &str| scratch.path().join(name);
         let mounts = [
-            Mount::read_only(at("vllm"), &vllm)?,
+            // A kernel with proactive reclaim would evict these files from the page cache between two starts.
+            Mount::tmpfs(at("vllm"), "mode=755")?,
             Mount::read_only(at("llama"), &llama)?,
             Mount::overlay(at("overlay"), &at("layers"))?,
             // A killed vLLM leaves files there.
             Mount::tmpfs("/dev/shm".into(), "mode=1777")?,
         ];
+        cmd::run_quietly(Command::new("cp").arg("-aT").arg(&vllm).arg(at("vllm")))?;
+        cmd::run_quietly(Command::new("mount").args(["-o", "remount,ro"]).arg(at("vllm")))?;
         fs::create_dir(at("bin"))?;
         fs::copy(agent.unwrap_or(&agent::release_build()), at("bin/ossc-agent"))?;
         fs::copy(s5cmd, at("bin/s5cmd"))?;
