@@ -58,10 +58,10 @@ const NEED_THE_RELEASE_AGENT: [&str; 4] = [
     "recovery::restart::restart_fails_no_reader_and_refetches_nothing",
     "recovery::resume::after_a_stop_only_what_is_missing_is_fetched",
 ];
-/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those of readers, updates, recovery, stores and
-/// peers stay, because they guard against wrong bytes and lost data.
-const TOO_SLOW_FOR_CI: &str = "test(/_slow$/) & not test(/^run::preload::/) \
-     & test(/^(run|order|network|helm)::|::simulat(ion|ed_cluster)::|ten_thousand_files|pip_installs/)";
+/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those stay that guard against wrong bytes and
+/// lost data.
+const TOO_SLOW_FOR_CI: &str =
+    "test(/_slow$/) & not test(/^(readers|recovery|updates|store|run::preload|tests::model)::/)";
 /// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
 const THREADS: usize = 3;
 
@@ -94,11 +94,18 @@ pub(crate) fn test(args: &Args) -> Result<()> {
 fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     let exclusions = runner.exclusions();
     let prepare = || {
+        // The lint compares the eBPF object with a hash of its sources, which takes no nightly Rust.
+        if args.ci {
+            return setup::tests()
+                .and_then(|()| setup::deny())
+                .and_then(|_| setup::python_linters())
+                .map(drop);
+        }
         setup::setup()?;
         if args.all {
             setup::machines()?;
         }
-        ebpf::check().and_then(|()| if args.ci { Ok(()) } else { build::tests(exclusions) })
+        ebpf::check().and_then(|()| build::tests(exclusions))
     };
     let build_agent = || if args.ci { build::tests(exclusions) } else { build::build() };
     // Neither downloads nor the last crates of a build use all processors. The second build has something to do only if this

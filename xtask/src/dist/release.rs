@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{arch, cmd, setup};
+use crate::{arch, cmd, ebpf, setup};
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
@@ -31,6 +31,8 @@ pub(crate) fn release(args: &Args) -> Result<()> {
     let (owner, _) = name.split_once('/').context("--repository must be OWNER/NAME")?;
     cmd::require_root("release")?;
     arch::ALL[1..].iter().copied().try_for_each(setup::cross_compiler)?;
+    setup::ebpf()?;
+    ebpf::check()?;
     super::dist(&super::Args { install_test: false, again: false, sbom: false })?;
 
     // `dist` has emptied this folder, so the manifest list has no image of an earlier run.
