@@ -587,7 +587,9 @@ impl Drop for Lease {
 
 /// Why a load cannot be completed.
 pub(super) fn refusal(status: &Snapshot) -> Option<String> {
-    status.refused.first().map(|file| format!("{} cannot be fetched: {}", file.name, file.why))
+    // It precedes the cause, which the node's annotation cuts.
+    let remedy = "if the source has changed, delete the pod and create it again";
+    status.refused.first().map(|file| format!("{} cannot be fetched ({remedy}): {}", file.name, file.why))
 }
 
 /// The disk of a folder, or the memory.
