@@ -66,10 +66,9 @@ fn is_static(command: &[OsString]) -> Option<bool> {
     let name = command_line::split_wrappers(&words).1.first()?;
     let path = ossc_sys::process::find_program(name.as_ref(), &folders.unwrap_or_default(), "".as_ref())?;
     File::open(path).ok()?.read_at(&mut head, 0).ok()?;
-    Some(
-        head.starts_with(b"\x7fELF")
-            && !head[64..].chunks(56).any(|header| header.starts_with(&[3, 0, 0, 0])),
-    )
+    // `e_phnum` counts them.
+    let mut headers = head[64..].chunks(56).take(head[56].into());
+    Some(head.starts_with(b"\x7fELF") && !headers.any(|header| header.starts_with(&[3, 0, 0, 0])))
 }
 
 fn may_be_shared(model_dir: &Path) -> bool {
@@ -98,4 +97,21 @@ fn install(folder: &Path) -> io::Result<PathBuf> {
         ossc_sys::file::replace(&path, write)?;
     }
     eaccess(&path, AccessFlags::X_OK).map(|()| path).map_err(|_| io::Error::other("it is mounted noexec"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_behind_the_program_headers_name_no_interpreter() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, mut bytes) = (folder.path().join("program"), [&b"\x7fELF"[..], &[0; 200]].concat());
+        bytes[64 + 56] = 3;
+        for (headers, expected) in [(1, true), (2, false)] {
+            bytes[56] = headers;
+            fs::write(&path, &bytes).and(fs::set_permissions(&path, Permissions::from_mode(0o755))).unwrap();
+            assert_eq!(is_static(&[path.clone().into()]), Some(expected));
+        }
+    }
 }
