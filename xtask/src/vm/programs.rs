@@ -37,8 +37,8 @@ const PACKAGES: [&str; 15] = [
 ];
 /// Python packages of the checks, from the list of the demo.
 const PYTHON_PACKAGES: [&str; 2] = ["numpy", "safetensors"];
-/// Mount points that no package contains.
-const MOUNT_POINTS: [&str; 7] = ["dev", "proc", "root", "run", "sys", "tmp", "var/tmp"];
+/// Mount points and other folders that no package contains.
+const FOLDERS: [&str; 8] = ["dev", "etc/ssl/certs", "proc", "root", "run", "sys", "tmp", "var/tmp"];
 /// File in a root file system with the names of its packages.
 const INSTALLED: &str = "packages";
 /// Folder of the compiled programs in a root file system for another architecture.
@@ -139,11 +139,14 @@ fn unpack(arch: Arch, root: &Path) -> Result<()> {
     let scratch = tempfile::tempdir_in(&cache)
         .with_context(|| format!("cannot create a folder in {}", cache.display()))?;
     let folder = scratch.path().join("root");
-    for name in MOUNT_POINTS {
+    for name in FOLDERS {
         fs::create_dir_all(folder.join(name))?;
     }
     Archive::open(RELEASE, arch)?.unpack_all(&PACKAGES, &folder)?;
     setup::wheels_for(arch, PYTHON, &PYTHON_PACKAGES, &folder.join("usr/lib/python3/dist-packages"))?;
+    // Only the installation of a package makes this file. A registry is asked over https first.
+    let authorities = "etc/ssl/certs/ca-certificates.crt";
+    fs::copy(Path::new("/").join(authorities), folder.join(authorities)).context(authorities)?;
     fs::write(folder.join(INSTALLED), PACKAGES.join(" "))?;
     fs::rename(&folder, root).with_context(|| format!("cannot create {}", root.display()))
 }
