@@ -1,7 +1,7 @@
 //! State that all connections of a load share, and the phases of their shutdown.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -58,8 +58,8 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
-    /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
-    pub(super) bytes_arrived: AtomicU64,
+    /// The written slices of each block that is not ready, one bit for each, so that a hedge or a retry counts once.
+    pub(super) arrived: Lock<HashMap<(FileId, BlockIndex), u128>>,
     pub(super) checksums: Checksums,
     pub(super) hashers: Hashers,
     pub(super) rate_limiter: RateLimiter,
@@ -136,7 +136,7 @@ impl FetchContext {
             max_origin_reads: by_rate,
             block_buffers: Semaphore::new(BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
-            bytes_arrived: AtomicU64::new(0),
+            arrived: Lock::default(),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, now),
             origin_rate_limiter: RateLimiter::new(config.origin_max_rate, now),
             phase: watch::Sender::new(ShutdownPhase::Running),
@@ -192,6 +192,7 @@ impl FetchContext {
 
     /// Called when `ModelFiles` has committed a block. Lets its readers continue, and the digest of the file catch up.
     pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
+        self.arrived.with(|blocks| blocks.remove(&(file.id(), block)));
         let flow = self.queue.block_ready(file.id(), block, source);
         self.release_readers_of_parts(file);
         if file.needs_hashing() {

@@ -38,7 +38,6 @@ mod worker_threads;
 mod write_slots;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
@@ -57,7 +56,7 @@ use self::error::Cause;
 use self::retry::RetryPolicy;
 use self::worker::Connector;
 use self::worker_threads::WorkerThreads;
-use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Priority};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
 
@@ -188,7 +187,11 @@ impl Fetcher {
         Progress {
             bytes_total: files.iter().map(|file| file.size()).sum(),
             bytes_ready: files.iter().map(|file| file.ready().bytes()).sum(),
-            bytes_arrived: self.shared.bytes_arrived.load(Ordering::Relaxed),
+            bytes_in_flight: self.shared.arrived.with(|blocks| {
+                // A request may go on after its hedge has completed the block.
+                blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
+                blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
+            }),
             counts: self.shared.queue.counts(),
             waiting_readers: self.shared.queue.waiting_readers(),
         }

@@ -109,9 +109,8 @@ pub struct Progress {
     pub bytes_total: u64,
     /// Bytes of ready blocks, which readers get without waiting.
     pub bytes_ready: u64,
-    /// Bytes that the store has sent in this run, also those of blocks that are not ready yet. Blocks that could not be written
-    /// do not count.
-    pub bytes_arrived: u64,
+    /// Bytes that are written, of blocks that are not ready yet.
+    pub bytes_in_flight: u64,
     /// Totals of this run.
     pub counts: FetchStats,
     /// Demands that are not answered yet: system calls of held readers.

@@ -5,12 +5,10 @@
 
 mod slow_requests;
 
-use std::cell::Cell;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -97,8 +95,6 @@ pub(super) struct Transfer<'a> {
     generation: u32,
     /// Checksum of the first block of `remaining`, up to `position`.
     crc64: Crc64,
-    /// Bytes that the store has sent for that block.
-    uncommitted: Cell<u64>,
     /// Bytes of the current body that the rate limits have allowed and that have not arrived yet.
     allowed: usize,
     /// How long the last request waited for its response; zero if none came.
@@ -131,7 +127,6 @@ impl<'a> Transfer<'a> {
             end: range.end(),
             generation: file.generation(),
             crc64: Crc64::new(file.object().polynomial),
-            uncommitted: Cell::new(0),
             allowed: 0,
             latency: Duration::ZERO,
             stalls: 0,
@@ -247,12 +242,14 @@ impl<'a> Transfer<'a> {
         body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
         while self.position < self.end {
+            let start = self.position;
             let is_direct = matches!(sender, Sender::Origin(_) | Sender::Peer(PeerBlock { held: None, .. }));
             if is_direct && body.is_plain() && self.file.takes_from_sockets() {
                 self.receive_into_file(body, &mut sender).await?;
             } else {
                 self.receive_chunk(body, &mut sender).await?;
             }
+            self.record_arrival(start);
             if let Sender::Part(_) = sender {
                 continue;
             }
@@ -276,12 +273,19 @@ impl<'a> Transfer<'a> {
         Ok(AfterBlock::Continue)
     }
 
+    /// Records the slices that the bytes from `start` on have filled.
+    fn record_arrival(&self, start: u64) {
+        let filled = ByteRange::new(start, start.max(self.position - self.position % Layout::SLICE_BYTES));
+        let slices = self.layout.slices_of(self.block(), filled);
+        self.shared
+            .arrived
+            .with(|blocks| *blocks.entry((self.file.id(), self.block())).or_default() |= slices);
+    }
+
     /// Counts received bytes for the NIC of a request.
     fn count_bytes(&self, sender: &Sender<'_>, bytes: usize) {
         if let Sender::Origin(request) = sender {
             let now = Instant::now();
-            self.shared.bytes_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
-            self.uncommitted.update(|before| before + bytes as u64);
             self.shared.nics.on_bytes(request.nic, bytes as u64, now);
             request.meter.on_bytes(bytes as u64, now);
             if let Some(peers) = &self.shared.peers {
@@ -393,7 +397,6 @@ impl<'a> Transfer<'a> {
             shared.block_ready(self.file, self.block(), BlockState::Origin);
         }
         self.position += count;
-        shared.bytes_arrived.fetch_add(count, Ordering::Relaxed);
         if request.is_measured {
             request.meter.on_bytes(count, Instant::now());
             shared.stall_detector.record_progress();
@@ -491,7 +494,6 @@ impl<'a> Transfer<'a> {
             return AfterBlock::Break;
         }
         self.crc64 = Crc64::new(self.file.object().polynomial);
-        self.uncommitted.set(0);
         self.remaining.blocks.start += 1;
         let source = if let Sender::Peer(_) = sender { BlockState::Peer } else { BlockState::Origin };
         self.shared.block_ready(self.file, block, source)
@@ -513,7 +515,7 @@ impl<'a> Transfer<'a> {
                 };
                 let errno = errno.map_or(Errno::EIO, Errno::from_raw);
                 shared.write_error.get_or_init(|| errno);
-                shared.bytes_arrived.fetch_sub(self.uncommitted.get(), Ordering::Relaxed);
+                shared.arrived.with(|blocks| blocks.remove(&(self.file.id(), self.block())));
                 if errno == Errno::ENOSPC {
                     shared.disk_full.notify_one();
                 }

@@ -136,10 +136,9 @@ impl PendingFiles {
 
     /// Whether bytes of an incomplete file have arrived. On a slow link they may all belong to blocks in flight.
     fn is_within_file(&self, fetcher: &Fetcher) -> bool {
-        let Progress { bytes_ready, bytes_arrived, counts, .. } = fetcher.progress();
+        let Progress { bytes_ready, bytes_in_flight, .. } = fetcher.progress();
         let complete = self.model.files().iter().filter(|file| file.is_complete());
-        bytes_ready > complete.map(|file| file.size()).sum()
-            || bytes_arrived > counts.bytes_fetched.saturating_sub(counts.bytes_from_peers)
+        bytes_ready > complete.map(|file| file.size()).sum() || bytes_in_flight > 0
     }
 
     /// [`Self::give_up_if_idle`], and returns why the load cannot continue.

@@ -27,7 +27,7 @@ pub struct LoadProgress {
     pub fetched: u64,
     /// Bytes read from the copy on a disk.
     pub copied: u64,
-    /// Bytes from the store in blocks that are not ready yet. On a slow link, the first blocks take a minute.
+    /// Bytes of blocks that are not ready yet. On a slow link, the first blocks take a minute.
     pub in_flight: u64,
     /// Files of the model.
     pub files: FileCounts,
@@ -39,10 +39,9 @@ impl LoadProgress {
     /// The progress of a fetcher, while `held` readers wait.
     #[must_use]
     pub fn of(fetcher: &Fetcher, held: u64) -> Self {
-        let Progress { bytes_ready: ready, bytes_total: total, bytes_arrived, counts, .. } =
+        let Progress { bytes_ready: ready, bytes_total: total, bytes_in_flight: in_flight, counts, .. } =
             fetcher.progress();
         let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
-        let in_flight = bytes_arrived.saturating_sub(fetched.saturating_sub(counts.bytes_from_peers));
         Self { ready, total, fetched, copied, in_flight, files: fetcher.file_counts(), held }
     }
 
@@ -51,7 +50,7 @@ impl LoadProgress {
         self.fetched.saturating_add(self.copied).saturating_add(self.in_flight)
     }
 
-    /// Bytes of the model that this machine has. Bytes that arrive twice count twice.
+    /// Bytes of the model that this machine has.
     fn present(&self) -> u64 {
         self.ready.saturating_add(self.in_flight).min(self.total)
     }

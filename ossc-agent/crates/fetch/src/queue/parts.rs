@@ -91,7 +91,8 @@ impl Queue {
                         state.scheduler.pending(file, block.0..block.0 + 1) > 0
                             && peers.try_hedge((file, block), u64::from(slices) * Layout::SLICE_BYTES)
                     }
-                    None => state.scheduler.is_in_flight(file, block),
+                    // A hedge for a whole file would skip no byte of the running request.
+                    None => range.len() < layout.size() && state.scheduler.is_in_flight(file, block),
                 };
                 if is_claimed || policy.may_hedge && is_hedged() {
                     state.parts.request(

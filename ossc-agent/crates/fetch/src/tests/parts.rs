@@ -73,6 +73,42 @@ fn bytes_of_a_running_request_are_hedged_and_a_wrong_hedge_does_not_stay() {
 }
 
 #[test]
+fn the_progress_counts_hedged_bytes_once() {
+    let (release, held) = hold();
+    let origin = Origin::new(1 << 20, move |request| match request.range.len() {
+        LARGE => held.clone(),
+        _ => Reply::default(),
+    });
+    let load = start(64, 2, origin);
+    load.fetcher.start_background();
+    load.origin.await_requests(2);
+    assert_eq!(load.demand(0, LARGE - 2 * SLICE, LARGE).recv().unwrap(), Ok(()));
+    let fetcher = load.fetcher.clone();
+    assert!(fetcher.progress().bytes_in_flight >= SLICE);
+    release.send(true).unwrap();
+    complete(load, 2);
+    assert_eq!(fetcher.progress().bytes_in_flight, 0);
+}
+
+#[test]
+fn a_wait_for_a_whole_small_file_is_not_hedged() {
+    let (release, held) = hold();
+    let origin = Origin::new(1 << 20, move |request| match request.number {
+        0 => held.clone(),
+        _ => Reply::default(),
+    });
+    let load = start(64, 1, origin);
+    load.fetcher.start_background();
+    load.origin.await_requests(1);
+    let reader = load.demand(0, 0, LARGE - 5);
+    // Hedges go out in order, so that of this later read would follow those of the file.
+    assert_eq!(load.demand(0, LARGE - 9, LARGE - 5).recv().unwrap(), Ok(()));
+    release.send(true).unwrap();
+    assert_eq!(reader.recv().unwrap(), Ok(()));
+    assert_eq!(complete(load, 1).len(), 2);
+}
+
+#[test]
 fn a_spare_connection_serves_a_reader_while_all_others_are_busy() {
     let (_release, held) = hold();
     let origin = Origin::new(1 << 20, move |request| match request.range.len() {
