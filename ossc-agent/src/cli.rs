@@ -131,6 +131,7 @@ pub fn command() -> clap::Command {
 #[must_use]
 pub fn run() -> Exit {
     signatures::hide();
+    exit::exit_at_thread_limit();
     ossc_sys::nss::disable_nss_modules();
     ossc_sys::process::reserve_fd_table();
     if let Err(source) = ossc_sys::signals::unblock() {

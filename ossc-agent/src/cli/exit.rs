@@ -32,6 +32,21 @@ Exit status:
   N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started;
      run: 126 if it exists but cannot be executed";
 
+/// Ends the process when tokio gets no thread. It reports that by a panic of one task, for which a load would wait forever.
+#[expect(clippy::exit, reason = "a panic hook cannot return an error; the stored state survives any exit")]
+pub(super) fn exit_at_thread_limit() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic.payload_as_str().is_some_and(|text| text.starts_with("OS can't spawn worker thread")) {
+            print_error(
+                "cannot start a thread; raise the limits on threads (ulimit -u, pids.max), or lower --threads",
+            );
+            std::process::exit(Exit::INTERNAL.0.into());
+        }
+        default(panic);
+    }));
+}
+
 /// How the process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit(u8);

@@ -6,6 +6,7 @@
 //! partial blocks. If a task panics, the others continue, and the panic is logged. Readers of the blocks that it was
 //! fetching stay held and never see wrong bytes.
 
+use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -45,9 +46,11 @@ impl WorkerThreads {
             Self { shared: Arc::clone(shared), handles: ThreadHandles { handles: Vec::new(), ended }.into() };
         for number in 0..threads + u32::from(!shared.connections.reserved().is_empty()) {
             let fail = |source| StartError { number, source };
-            let runtime = ossc_sys::wait::event_loop().map_err(fail)?;
+            // If the thread cannot start, a drop within the caller's runtime would panic.
+            let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop().map_err(fail)?);
             let (shared, connector, alive) = (Arc::clone(shared), Arc::clone(connector), alive.clone());
             let run = move || {
+                let runtime = ManuallyDrop::into_inner(runtime);
                 let tasks = LocalSet::new();
                 // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.
                 let supervisor = tasks.spawn_local(supervise(shared, connector, number, threads, alive));

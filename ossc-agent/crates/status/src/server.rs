@@ -8,6 +8,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::net::UnixListener;
@@ -64,9 +65,11 @@ impl Server {
                 "cannot create the status socket; `ossc-agent status` cannot reach this agent"
             );
         });
-        let runtime = ossc_sys::wait::event_loop()?;
+        // If the thread cannot start, a drop within the caller's runtime would panic.
+        let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
         let (alive, ended) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
+            let runtime = ManuallyDrop::into_inner(runtime);
             let serve = serve(Arc::new(state), socket.ok(), port);
             let outcome = runtime.block_on(async {
                 tokio::select! { outcome = serve => outcome, _ = ended => Ok(()) }

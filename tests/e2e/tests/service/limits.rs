@@ -99,3 +99,23 @@ fn ten_thousand_files_are_loaded_slow() -> anyhow::Result<()> {
     agent.terminate()?.expect_status(exit::OK)?;
     site.verify_files()
 }
+
+#[test]
+fn a_download_with_any_limit_on_threads_completes_or_names_the_limit() -> anyhow::Result<()> {
+    let site = TestNode::on_disk(Scratch::directory()?, Config::default(), shards(4, MIB))?;
+    // The limit counts the threads of a real user, and does not apply to root's capabilities.
+    let user = format!("--ruid={}", 100_000 + std::process::id());
+    for limit in 2..40 {
+        let download = site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+        let nproc = format!("--nproc={limit}");
+        let wrapper = ["setpriv", &user, "--bounding-set=-all", "prlimit", &nproc];
+        let ended = download.option("--threads", "2").wrapped_by(wrapper).run()?;
+        if ended.expect_status(exit::OK).is_ok() {
+            ensure!(limit > 4, "{limit} threads were enough");
+            return site.verify_files();
+        }
+        let log = ended.log_text();
+        ensure!(log.contains("thread") && !log.contains("panicked"), "{limit}: {log}");
+    }
+    anyhow::bail!("no limit was high enough")
+}
