@@ -175,6 +175,7 @@ impl Launch {
             Err(
                 error @ Error::Load(
                     LoadError::Origin(_)
+                    | LoadError::ModelDir(ossc_modeldir::Error::NoSpace { .. })
                     | LoadError::ListingTimeout { .. }
                     | LoadError::IncompleteUpdate { .. },
                 ),

@@ -18,7 +18,7 @@ use ossc_sys::memory;
 const LARGE: u64 = 16 << 30;
 /// About so many files on a disk take 100 Gbit/s together (docs/bench/large.md).
 const FILES_FOR_LINK: u64 = 8;
-const IN_MEMORY: &str = "as root, --in-memory keeps the model in memory instead";
+const IN_MEMORY: &str = "if the link is faster than that, load into a tmpfs, as --in-memory does for root";
 
 /// What was found, and what helps.
 pub type Bottleneck = (String, &'static str);

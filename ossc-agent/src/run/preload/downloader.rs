@@ -17,6 +17,7 @@ use ossc_base::{Object, error_chain};
 use ossc_config::Config;
 use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::{Listing, Load};
+use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_sys::{procfs, unix_socket};
 
 pub(super) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
@@ -53,8 +54,12 @@ pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
         let Some((server, _)) = downloader.serving else {
             let report = match result {
                 // A second listing would double the time until the error.
-                Err(error @ Error::Load(LoadError::Origin(_))) => return Err(error),
-                Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => Report::Busy,
+                Err(
+                    error @ Error::Load(
+                        LoadError::Origin(_) | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }),
+                    ),
+                ) => return Err(error),
+                Err(Error::Load(LoadError::ModelDir(Busy { .. }))) => Report::Busy,
                 Err(error) => Report::Declined(error_chain(&error)),
                 Ok(_) => Report::Declined(downloader.obstacle.unwrap_or(UPDATE.to_owned())),
             };

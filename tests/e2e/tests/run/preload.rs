@@ -313,3 +313,20 @@ fn seeded_kills_of_any_process_give_no_wrong_byte_slow() -> anyhow::Result<()> {
     machine.wait_until_idle()?;
     machine.site.verify_files()
 }
+
+#[test]
+fn a_full_disk_is_reported_once_and_no_download_is_announced() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    machine
+        .site
+        .origin()
+        .server()
+        .put(&format!("{PREFIX}huge.bin"), Object::synthetic(1, 1 << 30).without_crc64());
+    for start in [machine.run(), machine.run_as_root()] {
+        let ended = start.arg("--ld-preload=on").command(["true"]).run()?;
+        let log = ended.log_text();
+        ended.expect_status(exit::LOCAL)?;
+        ensure!(log.matches("not enough space").count() == 1 && !log.contains("downloading"), "{log}");
+    }
+    Ok(())
+}
