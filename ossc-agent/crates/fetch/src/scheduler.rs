@@ -9,7 +9,7 @@
 //!   A stream, which is a reader of a file from its start on, counts as a reader of the whole file.
 //! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
 //!   in the order in which they were given.
-//! - Background: all other blocks, files in order. The next file begins when all blocks of the one before are handed out.
+//! - Background: all other blocks, files in order, and one file for each thread at a time.
 //!
 //! At each priority, requests spill over to the next files while the first one is saturated.
 //!
@@ -159,8 +159,8 @@ impl BlockScheduler {
     }
 
     /// The missing blocks of each file, in the order of the background. A reader that maps whole files maps the next one soon.
-    /// Without such a reader, odd and even threads begin with different files, because two threads never saturate a file, but
-    /// still wait for each other. Without a `thread`, the files are in their own order, which all peers follow.
+    /// Without such a reader, each thread begins with a file of its own, or else with the longest, so that files are written and
+    /// hashed side by side. Without a `thread`, the files are in their own order, which all peers follow.
     fn background(&self, thread: Option<usize>, now: Instant) -> impl Iterator<Item = Extent> + Clone {
         let (first, end) = (self.first_missing_file, self.files.len());
         let next = thread.and(self.last_whole_file).map_or(first, |last| last.max(first));
@@ -169,10 +169,13 @@ impl BlockScheduler {
             let rest = Extent { file: id, blocks: file.first_missing()..file.layout().block_count() };
             self.is_available(&rest, now, Priority::Background).then_some(rest)
         });
-        let parity =
-            thread.filter(|_| self.threads > 1 && self.last_whole_file.is_none()).map(|thread| thread % 2);
-        let own = files.clone().take(2).filter(move |it| Some(it.file.index() % 2) == parity);
-        own.chain(files)
+        let threads = self.threads as usize;
+        let own = thread.filter(|_| self.last_whole_file.is_none()).and_then(|thread| {
+            let first = Vec::from_iter(files.clone().take(threads));
+            let own = first.iter().find(|it| it.file.index() % threads == thread);
+            own.or_else(|| first.iter().max_by_key(|it| it.blocks.len())).cloned()
+        });
+        own.into_iter().chain(files)
     }
 
     fn is_available(&self, request: &Extent, now: Instant, priority: Priority) -> bool {
@@ -203,14 +206,14 @@ impl BlockScheduler {
         // Peers may lack the last blocks of the first files, and a later one then gets their requests.
         let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
         if requests.clone().take(watched).all(|it| has_room(&it))
-            || self.ranges.iter().any(|it| self.is_available(it, now, Demand))
+            || thread.is_some() && self.ranges.iter().any(|it| self.is_available(it, now, Demand))
         {
             return Vec::new();
         }
         let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
         // Saturated files share what these leave. It would otherwise all queue for the first one.
-        next.extend(background().filter(|it| !has_room(it)).take(count));
+        next.extend(background().filter(|it| thread.is_some() && !has_room(it)).take(count));
         next.sort_by_key(|it @ (request, priority)| {
             let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
             (!has_room(it), *priority as usize, long.map(|file| Reverse(file.missing())))
@@ -246,22 +249,23 @@ impl BlockScheduler {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
-        let spilled = now
-            .into_iter()
-            .flat_map(|now| self.spillover(None, now))
-            .find_map(|(request, _)| picker.choose(&mut missing_of(&self.files, &request).take(MAX_SCANNED)));
+        let spillover = now.map(|now| self.spillover(None, now)).unwrap_or_default();
+        let choose = |(request, _): &(Extent, _)| {
+            picker.choose(&mut missing_of(&self.files, request).take(MAX_SCANNED))
+        };
         let claimed = || {
-            let demanded = [&self.ranges, &self.whole_files].into_iter().flatten();
+            let demanded = self.ranges.iter().chain(self.whole_files.iter().filter(|_| spillover.is_empty()));
             let demanded = demanded.filter(|request| {
                 now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
             });
             let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
             picker.claim(&mut blocks)
         };
-        let ((file, block), priority) = match spilled {
-            Some(at) => (at, Priority::Planned),
-            None if let Some(at) = claimed() => (at, Priority::Demand),
-            None => (self.choose_planned(now, picker)?, Priority::Planned),
+        let ((file, block), priority) = match claimed() {
+            Some(at) => (at, Priority::Demand),
+            None if spillover.is_empty() => (self.choose_planned(now, picker)?, Priority::Planned),
+            // A saturated file gets nothing, because its blocks would keep the few slots for peers while they queue.
+            None => (spillover.iter().find_map(choose)?, Priority::Planned),
         };
         self.claim_block(file, block).then_some((Extent { file, blocks: block.0..block.0 + 1 }, priority))
     }

@@ -22,7 +22,7 @@ const SHORT_READ: u64 = 16 << 10;
 const SAME_MOMENT: Duration = Duration::from_millis(200);
 /// Writers that keep a file busy although chunks arrive in bursts.
 pub(super) const MAX_WRITERS: u32 = 8;
-/// Blocks that the window loses for each one that ends with more writers than that. It gains one if none is left to follow the next.
+/// Fewest blocks that the window loses for each one that ends with more writers than that. It gains one if none is left to follow the next.
 const WINDOW_DECREASE: f64 = 0.25;
 
 impl BlockState {
@@ -138,14 +138,15 @@ impl FileBlocks {
 
     /// Adapts the window to the other `writers` that the file has at the end of a block.
     pub(super) fn adapt_window(&mut self, writers: u32) {
-        let change = match writers {
-            0 | 1 => 1.0,
-            2..=MAX_WRITERS => 0.0,
-            _ => -WINDOW_DECREASE,
+        let (in_flight, most) = (f64::from(self.pending - self.missing), f64::from(MAX_WRITERS));
+        let window = match writers {
+            0 | 1 => self.window + 1.0,
+            2..=MAX_WRITERS => self.window,
+            // The surplus writers are gone after one round of blocks.
+            _ => self.window.min(in_flight) - WINDOW_DECREASE.max((f64::from(writers) - most) / in_flight),
         };
         // A window that is not used proves nothing (RFC 7661), and would give the next awaited file all connections at once.
-        self.window = (self.window + change)
-            .clamp(MAX_WRITERS.into(), f64::from(self.pending - self.missing) * 2.0 + f64::from(MAX_WRITERS));
+        self.window = window.clamp(most, in_flight * 2.0 + most);
     }
 
     fn is_paused(&self) -> bool {

@@ -221,6 +221,15 @@ fn two_threads_fill_different_files_while_there_are_enough() {
     assert_eq!([next(0), next(1), next(0)], [Some((1, 2)), Some((1, 3)), None]);
 }
 
+#[test]
+fn many_threads_share_the_files_evenly_while_no_reader_waits() {
+    let mut scheduler = new_scheduler(1, &[9, 0, 9, 9]).with_spillover(Arc::default(), 64);
+    scheduler.start_background();
+    let files =
+        [0, 2, 3, 6, 7, 8].map(|thread| scheduler.next(BLOCK, thread, Instant::now()).unwrap().0.file.0);
+    assert_eq!(files, [0, 2, 3, 3, 2, 0]);
+}
+
 /// Takes the first block that it gets, as peers do that have all.
 struct FirstBlock;
 
@@ -255,14 +264,19 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
         let finish = |scheduler: &mut BlockScheduler, block| {
             scheduler.block_ready(FileId(0), BlockIndex(block), BlockState::Origin)
         };
-        expect(&mut scheduler, &[0], "no file is saturated");
+        expect(&mut scheduler, &[0; 20], "no file is saturated");
         let mut writers = Vec::new();
-        for _ in 0..=MAX_WRITERS {
+        for _ in 0..20 {
             writers.push(slots.acquire(FileId(0), false).await);
         }
         finish(&mut scheduler, 0);
-        expect(&mut scheduler, &[0; 11], "the window has room");
+        expect(&mut scheduler, &[0], "the window has room");
         expect(&mut scheduler, &[3, 2, 2, 1, 2], "of the next three files the short one, then the longest");
+        assert_eq!(
+            scheduler.next_shared(Some(now), &OnlyFiles(0..1)),
+            None,
+            "a saturated file takes no free slot"
+        );
         finish(&mut scheduler, 1);
         expect(&mut scheduler, &[1], "the window shrinks with a queue");
         writers.clear();
@@ -270,13 +284,15 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
         expect(&mut scheduler, &[0, 0, 2], "it grows without one");
         scheduler.request(FileId(0), 30..31, Priority::Demand);
         expect(&mut scheduler, &[0, 1], "a single read does not spill over");
+        scheduler.request(FileId(5), 30..31, Priority::Demand);
+        assert_eq!(scheduler.next_shared(Some(now), &OnlyFiles(0..1)), None, "nor does it end the spillover");
     }
 }
 
-/// Peers that have all files but the first.
-struct LaterFiles;
+/// Peers that have only these files.
+struct OnlyFiles(Range<u32>);
 
-impl BlockPicker for LaterFiles {
+impl BlockPicker for OnlyFiles {
     fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
         self.choose(blocks)
     }
@@ -285,7 +301,7 @@ impl BlockPicker for LaterFiles {
         &self,
         mut blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>,
     ) -> Option<(FileId, BlockIndex)> {
-        (&mut blocks).find(|(file, _)| file.0 > 0)
+        (&mut blocks).find(|(file, _)| self.0.contains(&file.0))
     }
 }
 
@@ -296,14 +312,14 @@ async fn requests_to_peers_spill_over_from_a_later_file() {
         let (slots, now) = (Arc::new(WriteSlots::new(3, 6)), Some(Instant::now()));
         let mut scheduler = new_scheduler(1, &[missing, 40, 40]).with_spillover(Arc::clone(&slots), 6);
         scheduler.start_background();
-        scheduler.next_shared(now, &LaterFiles).unwrap();
+        scheduler.next_shared(now, &OnlyFiles(1..3)).unwrap();
         let mut writers = Vec::new();
         for _ in 0..=MAX_WRITERS {
             writers.push(slots.acquire(FileId(1), false).await);
         }
         scheduler.block_ready(FileId(1), BlockIndex(0), BlockState::Peer);
-        let files = [(); 13].map(|()| scheduler.next_shared(now, &LaterFiles).unwrap().0.file.0);
-        assert_eq!(files[10..], [1, 2, 2], "{missing}: {files:?}");
+        let files = [(); 11].map(|()| scheduler.next_shared(now, &OnlyFiles(1..3)).unwrap().0.file.0);
+        assert_eq!(files[8..], [1, 2, 2], "{missing}: {files:?}");
     }
 }
 
