@@ -98,7 +98,7 @@ pub(crate) struct Args {
     /// transformers-recorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
-    /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order or vllm; writes
+    /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order, vllm or users; writes
     /// docs/bench/overlap.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     overlap: bool,

@@ -49,6 +49,9 @@ const fn row(name: &'static str, way: Way, user: User, is_on_overlay: bool) -> R
 
 const GATE: Row = row("`run` as root", Way::Run, User::Root, false);
 const USER: Row = row("`run` as an ordinary user", Way::Run, User::Ordinary, false);
+const USER_ON_OVERLAY: Row = row("`run` as an ordinary user, on overlayfs", Way::Run, User::Ordinary, true);
+const NO_CAPABILITIES: Row =
+    row("`run` as root without capabilities", Way::Run, User::RootWithoutCapabilities, false);
 const CONTAINER: Row =
     row("`run` as root without capabilities, on overlayfs", Way::Run, User::RootWithoutCapabilities, true);
 const PRESENT: Row = row("the model is already there", Way::Present, User::Ordinary, false);
@@ -56,15 +59,7 @@ const S5CMD: Row = row("`s5cmd`, then the engine", Way::S5cmd, User::Ordinary, f
 const STREAMER: Row =
     row("`vllm serve s3://...`, with run:ai's streamer", Way::Streamer, User::Ordinary, false);
 
-const ALL_USERS: &[Row] = &[
-    GATE,
-    USER,
-    row("`run` as an ordinary user, on overlayfs", Way::Run, User::Ordinary, true),
-    row("`run` as root without capabilities", Way::Run, User::RootWithoutCapabilities, false),
-    CONTAINER,
-    PRESENT,
-    S5CMD,
-];
+const ALL_USERS: &[Row] = &[GATE, USER, USER_ON_OVERLAY, NO_CAPABILITIES, CONTAINER, PRESENT, S5CMD];
 /// A second load follows a first one of its user.
 const ORDERS: &[Row] = &[
     row("first load, as root", Way::Run, User::Root, false),
@@ -85,8 +80,7 @@ struct Table {
     rows: &'static [Row],
 }
 
-/// The cheapest first.
-const TABLES: [Table; 4] = [
+const TABLES: [Table; 5] = [
     Table { name: "llama", heading: "llama.cpp", engine: Engine::Llama, model: Model::Gguf, rows: ALL_USERS },
     Table {
         name: "transformers",
@@ -108,6 +102,13 @@ const TABLES: [Table; 4] = [
         engine: Engine::Vllm,
         model: Model::Safetensors,
         rows: &[GATE, USER, CONTAINER, PRESENT, S5CMD, STREAMER],
+    },
+    Table {
+        name: "users",
+        heading: "other users of vLLM",
+        engine: Engine::Vllm,
+        model: Model::Safetensors,
+        rows: &[GATE, USER_ON_OVERLAY, NO_CAPABILITIES],
     },
 ];
 
@@ -155,7 +156,7 @@ pub(super) fn report(
             }
             let text = markdown(table, &samples) + &facts;
             super::replace_table(PAGE, &head, &TABLES.map(|table| table.heading), &text)?;
-            if table.engine == Engine::Vllm && round >= quotes::MIN_ROUNDS {
+            if table.rows.contains(&STREAMER) && round >= quotes::MIN_ROUNDS {
                 let mut results = Results::read(&cmd::root())?;
                 results.insert(Measured {
                     name: quotes::OVERLAP.to_owned(),
