@@ -27,11 +27,16 @@
 #include <unistd.h>
 
 /* Shorter messages and smaller files are records of the agent, which do not shrink with the scale. */
-enum { MIN_MESSAGE = 4 << 10, MIN_FILE = 8 << 20, LOCKS = 4099, PRE_ACCESS = 0x100000 };
+enum { MIN_MESSAGE = 1 << 10, MIN_FILE = 8 << 20, LOCKS = 4099, PRE_ACCESS = 0x100000 };
+
+/* Seconds that a thread may owe. Each sleep costs a real processor a wake-up. */
+static const double MIN_SLEEP = 0.005;
+/* Seconds that the hashing of a file may make up for. */
+static const double MAX_HASH_LAG = 0.2;
 
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
-/* The times at which each file has taken its writes, and the disk all dirty pages. */
-static double file_idle_at[LOCKS], disk_idle_at;
+/* The times at which each file has taken its writes and is hashed, and the disk has all dirty pages. */
+static double file_idle_at[LOCKS], hashed_at[LOCKS], disk_idle_at;
 
 static double setting(const char *name)
 {
@@ -66,7 +71,7 @@ static double gigabytes(ssize_t bytes)
 static ssize_t spend(const char *cost, ssize_t bytes)
 {
     static __thread double debt;
-    if (bytes >= MIN_MESSAGE && (debt += gigabytes(bytes) * setting(cost)) > 0) {
+    if (bytes >= MIN_MESSAGE && (debt += gigabytes(bytes) * setting(cost)) > MIN_SLEEP) {
         double end = now() + debt;
         sleep_until(end);
         debt = end - now();
@@ -81,6 +86,12 @@ int sched_getaffinity(pid_t process, size_t size, cpu_set_t *set)
     for (int processor = 0; processor < setting("LARGE_PROCESSORS"); processor++)
         CPU_SET_S(processor, size, set);
     return 0;
+}
+
+/* A thread of low priority finds an idle processor. */
+int nice(int increment)
+{
+    return increment;
 }
 
 ssize_t recv(int socket, void *buffer, size_t size, int flags)
@@ -99,8 +110,12 @@ ssize_t pread64(int file, void *buffer, size_t size, off64_t offset)
     char thread[16] = "";
     prctl(PR_GET_NAME, thread);
     ssize_t count = syscall(SYS_pread64, file, buffer, size, offset);
-    if (!strcmp(thread, "ossc-hash"))
-        return spend("LARGE_HASH", count);
+    struct stat about;
+    if (!strcmp(thread, "ossc-hash") && count > 0 && !fstat(file, &about)) {
+        /* The real hashing between two reads is a part of the cost. One thread at a time hashes a file. */
+        double *end = &hashed_at[about.st_ino % LOCKS];
+        sleep_until(*end = later(*end, now() - MAX_HASH_LAG) + gigabytes(count) * setting("LARGE_HASH"));
+    }
     return strcmp(thread, "ossc-peer") ? count : spend("LARGE_SEND", count);
 }
 
@@ -118,7 +133,8 @@ ssize_t pwrite64(int file, const void *buffer, size_t size, off64_t offset)
         pthread_mutex_unlock(&mutex);
     }
     ssize_t written = syscall(SYS_pwrite64, file, buffer, size, offset);
-    sleep_until(end);
+    if (end > 0)
+        sleep_until(end);
     return written;
 }
 
@@ -148,6 +164,14 @@ int fstatfs64(int file, struct statfs64 *about)
     if (!status && about->f_type == TMPFS_MAGIC && setting("LARGE_WRITE") > 0)
         about->f_type = EXT4_SUPER_MAGIC;
     return status;
+}
+
+/* A disk reserves space at once, whereas a tmpfs would allocate its pages. */
+int fallocate(int file, int mode, off_t offset, off_t size)
+{
+    if (size >= MIN_FILE && !(mode & ~FALLOC_FL_KEEP_SIZE) && setting("LARGE_WRITE") > 0)
+        return mode ? 0 : ftruncate(file, offset + size);
+    return syscall(SYS_fallocate, file, mode, offset, size);
 }
 
 int fanotify_mark(int group, unsigned flags, uint64_t mask, int directory, const char *path)

@@ -66,6 +66,8 @@ pub(crate) struct Settings {
     pub(crate) rate: Option<u64>,
     /// Limit for each connection, in bytes per second.
     pub(crate) connection_rate: Option<u64>,
+    /// Fewest bytes that a limited response sends at once.
+    pub(crate) min_chunk: Option<u64>,
     /// Time before each response in milliseconds. A new connection waits twice as long before its first request.
     pub(crate) latency_ms: u32,
     pub(crate) dialect: Dialect,
@@ -137,6 +139,7 @@ impl Server {
         if let Some(rate) = settings.rate {
             command.args(["--rate", &rate.to_string()]);
         }
+        command.args(settings.min_chunk.map(|bytes| format!("--min-chunk={bytes}")));
         if let Some(rate) = settings.connection_rate {
             command.args(["--connection-rate", &rate.to_string()]);
         }

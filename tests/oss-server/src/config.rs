@@ -44,6 +44,8 @@ pub struct Config {
     pub rate: u64,
     /// Rate limit for each connection, in bytes per second. 0 means no limit.
     pub connection_rate: u64,
+    /// Fewest bytes that a limited response sends at once.
+    pub min_chunk: u64,
     /// Delays of responses and of new connections.
     pub distance: Distance,
     /// Maximum number of entries in a page of a listing, even if the client requests more.
@@ -84,6 +86,7 @@ impl Default for Config {
             requester_pays: false,
             rate: 0,
             connection_rate: 0,
+            min_chunk: 0,
             distance: Distance::default(),
             page_limit: None,
             custom_domains: Vec::new(),

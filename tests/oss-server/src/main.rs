@@ -53,6 +53,9 @@ struct Arguments {
     /// Rate limit for each connection, in bytes per second; 0 = no limit
     #[arg(long, default_value = "0", value_parser = size_argument)]
     connection_rate: u64,
+    /// Fewest bytes that a limited response sends at once
+    #[arg(long, default_value = "0", value_parser = size_argument)]
+    min_chunk: u64,
     /// Least time before each response, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 0)]
     latency: u32,
@@ -147,6 +150,7 @@ fn config(arguments: &Arguments) -> Result<Config> {
         hub: oss_server::HubConfig { mirror: arguments.mirror, ..Default::default() },
         rate: arguments.rate,
         connection_rate: arguments.connection_rate,
+        min_chunk: arguments.min_chunk,
         distance: Distance {
             latency: milliseconds(arguments.latency),
             jitter: milliseconds(arguments.jitter),

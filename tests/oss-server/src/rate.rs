@@ -94,6 +94,7 @@ impl State {
 pub(crate) struct RateLimiter {
     state: Mutex<State>,
     changed: Condvar,
+    min_chunk: u64,
 }
 
 impl RateLimiter {
@@ -101,8 +102,12 @@ impl RateLimiter {
     pub(crate) fn new(shared_rate: u64, connection_rate: u64) -> Self {
         Self {
             state: Mutex::new(State { shared_rate, connection_rate, ..State::default() }),
-            changed: Condvar::new(),
+            ..Self::default()
         }
+    }
+
+    pub(crate) fn with_min_chunk(self, min_chunk: u64) -> Self {
+        Self { min_chunk, ..self }
     }
 
     /// Changes the limit of all connections together.
@@ -144,7 +149,7 @@ impl RateLimiter {
         let mut state = lock(&self.state);
         loop {
             let limited = state.chunk(own.reply_rate);
-            let chunk = limited.unwrap_or(MAX_CHUNK).min(wanted);
+            let chunk = limited.unwrap_or(MAX_CHUNK).max(self.min_chunk).min(wanted);
             if state.closed || limited.is_none() {
                 return chunk;
             }

@@ -79,7 +79,7 @@ impl Service {
             keys,
             faults: Faults::default(),
             clock: Clock::default(),
-            limiter: RateLimiter::new(config.rate, config.connection_rate),
+            limiter: RateLimiter::new(config.rate, config.connection_rate).with_min_chunk(config.min_chunk),
             distance: Mutex::new(config.distance),
             log: Log::new(config.log_file.as_deref(), config.keep_log)?,
             metadata: config.metadata.clone().map(|metadata| Metadata::new(metadata, config.dialect)),

@@ -4,7 +4,10 @@
 
 mod model;
 
+use std::cmp::Reverse;
 use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
 
 use anyhow::{Context, Result};
 
@@ -15,17 +18,18 @@ use super::{Args, agent, select};
 const METHOD: &str = "\
 ## Method
 
-- **The agent is the real one**, with a [preloaded library](../../xtask/bench/large.c) that shows it 192 processors. Each byte stands for 128, and a thread
+- **The agent is the real one**, with a [preloaded library](../../xtask/bench/large.c) that shows it 192 processors. Each byte stands for 512, and a thread
   sleeps for as long as a processor would work on those. A file on a disk admits one writer at a time.
-- **The load** has 332 GB in 15 files, for which 100 Gbit/s need 26.6 s. The store answers after 20 ms, and gives a connection 200 MB/s, over https unless
+- **The load** has 664 GB in 15 files, for which 100 Gbit/s need 53.1 s. The store answers after 20 ms, and gives a connection 200 MB/s, over https unless
   a row says otherwise. Peers share one such link to the store. A reader maps the files in turn; with a learned order, from the last to the first.
-- **The costs** are seconds of a processor for a GB: 0.35 to receive, 0.45 more for TLS, 0.2 to send (1.1 with TLS), and 1.1 for SHA-256. A write takes 0.7
-  on Linux 5.10, so a file needs at least 15.5 s. It takes 0.4 in memory, and with the large folios of a kernel that holds readers at mmap(2): 8.9 s.
-  SHA-256 is [measured](../developers/data-path.md); the others are estimates from [loads on two processors](places.md).
+- **The costs** are seconds of a Xeon with 2 GHz for a GB, from `download --threads 1` of 1 GiB over loopback, medians of 5: 0.79 to receive, 2.2 with TLS,
+  1.11 in pwrite(2) on ext4 without large folios, as on Linux 5.10, 0.59 with them, as for readers held at mmap(2), and 0.26 into memory. Sending takes
+  the test server 0.26, and 1.8 with TLS.
+- **The processors** have twice that speed, because [an AMD EPYC](places.md) needs half the time or less for the same loads over http.
+  SHA-256 takes that EPYC [1.1 s](../developers/data-path.md). So one file needs 24.6 s for its writes, 13.1 s with large folios, and 48.7 s for its SHA-256.
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
-- **Limits.** The model is not checked against a real machine. It has no memory bandwidth and no NUMA, and the reader's work is not scaled. Each write is a
-  whole block, so threads wait longer for each other than real ones do. One node keeps more than one real processor of 2 GHz busy, so two of those limit
-  the cases with peers or a hub.
+- **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
+  scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors.
 ";
 
 const OPEN: Case = Case {
@@ -36,39 +40,45 @@ const OPEN: Case = Case {
     has_tls: true,
     has_order: false,
     gigabits: 100,
+    speed: 2.0,
 };
 const MMAP: Case = Case { program: Program::HeldAtMmap, ..OPEN };
 const DOWNLOAD: Case = Case { program: Program::Download, ..OPEN };
 
-/// The name of each case on the command line and in the table.
-const CASES: [(&str, &str, Case); 16] = [
+const HUB: Case = Case { program: Program::HubDownload, ..OPEN };
+const MEMORY: Case = Case { place: Place::Memory, ..OPEN };
+
+/// The name of each case on the command line and in the table. Those that begin with [`LIMIT`] cannot fill their link.
+const CASES: [(&str, &str, Case); 17] = [
     ("open-https", "a reader held at open(2)", OPEN),
     (
         "open-order",
         "held at open(2), with a learned order, over http",
         Case { has_tls: false, has_order: true, ..OPEN },
     ),
-    ("open-memory", "held at open(2), `--in-memory`", Case { place: Place::Memory, ..OPEN }),
+    ("open-memory", "held at open(2), `--in-memory`", MEMORY),
+    ("one-memory", "one file, `--in-memory`, over http", Case { files: 1, has_tls: false, ..MEMORY }),
     ("mmap-http", "a reader held at mmap(2), over http", Case { has_tls: false, ..MMAP }),
     ("mmap-order", "held at mmap(2), with a learned order", Case { has_order: true, ..MMAP }),
+    ("hub-disk", "`download` from a hub, with SHA-256", HUB),
+    ("hub-memory", "the same into a tmpfs", Case { place: Place::Memory, ..HUB }),
     ("download", "`download`", DOWNLOAD),
-    ("hub", "`download` from a hub, with SHA-256", Case { program: Program::HubDownload, ..OPEN }),
-    ("peers-2-plain", "`download` on 2 peers, without TLS", Case { nodes: 2, has_tls: false, ..DOWNLOAD }),
+    ("peers-2-plain", "held at open(2) on 2 peers, without TLS", Case { nodes: 2, has_tls: false, ..OPEN }),
     ("peers-2-tls", "`download` on 2 peers", Case { nodes: 2, ..DOWNLOAD }),
-    ("peers-4-plain", "`download` on 4 peers, without TLS", Case { nodes: 4, has_tls: false, ..DOWNLOAD }),
+    ("peers-4-plain", "held at open(2) on 4 peers, without TLS", Case { nodes: 4, has_tls: false, ..OPEN }),
     ("peers-4-tls", "`download` on 4 peers", Case { nodes: 4, ..DOWNLOAD }),
-    ("many-files", "60 files, held at open(2)", Case { files: 60, ..OPEN }),
-    (
-        "one-memory",
-        "one file, `--in-memory`, over http",
-        Case { files: 1, place: Place::Memory, has_tls: false, ..OPEN },
-    ),
-    ("one-disk", "one file on a disk", Case { files: 1, ..OPEN }),
-    ("slow-disk", "a disk of 2 GB/s, held at open(2)", Case { place: Place::SlowDisk, ..OPEN }),
-    ("400", "400 Gbit/s, `--in-memory`", Case { gigabits: 400, place: Place::Memory, ..OPEN }),
+    ("limit-one-file", "one file on a disk", Case { files: 1, ..OPEN }),
+    ("limit-disk", "a disk of 2 GB/s", Case { place: Place::SlowDisk, ..OPEN }),
+    ("limit-processors", "processors of half the speed", Case { speed: 1.0, ..OPEN }),
+    ("limit-400", "400 Gbit/s, `--in-memory`", Case { gigabits: 400, ..MEMORY }),
 ];
+/// These cases take up to six minutes, and run once.
+const LIMIT: &str = "limit-";
 /// The options of the columns. The second ones are the Connector's `vcpus` and `workers`.
 const SETTINGS: [&str; 2] = ["", "--threads 32 --connections 32"];
+
+/// Most [`Case::weight`] of the loads that run at a time.
+const CAPACITY: u64 = 180;
 
 /// Runs the measurement and returns the report. `--quick` leaves out the second column.
 pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
@@ -79,30 +89,64 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
     )?;
     let (rounds, settings) = if args.quick { (1, &SETTINGS[..1]) } else { (5, &SETTINGS[..]) };
     let rounds = args.rounds.unwrap_or(rounds);
-    let mut samples = vec![vec![Vec::new(); settings.len()]; cases.len()];
-    for round in 1..=rounds {
-        for ((name, _, case), samples) in cases.iter().zip(&mut samples) {
-            for (options, samples) in settings.iter().zip(samples) {
-                let outcome = model.load(*case, options, scratch).context(*name)?;
-                eprintln!("round {round}, {name} {options}: {outcome:.3?}");
-                samples.push(outcome);
-            }
+    let mut loads = Vec::new();
+    for round in 0..rounds {
+        for (name, _, case) in cases.iter().filter(|it| round == 0 || !it.0.starts_with(LIMIT)) {
+            loads.extend(settings.iter().map(|options| Load { name, case: *case, options }));
         }
     }
+    let outcomes = run_in_parallel(&model, loads, scratch)?;
     let mut text = format!(
         "# A model of a large machine\n\n\
          **These are figures of a scale model, not of a real machine.** Written by `cargo xtask bench --large`, on this one:\n\n\
          {machine}\n{METHOD}\n## Results\n\n\
-         The share of the link from the start of the command until the reader ends or the last file is verified, and the seconds until the first file is complete. Medians; rounds: {rounds}.\n\n\
-         | | defaults | first file | `vcpus: 32, workers: 32` | first file |\n|---|---|---|---|---|\n"
+         The time from the start of the command until the reader ends or the last file is verified. Medians of {rounds} rounds. The rows from \"one file on a disk\" on show limits, in one round, for a reader held at open(2).\n\n\
+         | | defaults, s | of the link | first file, s | `vcpus: 32, workers: 32`, s | of the link | first file, s |\n|---|---|---|---|---|---|---|\n"
     );
-    for ((_, title, _), samples) in cases.iter().zip(&samples) {
-        text += &format!("| {title} |{}\n", samples.iter().map(|it| cells(it)).collect::<String>());
+    for (name, title, _) in &cases {
+        text += &format!("| {title} |");
+        for options in settings {
+            let of_cell = outcomes.iter().filter(|(load, _)| (load.name, load.options) == (name, options));
+            let of = |figure: fn(&Outcome) -> f64| median(&sorted(of_cell.clone().map(|it| figure(&it.1))));
+            text += &format!(
+                " {:.1} | {:.2} | {:.1} |",
+                of(|it| it.seconds),
+                of(|it| it.share_of_link),
+                of(|it| it.first_file_seconds)
+            );
+        }
+        text += "\n";
     }
     Ok(text)
 }
 
-fn cells(outcomes: &[Outcome]) -> String {
-    let of = |figure: fn(&Outcome) -> f64| median(&sorted(outcomes.iter().map(figure)));
-    format!(" {:.2} | {:.1} |", of(|it| it.share_of_link), of(|it| it.first_file_seconds))
+#[derive(Clone, Copy)]
+struct Load {
+    name: &'static str,
+    case: Case,
+    options: &'static str,
+}
+
+/// Runs as many loads at a time as [`CAPACITY`] allows, the heaviest first (first-fit decreasing).
+fn run_in_parallel(model: &Model, mut loads: Vec<Load>, scratch: &Path) -> Result<Vec<(Load, Outcome)>> {
+    let ((sender, ended), count) = (mpsc::channel(), loads.len());
+    let (mut outcomes, mut used) = (Vec::new(), 0);
+    loads.sort_by_key(|load| Reverse(load.case.weight()));
+    thread::scope(|scope| {
+        while outcomes.len() < count {
+            while let Some(at) =
+                loads.iter().position(|load| used == 0 || used + load.case.weight() <= CAPACITY)
+            {
+                let (load, sender) = (loads.remove(at), sender.clone());
+                scope.spawn(move || sender.send((load, model.load(load.case, load.options, scratch))));
+                used += load.case.weight();
+            }
+            let (load, outcome) = ended.recv()?;
+            let outcome = outcome.context(load.name)?;
+            eprintln!("{} {}: {outcome:.3?}", load.name, load.options);
+            used -= load.case.weight();
+            outcomes.push((load, outcome));
+        }
+        Ok(outcomes)
+    })
 }

@@ -38,22 +38,17 @@ pub(super) struct MemoryReserve {
 impl MemoryReserve {
     /// Allocates the memory for a run that loads this many bytes, and starts to free it.
     pub(super) fn fill(bytes: u64) -> Result<Self> {
-        Self::with_margin(bytes + bytes / 4, FREE_MARGIN)
-    }
-
-    /// The same for a slower run, which uses `margin` bytes within a second.
-    pub(super) fn with_margin(bytes: u64, margin: u64) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let mount = Mount::tmpfs(directory.path().to_owned(), RESERVE_OPTIONS)?;
         let file = tempfile::tempfile_in(mount.path())?;
         // The file system stays until the file is closed, which also happens if this program is killed.
         drop(mount);
-        let mut held = bytes.next_multiple_of(CHUNK);
+        let mut held = (bytes + bytes / 4).next_multiple_of(CHUNK);
         let zeros = vec![0; usize::try_from(CHUNK)?];
         for offset in (0..held).step_by(zeros.len()) {
             file.write_all_at(&zeros, offset).context("cannot allocate memory for the run")?;
         }
-        let target = free_bytes()? + margin;
+        let target = free_bytes()? + FREE_MARGIN;
         let ended = Arc::new(AtomicBool::new(false));
         let end = Arc::clone(&ended);
         let release = move || {

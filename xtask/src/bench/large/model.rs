@@ -9,30 +9,33 @@ use jiff::Timestamp;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::agent_log::Event;
-use crate::bench::memory::MemoryReserve;
 use crate::bench::mount::{Mount, TMPFS_OPTIONS};
 use crate::bench::reader::Done;
 use crate::bench::{PREFIX, Workload, compile};
 use crate::cmd::{self, ChildGuard};
 use crate::server::{Dialect, REPOSITORY, Server, Settings};
 
-/// Real bytes for each byte of the model. The smallest block then stands for one of 16 MiB, which a large load has.
-const SCALE: u64 = 128;
-/// Real bytes of a load: half of a model of 664 GB, 26.6 s at 100 Gbit/s.
-const BYTES: u64 = 332_000_000_000;
+/// Real bytes for each byte of the model. The smallest block then stands for four of the 16 MiB that a large load has.
+const SCALE: u64 = 512;
+/// Real bytes of a load: 53.1 s at 100 Gbit/s.
+const BYTES: u64 = 664_000_000_000;
 /// Real bytes per second of a connection to the store, and its latency.
 const CONNECTION_RATE: u64 = 200_000_000;
 const LATENCY_MS: u32 = 20;
+/// Bytes of the model that the store sends at once. Each chunk costs the real processors three wake-ups.
+const CHUNK: u64 = 64 << 10;
 
-/// Seconds of a processor for a GB. The method of the report says where they come from.
+/// Seconds for a GB, measured on a Xeon with 2 GHz. The report has the method.
 mod cost {
-    pub(super) const RECEIVE: f64 = 0.35;
-    pub(super) const TLS: f64 = 0.45;
-    pub(super) const WRITE_LARGE_FOLIOS: f64 = 0.4;
-    pub(super) const WRITE_SMALL_FOLIOS: f64 = 0.7;
-    pub(super) const WRITE_MEMORY: f64 = 0.4;
-    pub(super) const SHA_256: f64 = 1.1;
-    pub(super) const SEND: f64 = 0.2;
+    pub(super) const RECEIVE: f64 = 0.79;
+    pub(super) const RECEIVE_TLS: f64 = 2.2;
+    pub(super) const WRITE_LARGE_FOLIOS: f64 = 0.59;
+    pub(super) const WRITE_SMALL_FOLIOS: f64 = 1.11;
+    pub(super) const WRITE_MEMORY: f64 = 0.26;
+    pub(super) const SEND: f64 = 0.26;
+    pub(super) const SEND_TLS: f64 = 1.8;
+    /// That Xeon has no SHA instructions, so this is twice the time of an AMD EPYC.
+    pub(super) const SHA_256: f64 = 2.2;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,10 +64,13 @@ pub(super) struct Case {
     pub(super) has_tls: bool,
     pub(super) has_order: bool,
     pub(super) gigabits: u64,
+    /// Speed of a processor, as a multiple of the measured one.
+    pub(super) speed: f64,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outcome {
+    pub(super) seconds: f64,
     pub(super) share_of_link: f64,
     pub(super) first_file_seconds: f64,
 }
@@ -78,13 +84,33 @@ pub(super) struct Model {
 }
 
 impl Case {
+    /// About how many percent of a real processor of 2 GHz the load takes.
+    pub(super) fn weight(self) -> u64 {
+        let of_node = match (self.program, self.place) {
+            (_, Place::SlowDisk) => 8,
+            (_, Place::FastDisk) if self.files == 1 => 5,
+            (Program::HubDownload, _) => 45,
+            (_, Place::Memory) if self.has_tls => 45,
+            _ if self.has_tls => 30,
+            _ => 20,
+        };
+        of_node * u64::from(self.nodes) * self.gigabits / 100
+    }
+
     fn workload(self) -> Workload {
         Workload { files: self.files, file_bytes: BYTES / SCALE / u64::from(self.files), connections: 0 }
     }
 
+    /// Otherwise only the cost of TLS applies. The test server has no hub with TLS, and peers need the real processors for their own.
+    fn store_encrypts(self) -> bool {
+        self.has_tls && self.program != Program::HubDownload && self.nodes == 1
+    }
+
     /// The variables of the library.
     fn variables(self) -> impl Iterator<Item = (String, String)> {
-        let (tls, is_old) = (if self.has_tls { cost::TLS } else { 0.0 }, self.program != Program::HeldAtMmap);
+        let (receive, send) =
+            if self.has_tls { (cost::RECEIVE_TLS, cost::SEND_TLS) } else { (cost::RECEIVE, cost::SEND) };
+        let is_old = self.program != Program::HeldAtMmap;
         // Any number of threads write to a file in memory, so that counts as a part of receiving.
         let (parallel, locked) = match self.place {
             Place::Memory => (cost::WRITE_MEMORY, 0.0),
@@ -94,10 +120,10 @@ impl Case {
         [
             ("PROCESSORS", 192.0),
             ("SCALE", SCALE as f64),
-            ("RECEIVE", cost::RECEIVE + tls + parallel),
-            ("WRITE", locked),
-            ("HASH", cost::SHA_256),
-            ("SEND", cost::SEND + 2.0 * tls),
+            ("RECEIVE", (receive + parallel) / self.speed),
+            ("WRITE", locked / self.speed),
+            ("HASH", cost::SHA_256 / self.speed),
+            ("SEND", send / self.speed),
             ("DISK", if self.place == Place::FastDisk { 15.0 } else { 2.0 }),
             ("DIRTY", 100.0),
             ("OLD_KERNEL", is_old.into()),
@@ -108,11 +134,7 @@ impl Case {
 }
 
 impl Model {
-    /// Moves this thread to a network that has only loopback, and to mounts that end with it.
     pub(super) fn new(agent: PathBuf, build: Option<&'static str>) -> Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).context("cannot create namespaces")?;
-        cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
-        cmd::run_quietly(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         Ok(Self {
             agent: agent.canonicalize()?,
             library: compile("large.c")?,
@@ -121,8 +143,12 @@ impl Model {
         })
     }
 
-    /// Loads into empty directories, with these further options of the agent.
+    /// Loads into empty directories, with these further options of the agent. Moves this thread to a new network that has
+    /// only loopback, and to mounts that end with it.
     pub(super) fn load(&self, case: Case, options: &str, scratch: &Path) -> Result<Outcome> {
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).context("cannot create namespaces")?;
+        cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
+        cmd::run_quietly(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         let (folder, workload) = (tempfile::tempdir_in(scratch)?, case.workload());
         let (work, rate) = (folder.path(), case.gigabits * 125_000_000 / SCALE);
         // A tmpfs has no FAN_PRE_ACCESS.
@@ -131,9 +157,10 @@ impl Model {
         let mut store = Settings {
             synthetic: workload.objects(),
             dialect: if case.program == Program::HubDownload { Dialect::HuggingFace } else { Dialect::Oss },
-            tls: case.has_tls.then(|| work.join("ca.pem")),
+            tls: case.store_encrypts().then(|| work.join("ca.pem")),
             listen: Some(([127, 0, 0, 1], 9000).into()),
             public: true,
+            min_chunk: Some(CHUNK),
             build: self.build,
             ..Settings::default()
         };
@@ -151,8 +178,6 @@ impl Model {
         }
         let commands: Result<Vec<_>> =
             (1..=case.nodes).map(|node| self.command(case, options, node, &server, work)).collect();
-        let nodes = u64::from(case.nodes);
-        let _memory = MemoryReserve::with_margin(workload.bytes() * nodes, rate * nodes / 4)?;
         let (began, log) =
             (Timestamp::now(), File::options().create(true).append(true).open(work.join("log"))?);
         let spawn = |mut command: Command| {
@@ -170,9 +195,13 @@ impl Model {
         ensure!(times("learned_order_found").next().is_some() == case.has_order, "{log}");
         let (first, last) =
             times("file_completed").next().zip(times("file_completed").next_back()).context(log.clone())?;
-        let reader = log.lines().find_map(|line| serde_json::from_str::<Done>(line).ok());
+        let reader = log.lines().rev().find_map(|line| serde_json::from_str::<Done>(line).ok());
         let last = reader.map_or(last, |done| done.ended - began.as_duration().as_secs_f64());
-        Ok(Outcome { share_of_link: workload.bytes() as f64 / rate as f64 / last, first_file_seconds: first })
+        Ok(Outcome {
+            seconds: last,
+            share_of_link: workload.bytes() as f64 / rate as f64 / last,
+            first_file_seconds: first,
+        })
     }
 
     fn command(&self, case: Case, options: &str, node: u8, server: &Server, work: &Path) -> Result<Command> {
@@ -186,13 +215,17 @@ impl Model {
             Program::Download => format!("download {} model{node}", server.url(PREFIX)),
             Program::HubDownload => format!("download hf://{REPOSITORY} model{node}"),
             _ => format!(
-                "run --no-warm --from {} --model-dir model{node} --state-dir state",
+                "run --no-warm --from {} --model-dir model{node} --state-dir state{node}",
                 server.url(PREFIX)
             ),
         };
-        line += &format!(" --block-size {} --log-format json --log-level info {options}", (16 << 20) / SCALE);
-        line += if case.has_tls { " --ca-file ca.pem" } else { "" };
-        line += if case.place == Place::Memory { " --in-memory" } else { "" };
+        line += &format!(" --block-size 128KiB --log-format json --log-level info {options}");
+        line += if case.store_encrypts() { " --ca-file ca.pem" } else { "" };
+        line += if case.place == Place::Memory && case.program == Program::HeldAtOpen {
+            " --in-memory"
+        } else {
+            ""
+        };
         if case.nodes > 1 {
             let all: Vec<_> = (1..=case.nodes).map(|node| format!("127.0.1.{node}:7600")).collect();
             line += &format!(
