@@ -58,10 +58,9 @@ const NEED_THE_RELEASE_AGENT: [&str; 4] = [
     "recovery::restart::restart_fails_no_reader_and_refetches_nothing",
     "recovery::resume::after_a_stop_only_what_is_missing_is_fetched",
 ];
-/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those stay that guard against wrong bytes and
-/// lost data.
-const TOO_SLOW_FOR_CI: &str =
-    "test(/_slow$/) & not test(/^(readers|recovery|updates|store|run::preload|tests::model)::/)";
+/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those stay that look for wrong bytes after
+/// kills, power losses and updates.
+const TOO_SLOW_FOR_CI: &str = "test(/_slow$/) & not test(/^(recovery::(durability|crash_storm)|updates::sequences|run::preload|tests::model)::/)";
 /// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
 const THREADS: usize = 3;
 
