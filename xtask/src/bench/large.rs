@@ -28,7 +28,7 @@ const METHOD: &str = "\
 - **The processors** have twice that speed, because [an AMD EPYC](places.md) needs half the time or less for the same loads over http.
   SHA-256 takes that EPYC [1.1 s](../developers/data-path.md). So one file needs 24.6 s for its writes, 13.1 s with large folios, and 48.7 s for its SHA-256.
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
-- **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
+- **Limits.** The model is not checked against a real machine. It has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
   scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors.
 ";
 
