@@ -30,6 +30,7 @@ const METHOD: &str = "\
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
 - **Limits.** The model is not checked against a real machine. It has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
   scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors.
+  The hub and the store of peers speak http, at the cost of https.
 ";
 
 const OPEN: Case = Case {
