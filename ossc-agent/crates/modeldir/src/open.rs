@@ -15,7 +15,7 @@ use std::time::Duration;
 use nix::sys::stat::fchmod;
 
 use super::data_file::{Descriptor, File, Parts};
-use super::dir::{all_files, unless_dictated};
+use super::dir::unless_dictated;
 use super::error::{Context, Error, Result};
 use super::file_role::is_weights;
 use super::loaded::{self, Location};
@@ -295,15 +295,9 @@ pub fn hide_incomplete_with(
     let directories = Directories::lock(ModelDir::open_existing(model_dir)?, timeout)?;
     let Directories { model, state } = &directories;
     let cache_epoch = model.cache_epoch()?;
-    let Records { by_hash, mut earlier, damaged, .. } = state.read_records(model)?;
-    // Ready files that a power loss has emptied do not say which files they describe.
-    let undescribed: Vec<_> = if damaged.is_empty() {
-        Vec::new()
-    } else {
-        let names = all_files(model.path());
-        let names = names.filter_map(|name| model.parse_name(&name));
-        names.filter(|name| !by_hash.contains_key(&name.hash())).map(|name| (name, None)).collect()
-    };
+    let records = state.read_records(model)?;
+    let undescribed = records.undescribed(model).into_iter().map(|name| (name, None));
+    let Records { by_hash, mut earlier, .. } = records;
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));
     let hide = |(name, current): (ObjectPath, Option<ReadyRecord>)| {
         let known = VersionRecords { current, earlier: earlier.remove(&name.hash()) };

@@ -27,6 +27,8 @@ use ossc_sys::{file, procfs};
 /// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
 const PREVIOUS: &str = "files.old";
 
+type Inodes = HashMap<ObjectPath, Identity>;
+
 /// A file of the previous version, as it is stored.
 #[derive(Serialize, Deserialize)]
 struct PreviousFile {
@@ -66,7 +68,7 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
 }
 
 /// The inodes of the previous version by their names. Empty unless an update is unfinished.
-pub(super) fn identities(model: &ModelDir) -> HashMap<ObjectPath, Identity> {
+pub(super) fn identities(model: &ModelDir) -> Inodes {
     let named = |file: PreviousFile| Some((model.parse_name(&file.name)?, file.identity));
     read(model).into_iter().filter_map(named).collect()
 }
@@ -98,8 +100,9 @@ pub(super) fn prepare(
         None if !is_takeover && living(model).is_empty() => return restore(directories),
         // The complete files that a third version changes would take the place of the previous version.
         None => {
-            let mut new = available(directories).map_or(Vec::new(), |old| new_files(model, records, &old));
-            new.retain(|record| record.completion.is_some() && changes(record));
+            let mut new = available(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
+            let is_replaced = |record: &ReadyRecord| record.completion.is_some() && changes(record);
+            new.retain(|name, _| records.by_hash.get(&name.hash()).is_some_and(is_replaced));
             hide(directories, &new, &[FileRole::Configuration, FileRole::Data, FileRole::Index])?;
         }
     }
@@ -107,7 +110,7 @@ pub(super) fn prepare(
 }
 
 /// The previous version, if all of its files exist, visible or hidden.
-fn available(directories: &Directories) -> Option<HashMap<ObjectPath, Identity>> {
+fn available(directories: &Directories) -> Option<Inodes> {
     let (model, previous) = (&directories.model, identities(&directories.model));
     let exists = |(name, identity): (_, &Identity)| {
         model.identity_of(name) == Some(*identity) || directories.find_backup(name, *identity).is_some()
@@ -116,24 +119,23 @@ fn available(directories: &Directories) -> Option<HashMap<ObjectPath, Identity>>
     (model.is_local() && !previous.is_empty() && previous.iter().all(exists)).then_some(previous)
 }
 
-/// The visible files that are not of the `old` version.
-fn new_files<'a>(
-    model: &ModelDir,
-    records: &'a Records,
-    old: &HashMap<ObjectPath, Identity>,
-) -> Vec<&'a ReadyRecord> {
-    let is_new = |record: &&ReadyRecord| {
-        old.get(&record.name) != Some(&record.identity)
-            && model.identity_of(&record.name) == Some(record.identity)
+/// The visible files of loads that are not of the `old` version.
+fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
+    let described = records.by_hash.values().map(|record| (record.name.clone(), record.identity));
+    let damaged = records.damaged_hashes();
+    let marked = |name| {
+        let entry =
+            model.find(&name).ok()?.filter(|entry| entry.is_ours && damaged.contains(&name.hash()))?;
+        Some((name, entry.identity()))
     };
-    records.by_hash.values().filter(is_new).collect()
+    let all = described.chain(records.undescribed(model).into_iter().filter_map(marked));
+    all.filter(|(name, it)| old.get(name) != Some(it) && model.identity_of(name) == Some(*it)).collect()
 }
 
 /// Hides the files that have these roles, in this order.
-fn hide(directories: &Directories, new: &[&ReadyRecord], roles: &[FileRole]) -> Result<()> {
-    let with_role = |role| new.iter().filter(move |record| record.name.role() == role);
-    let mut files = roles.iter().copied().flat_map(with_role);
-    files.try_for_each(|record| directories.hide(&record.name, record.identity.ino))
+fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<()> {
+    let with_role = |role| new.iter().filter(move |(name, _)| name.role() == role);
+    roles.iter().copied().flat_map(with_role).try_for_each(|(name, it)| directories.hide(name, it.ino))
 }
 
 /// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns whether there were any.
@@ -144,8 +146,7 @@ fn restore(directories: &Directories) -> Result<bool> {
     let new = new_files(model, records, &old);
     old.retain(|name, identity| model.identity_of(name) != Some(*identity));
     // A file that a user has put there is not this program's to replace.
-    let replaced: HashSet<_> = new.iter().map(|record| &record.name).collect();
-    let is_taken = |name: &ObjectPath| !replaced.contains(name) && model.identity_of(name).is_some();
+    let is_taken = |name: &ObjectPath| !new.contains_key(name) && model.identity_of(name).is_some();
     if old.is_empty() || old.keys().any(is_taken) {
         return Ok(false);
     }

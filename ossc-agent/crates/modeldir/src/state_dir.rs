@@ -31,7 +31,8 @@ use self::layout::{
 };
 use self::lock::Lock;
 use super::dir::{
-    create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write, remove_if_exists,
+    all_files, create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write,
+    remove_if_exists,
 };
 use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir, OwnFiles};
@@ -393,6 +394,13 @@ impl Records {
     /// Hashes of the names whose ready files are damaged.
     pub(super) fn damaged_hashes(&self) -> HashSet<String> {
         self.damaged.iter().filter_map(|(path, _)| Some(path.file_name()?.to_str()?.to_owned())).collect()
+    }
+
+    /// The visible files without a record, if a power loss has damaged ready files.
+    pub(super) fn undescribed(&self, model: &ModelDir) -> Vec<ObjectPath> {
+        let names = self.damaged.iter().take(1).flat_map(|_| all_files(model.path()));
+        let names = names.filter_map(|name| model.parse_name(&name));
+        names.filter(|name| !self.by_hash.contains_key(&name.hash())).collect()
     }
 
     /// Those of the current and of the earlier versions.

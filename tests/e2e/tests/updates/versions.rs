@@ -392,14 +392,15 @@ fn blobs_that_a_power_loss_has_damaged_with_their_records_are_fetched_again() ->
     expect_in(&snapshot(&site, Dialect::HuggingFace)?, &files)
 }
 
-#[test]
-fn the_zeros_of_an_update_with_torn_records_are_no_edit() -> anyhow::Result<()> {
+/// The power fails while an agent shows `new` in place of version 1.
+fn site_with_torn_update(new: &Files) -> anyhow::Result<Site> {
     let mut site = Site::new(Dialect::Oss)?;
-    let (start, dir, new) = (site.agent(), site.node.model_dir(), checkpoint("v2", 0));
+    let (start, dir) = (site.agent(), site.node.model_dir());
     site.upload(&checkpoint("v1", 0));
     start.clone().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     wait_keeper_exit_of(&dir)?;
-    site.upload(&new);
+    nix::unistd::syncfs(std::fs::File::open(&dir)?)?;
+    site.upload(new);
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
     let _stalled = site.node.origin().server().faults().add(stall);
     let mut agent = start.spawn()?;
@@ -411,9 +412,28 @@ fn the_zeros_of_an_update_with_torn_records_are_no_edit() -> anyhow::Result<()> 
     site.lose_power()?;
     tear_ready_files(&dir)?;
     // The page cache then hides the hole.
-    ensure!(std::fs::read(dir.join(SINGLE))?.iter().all(|byte| *byte == 0), "no zeros");
-    start.arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    for name in new.keys().filter(|name| name.ends_with(".safetensors")) {
+        ensure!(std::fs::read(dir.join(name))?.iter().all(|byte| *byte == 0), "no zeros");
+    }
+    Ok(site)
+}
+
+#[test]
+fn the_zeros_of_an_update_with_torn_records_are_no_edit() -> anyhow::Result<()> {
+    let new = checkpoint("v2", 0);
+    let site = site_with_torn_update(&new)?;
+    site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     site.expect(&new)
+}
+
+#[test]
+fn a_rollback_hides_new_files_whose_records_are_torn() -> anyhow::Result<()> {
+    for new in [named("v2", "renamed.safetensors"), checkpoint("v2", 0)] {
+        let site = site_with_torn_update(&new)?;
+        site.agent().arg("--exit-when-complete").arg("--offline").run()?.expect_status(exit::OK)?;
+        site.expect(&checkpoint("v1", 0))?;
+    }
+    Ok(())
 }
 
 #[test]
