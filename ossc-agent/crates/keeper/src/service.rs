@@ -42,6 +42,8 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a lingering service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
 /// after their agents have had 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
+/// A container is killed if the kubelet ends while it starts.
+const MIN_SUCCESSOR_AGE: Duration = Duration::from_secs(5);
 /// How long an agent waits for the first answer before it starts a keeper of its own.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -207,9 +209,10 @@ impl<'p> ServiceSocket<'p> {
         Ok(Self { path, fd, inode: fs::metadata(path)?.ino(), was_vacant: false })
     }
 
-    /// Whether another service has the name and accepts connections.
+    /// Whether another service has the name and has outlived its start.
     fn has_successor(&self) -> bool {
-        !self.has_name() && connect_at(self.path, SockType::SeqPacket).is_ok()
+        let age = || fs::metadata(self.path).ok()?.modified().ok()?.elapsed().ok();
+        !self.has_name() && is_bound(self.path) && age() >= Some(MIN_SUCCESSOR_AGE)
     }
 
     /// Asks a service that goes on running to take the name.

@@ -8,6 +8,7 @@ mod stops;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, Build, FILES_VISIBLE, KEEPER_RESTARTED, TIMEOUT, exit};
@@ -218,8 +219,11 @@ fn a_lingering_service_waits_for_a_successor_that_runs() -> anyhow::Result<()> {
     node.keeper()?.stop()?;
     service.terminate()?;
     service.wait_for("keeper_successor_awaited")?;
-    let next = node.keeper()?;
+    // The kubelet's crash kills a container as it starts, so the readers stay with the old one for some seconds.
+    drop(node.keeper()?);
+    let (started, next) = (Instant::now(), node.keeper()?);
     next.wait_for("agent_detached")?;
+    ensure!(started.elapsed().as_secs() >= 4, "the readers went to a successor during its start");
     service.process.wait(TIMEOUT)?;
     ensure!(reader.process().is_running()?, "the reader did not wait");
     next.stop()?;
