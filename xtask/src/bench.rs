@@ -107,7 +107,7 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
     /// Instead, load in a scale model of 192 processors and 100 Gbit/s; a COLUMN is then a case, such as open, download or peers-2;
-    /// with all cases, writes docs/bench/large.md
+    /// without --rounds, writes their rows of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
     /// With --tcp, --nodes, --large, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
@@ -204,7 +204,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         let rounds = args.rounds.unwrap_or(5) as usize;
         (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
     } else if args.large {
-        let page = (args.columns.is_empty() && !args.quick).then_some("docs/bench/large.md");
+        let page = (args.rounds.is_none() && !args.quick).then_some(large::PAGE);
         (page, large::report(args, &machine, scratch.path()))
     } else if args.tcp {
         (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))

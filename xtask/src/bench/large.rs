@@ -15,6 +15,8 @@ use self::model::{Case, Model, Outcome, Place, Program};
 use super::table::{median, sorted};
 use super::{Args, agent, select};
 
+pub(super) const PAGE: &str = "docs/bench/large.md";
+
 const METHOD: &str = "\
 ## Method
 
@@ -104,8 +106,15 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
          The time from the start of the command until the reader ends or the last file is verified. Medians of {rounds} rounds. The rows from \"one file on a disk\" on show limits, in one round, for a reader held at open(2).\n\n\
          | | defaults, s | of the link | first file, s | `vcpus: 32, workers: 32`, s | of the link | first file, s |\n|---|---|---|---|---|---|---|\n"
     );
-    for (name, title, _) in &cases {
-        text += &format!("| {title} |");
+    let earlier = std::fs::read_to_string(crate::cmd::root().join(PAGE)).unwrap_or_default();
+    for (name, title, _) in &CASES {
+        let head = format!("| {title} |");
+        if cases.iter().all(|case| case.0 != *name) {
+            // Cases that were not measured keep their rows.
+            text.extend(earlier.split_inclusive('\n').find(|row| rounds == 5 && row.starts_with(&head)));
+            continue;
+        }
+        text += &head;
         for options in settings {
             let of_cell = outcomes.iter().filter(|(load, _)| (load.name, load.options) == (name, options));
             let of = |figure: fn(&Outcome) -> f64| median(&sorted(of_cell.clone().map(|it| figure(&it.1))));
