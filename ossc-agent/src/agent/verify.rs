@@ -183,6 +183,7 @@ impl FileReport {
 
     pub(super) fn add_finding(&mut self, status: Status, what: impl Into<String>, advice: &'static str) {
         self.status = self.status.max(status);
+        self.checksum_agrees = false;
         self.findings.push(Finding { what: what.into(), advice });
     }
 }

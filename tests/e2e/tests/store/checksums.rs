@@ -143,7 +143,9 @@ fn copies_of_other_tools_are_taken_over_and_fetched_again_when_verify_finds_them
         file.set_modified(modified)?;
         let output = verify(site, &["--deep"])?;
         expect(&output, DIFFERENT)?;
-        ensure!(String::from_utf8_lossy(&output.stdout).contains("fetches the file again"), "{output:?}");
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(text.contains("fetches the file again"), "{text}");
+        ensure!(!text.lines().any(|row| row.contains("different") && row.ends_with("agrees")), "{text}");
         download(site, exit::OK)?;
         expect(&verify(site, &["--deep"])?, exit::OK)?;
         site.verify_files()
