@@ -261,8 +261,13 @@ fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
             event = "update_started",
             replaced,
             removed = ossc_origin::summarize_names(removed, removed.len()),
-            "the source has another version, which takes the place of the loaded one"
+            "the loaded model differs from its source, and is updated"
         );
+    }
+    for (event, names) in [("file_replaced", &report.replaced), ("file_unlisted", removed)] {
+        for file in names {
+            tracing::info!(event, file, "file is outdated");
+        }
     }
     // Objects that are downloaded one by one belong together.
     let is_model = report.new.files + report.resumed.files + report.complete.files > 1;

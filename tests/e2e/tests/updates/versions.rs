@@ -351,6 +351,8 @@ fn a_dry_run_names_the_changes_of_an_update_and_makes_none() -> anyhow::Result<(
     site.expect(&old)?;
     let ended = site.download().run()?;
     ended.expect_event("update_started", &["notes.md"])?;
+    ended.expect_event("file_unlisted", &["notes.md"])?;
+    ended.expect_event("file_replaced", &[])?;
     ensure!(ended.log_text().matches("WARN").count() == 1, "{}", ended.log_text());
     site.upload(&without(&new, &[SINGLE]));
     site.download().arg("--dry-run").run()?.expect_status(MISSING)
