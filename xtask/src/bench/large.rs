@@ -42,7 +42,7 @@ const OPEN: Case = Case {
     nodes: 1,
     has_tls: true,
     has_order: false,
-    gigabits: 100,
+    dilation: 1,
     speed: 2.0,
 };
 const MMAP: Case = Case { program: Program::HeldAtMmap, ..OPEN };
@@ -73,7 +73,7 @@ const CASES: [(&str, &str, Case); 17] = [
     ("limit-one-file", "one file on a disk", Case { files: 1, ..OPEN }),
     ("limit-disk", "a disk of 2 GB/s", Case { place: Place::SlowDisk, ..OPEN }),
     ("limit-processors", "processors of half the speed", Case { speed: 1.0, ..OPEN }),
-    ("limit-400", "400 Gbit/s, `--in-memory`", Case { gigabits: 400, ..MEMORY }),
+    ("limit-400", "400 Gbit/s, `--in-memory`", Case { dilation: 4, ..MEMORY }),
 ];
 /// These cases take up to six minutes, and run once.
 const LIMIT: &str = "limit-";

@@ -19,6 +19,7 @@ use crate::server::{Dialect, REPOSITORY, Server, Settings};
 const SCALE: u64 = 512;
 /// Real bytes of a load: 53.1 s at 100 Gbit/s.
 const BYTES: u64 = 664_000_000_000;
+const LINK_RATE: u64 = 12_500_000_000;
 /// Real bytes per second of a connection to the store, and its latency.
 const CONNECTION_RATE: u64 = 200_000_000;
 const LATENCY_MS: u32 = 20;
@@ -63,7 +64,8 @@ pub(super) struct Case {
     /// To the store, and between peers.
     pub(super) has_tls: bool,
     pub(super) has_order: bool,
-    pub(super) gigabits: u64,
+    /// The link has so many times 100 Gbit/s. The model slows the processors and the store instead, which spares the real ones.
+    pub(super) dilation: u32,
     /// Speed of a processor, as a multiple of the measured one.
     pub(super) speed: f64,
 }
@@ -94,7 +96,7 @@ impl Case {
             _ if self.has_tls => 30,
             _ => 20,
         };
-        of_node * u64::from(self.nodes) * self.gigabits / 100
+        if self.nodes == 1 { of_node } else { (of_node + 8) * u64::from(self.nodes) }
     }
 
     fn workload(self) -> Workload {
@@ -110,6 +112,7 @@ impl Case {
     fn variables(self) -> impl Iterator<Item = (String, String)> {
         let (receive, send) =
             if self.has_tls { (cost::RECEIVE_TLS, cost::SEND_TLS) } else { (cost::RECEIVE, cost::SEND) };
+        let speed = self.speed / f64::from(self.dilation);
         let is_old = self.program != Program::HeldAtMmap;
         // Any number of threads write to a file in memory, so that counts as a part of receiving.
         let (parallel, locked) = match self.place {
@@ -120,10 +123,10 @@ impl Case {
         [
             ("PROCESSORS", 192.0),
             ("SCALE", SCALE as f64),
-            ("RECEIVE", (receive + parallel) / self.speed),
-            ("WRITE", locked / self.speed),
-            ("HASH", cost::SHA_256 / self.speed),
-            ("SEND", send / self.speed),
+            ("RECEIVE", (receive + parallel) / speed),
+            ("WRITE", locked / speed),
+            ("HASH", cost::SHA_256 / speed),
+            ("SEND", send / speed),
             ("DISK", if self.place == Place::FastDisk { 15.0 } else { 2.0 }),
             ("DIRTY", 100.0),
             ("OLD_KERNEL", is_old.into()),
@@ -150,7 +153,7 @@ impl Model {
         cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
         cmd::run_quietly(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         let (folder, workload) = (tempfile::tempdir_in(scratch)?, case.workload());
-        let (work, rate) = (folder.path(), case.gigabits * 125_000_000 / SCALE);
+        let (work, rate) = (folder.path(), LINK_RATE / SCALE);
         // A tmpfs has no FAN_PRE_ACCESS.
         let has_tmpfs = case.program != Program::HeldAtMmap;
         let _mount = has_tmpfs.then(|| Mount::tmpfs(work.to_owned(), TMPFS_OPTIONS)).transpose()?;
@@ -166,11 +169,15 @@ impl Model {
         };
         if case.has_order {
             let server = Server::start(&store)?;
-            cmd::output(self.command(case, "", 1, &server, work)?.stderr(Stdio::null()))?;
+            let first = self.command(case, "", 1, &server, work)?.output()?;
+            ensure!(first.status.success(), "{first:?}");
             fs::remove_dir_all(work.join("model1"))?;
         }
-        (store.rate, store.connection_rate, store.latency_ms) =
-            (Some(rate), Some(CONNECTION_RATE / SCALE), LATENCY_MS);
+        (store.rate, store.connection_rate, store.latency_ms) = (
+            Some(rate),
+            Some(CONNECTION_RATE / SCALE / u64::from(case.dilation)),
+            LATENCY_MS * case.dilation,
+        );
         let server = Server::start(&store)?;
         if case.program == Program::HubDownload {
             // The server computes its digests for the first listing.
@@ -198,9 +205,9 @@ impl Model {
         let reader = log.lines().rev().find_map(|line| serde_json::from_str::<Done>(line).ok());
         let last = reader.map_or(last, |done| done.ended - began.as_duration().as_secs_f64());
         Ok(Outcome {
-            seconds: last,
+            seconds: last / f64::from(case.dilation),
             share_of_link: workload.bytes() as f64 / rate as f64 / last,
-            first_file_seconds: first,
+            first_file_seconds: first / f64::from(case.dilation),
         })
     }
 
