@@ -26,9 +26,9 @@ const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-C
 const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
     "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
-     [Starts of vLLM](docs/bench/overlap.md) have a page of their own. \
+     [The start of vLLM](docs/bench/overlap.md) is the best case: GPT-2 on a CPU, over a link that needs as long as vLLM takes to initialize. \
      [The method](docs/bench/README.md) has all other settings.",
-    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)见单独的页面。其余设置见[测量方法](docs/bench/README.md)。",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
