@@ -30,9 +30,20 @@ const METHOD: &str = "\
 - **The processors** have twice that speed, because [an AMD EPYC](places.md) needs half the time or less for the same loads over http.
   SHA-256 takes that EPYC [1.1 s](../developers/data-path.md). So one file needs 24.6 s for its writes, 13.1 s with large folios, and 48.7 s for its SHA-256.
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
-- **Limits.** The model is not checked against a real machine. It has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
+- **The check.** With two processors of the measured speed, which also pay for the server's sending, the model predicts `download` of 2 GiB on that Xeon within 11 %.
+  Predicted and measured seconds: over http 1.90 and 1.72 to a disk, 1.51 and 1.37 into memory; over https 5.07 and 5.09, and 4.69 and 4.76. No large machine has confirmed it.
+- **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
   scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors.
   The hub and the store of peers speak http, at the cost of https.
+";
+
+const BOTTLENECKS: &str = "
+## What limits a load
+
+- **One file on a disk** gets what one writer can do, because ext4 and XFS lock the file for each write: 1.8 GB/s without large folios.
+- **A slow disk** sets the rate beyond the dirty limit. `--in-memory` avoids both limits.
+- **At 400 Gbit/s** the fetch threads come first: with TLS, the default 64 take 52 GB/s, and 32 half of that. `--threads` raises their number.
+  The model reaches that speed by time dilation, which also speeds up the agent's timers. SHA-256 keeps a hub's files of this size at 48.7 s on any link.
 ";
 
 const OPEN: Case = Case {
@@ -127,7 +138,7 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         }
         text += "\n";
     }
-    Ok(text)
+    Ok(text + BOTTLENECKS)
 }
 
 #[derive(Clone, Copy)]
