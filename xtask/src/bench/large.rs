@@ -33,7 +33,7 @@ const METHOD: &str = "\
 - **The check.** With two processors of the measured speed, which also pay for the server's sending, the model predicts `download` of 2 GiB on that Xeon within 11 %.
   Predicted and measured seconds: over http 1.90 and 1.72 to a disk, 1.51 and 1.37 into memory; over https 5.07 and 5.09, and 4.69 and 4.76. No large machine has confirmed it.
 - **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
-  scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors.
+  scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors, and single rounds can fall to 0.73 of the link.
   The hub and the store of peers speak http, at the cost of https.
 ";
 
@@ -63,7 +63,7 @@ const HUB: Case = Case { program: Program::HubDownload, ..OPEN };
 const MEMORY: Case = Case { place: Place::Memory, ..OPEN };
 
 /// The name of each case on the command line and in the table. Those that begin with [`LIMIT`] cannot fill their link.
-const CASES: [(&str, &str, Case); 17] = [
+const CASES: [(&str, &str, Case); 19] = [
     ("open-https", "a reader held at open(2)", OPEN),
     (
         "open-order",
@@ -74,6 +74,8 @@ const CASES: [(&str, &str, Case); 17] = [
     ("one-memory", "one file, `--in-memory`, over http", Case { files: 1, has_tls: false, ..MEMORY }),
     ("mmap-http", "a reader held at mmap(2), over http", Case { has_tls: false, ..MMAP }),
     ("mmap-order", "held at mmap(2), with a learned order", Case { has_order: true, ..MMAP }),
+    ("mmap-plain-order", "the same over http", Case { has_tls: false, has_order: true, ..MMAP }),
+    ("mmap-memory", "held at mmap(2), `--in-memory`", Case { place: Place::Memory, ..MMAP }),
     ("hub-disk", "`download` from a hub, with SHA-256", HUB),
     ("hub-memory", "the same into a tmpfs", Case { place: Place::Memory, ..HUB }),
     ("download", "`download`", DOWNLOAD),
