@@ -20,7 +20,7 @@ use ossc_sys::privileges;
 const MAX_READERS: usize = 64;
 
 /// The comparison of one load.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Comparison {
     /// Files that are not compared yet.
     left: AtomicUsize,

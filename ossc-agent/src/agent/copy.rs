@@ -30,12 +30,13 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The copy of a load, and the thread that writes it.
+#[derive(Debug)]
 pub(super) struct DiskCopy {
     state: Arc<CopyState>,
     thread: Option<JoinHandle<()>>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct CopyState {
     is_done: AtomicBool,
     is_cancelled: AtomicBool,

@@ -88,6 +88,7 @@ pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
 }
 
 /// The programs that remain after the end of an agent's PROGRAM.
+#[derive(Debug)]
 pub(super) struct RemainingPrograms {
     /// When the PROGRAM ended.
     since: Instant,

@@ -23,7 +23,7 @@ const MIN_SECONDS_LEFT: u64 = 10;
 const SECTOR_BYTES: u64 = 512;
 
 /// The counters at one moment.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct Sample {
     at: Duration,
     /// Bytes that came from the network.
@@ -35,6 +35,7 @@ struct Sample {
 }
 
 /// Watches the disk of the model directory.
+#[derive(Debug)]
 pub(super) struct DiskBottleneckDetector {
     /// The disk's counters in sysfs. `None` if the model is in memory, or the disk is unknown.
     stat_path: Option<PathBuf>,

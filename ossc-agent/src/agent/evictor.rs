@@ -24,7 +24,7 @@ use ossc_sys::open_watch::OpenWatch;
 use ossc_telemetry::metrics::{self, EvictionCause};
 
 /// When a file was last used.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct FileUse {
     /// When it became complete, or was last seen in use.
     last_used: Instant,
@@ -33,6 +33,7 @@ struct FileUse {
 }
 
 /// A file to evict.
+#[derive(Debug)]
 struct EvictionTask {
     file: Arc<File>,
     cause: EvictionCause,
@@ -41,6 +42,7 @@ struct EvictionTask {
 }
 
 /// Result of a blocking step.
+#[derive(Debug)]
 pub(super) enum JobResult {
     Scanned {
         /// Memory that all files take.
@@ -54,6 +56,7 @@ pub(super) enum JobResult {
 }
 
 /// Evicts the files of one load.
+#[derive(Debug)]
 pub(super) struct Evictor {
     limits: ossc_config::EvictionLimits,
     model: Arc<ModelFiles>,
@@ -313,7 +316,7 @@ fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::Eviction
 }
 
 /// A complete file that no process has open.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct IdleFile {
     index: usize,
     /// Time since the last use.

@@ -19,7 +19,7 @@ const MAX_HEADER: u64 = 64 << 20;
 const SHORT_HEADER: u64 = 64 << 10;
 
 /// The first bytes of a file, up to `end`, are ready.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderReady {
     file: FileId,
     end: u64,

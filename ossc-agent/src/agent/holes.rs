@@ -12,7 +12,7 @@ use ossc_sys::procfs;
 /// Most searches that are remembered, so that each is logged once.
 const MAX_REMEMBERED: usize = 4096;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct HoleSearchLog {
     logged: HashSet<HoleSearch>,
 }

@@ -26,6 +26,7 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A model directory on a tmpfs.
+#[derive(Debug)]
 pub(super) struct TmpfsModelDir {
     model_dir: PathBuf,
     /// An agent mounted the tmpfs, in this run or in an earlier one.

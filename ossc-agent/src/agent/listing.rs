@@ -68,7 +68,7 @@ pub(super) async fn find_objects(
 }
 
 /// The pauses of a service that waits for the network.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct NetworkWait {
     last_logged: Option<Instant>,
 }

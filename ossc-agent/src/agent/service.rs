@@ -108,6 +108,7 @@ fn take_listen_fds() -> io::Result<Option<(String, RestoredFds)>> {
 }
 
 /// The descriptors that the manager stores.
+#[derive(Debug)]
 pub(super) struct FdStore {
     /// Name of the group's descriptor, and duplicates of group and record; `None` if they cannot be stored.
     group: Option<(String, OwnedFd, OwnedFd)>,
@@ -199,6 +200,7 @@ pub(super) async fn extend_start_timeout<T>(start: impl Future<Output = T>) -> T
 }
 
 /// Sends status lines and watchdog pings to the manager.
+#[derive(Debug)]
 pub(super) struct ServiceNotifier {
     /// Interval of watchdog pings; `None` if the watchdog is off.
     watchdog_interval: Option<Duration>,

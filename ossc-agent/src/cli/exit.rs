@@ -88,6 +88,7 @@ impl Exit {
     }
 
     /// The number the shell sees.
+    #[must_use]
     pub fn code(self) -> u8 {
         self.0
     }

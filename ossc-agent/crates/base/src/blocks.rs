@@ -11,6 +11,7 @@ pub struct FileId(pub u32);
 
 impl FileId {
     /// The index as a slice index.
+    #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
     }
@@ -49,6 +50,7 @@ impl BlockSize {
     }
 
     /// Bytes.
+    #[must_use]
     pub fn bytes(self) -> u64 {
         u64::from(self.0)
     }
@@ -74,16 +76,19 @@ impl Layout {
     }
 
     /// Bytes of the file.
+    #[must_use]
     pub fn size(self) -> u64 {
         self.size
     }
 
     /// Bytes of a full block.
+    #[must_use]
     pub fn block_size(self) -> BlockSize {
         self.block_size
     }
 
     /// How many blocks there are; 0 for an empty file.
+    #[must_use]
     pub fn block_count(self) -> u32 {
         self.blocks
     }
@@ -171,21 +176,25 @@ impl ByteRange {
     }
 
     /// The first byte's offset.
+    #[must_use]
     pub fn start(self) -> u64 {
         self.start
     }
 
     /// The offset behind the last byte.
+    #[must_use]
     pub fn end(self) -> u64 {
         self.end
     }
 
     /// Length in bytes.
+    #[must_use]
     pub fn len(self) -> u64 {
         self.end - self.start
     }
 
     /// Whether there is no byte in it.
+    #[must_use]
     pub fn is_empty(self) -> bool {
         self.start == self.end
     }

@@ -26,6 +26,7 @@ pub enum Algorithm {
 
 impl Algorithm {
     /// Length of a value.
+    #[must_use]
     pub fn bytes(self) -> usize {
         match self {
             Self::Crc32 | Self::Crc32c => 4,
@@ -146,26 +147,31 @@ impl Digest {
     }
 
     /// How it is calculated.
+    #[must_use]
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 
     /// The value, big endian.
+    #[must_use]
     pub fn value(&self) -> &[u8] {
         &self.value
     }
 
     /// Whether it is the digest of the digests of parts.
+    #[must_use]
     pub fn is_composite(&self) -> bool {
         self.parts.is_some()
     }
 
     /// How well its parts are known.
+    #[must_use]
     pub fn certainty(&self) -> Certainty {
         self.parts.as_ref().map_or(Certainty::Known, |parts| parts.certainty)
     }
 
     /// The size of the parts of a composite checksum, if all but the last are equal.
+    #[must_use]
     pub fn part_size(&self) -> Option<NonZeroU64> {
         match self.parts.as_ref()?.sizes {
             PartSizes::Equal(size) => Some(size),
@@ -191,6 +197,7 @@ impl Digest {
     }
 
     /// The value, if it is a CRC-64.
+    #[must_use]
     pub fn crc64(&self) -> Option<u64> {
         let value = <[u8; 8]>::try_from(self.value()).ok().map(u64::from_be_bytes);
         value.filter(|_| matches!(self.algorithm, Algorithm::Crc64(_)))

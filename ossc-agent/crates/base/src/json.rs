@@ -44,6 +44,7 @@ impl Json {
     }
 
     /// The string, if the value is one.
+    #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::String(text) => Some(text),

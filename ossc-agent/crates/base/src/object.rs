@@ -34,11 +34,13 @@ impl Object {
     pub const MAX_SIZE: u64 = 50_000 << 30;
 
     /// The digest, if it is a CRC-64 that can be combined from the checksums of the blocks.
+    #[must_use]
     pub fn crc64(&self) -> Option<u64> {
         self.digest.as_ref().filter(|digest| self.can_combine(digest))?.crc64()
     }
 
     /// The digest, if it needs the bytes in order.
+    #[must_use]
     pub fn digest_in_order(&self) -> Option<&Digest> {
         self.digest.as_ref().filter(|digest| !self.can_combine(digest))
     }
@@ -111,11 +113,13 @@ impl ETag {
     }
 
     /// The tag with its quotes, as `If-Match` wants it.
+    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Whether it is weak. No `If-Match` succeeds with such a tag (RFC 9110 13.1.1).
+    #[must_use]
     pub fn is_weak(&self) -> bool {
         self.0.starts_with("W/")
     }

@@ -16,6 +16,7 @@ impl Priority {
     pub const ALL: [Self; 3] = [Self::Demand, Self::Planned, Self::Background];
 
     /// Lower-case name for logs, audit and metrics.
+    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Demand => "demand",

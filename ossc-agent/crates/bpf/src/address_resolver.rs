@@ -25,6 +25,7 @@ const FAULT_AROUND: u64 = 64 << 10;
 const THREADS_MAX: usize = 1 << 16;
 
 /// The state of all processes that have mapped watched files.
+#[derive(Debug)]
 pub(super) struct AddressResolver {
     mappings: MappingTable,
     /// Page size in bytes.

@@ -69,7 +69,7 @@ const FUNCTIONS: [&str; 16] = [
 ];
 
 /// What the programs need to know about the running kernel.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub(super) offsets: Offsets,
     /// Ids of functions by name. The kernel may lack some of [`FUNCTIONS`].

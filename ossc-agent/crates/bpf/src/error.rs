@@ -103,6 +103,7 @@ pub enum Error {
 
 impl Error {
     /// Whether the machine is the cause, and not the configuration. Then the agent can work without probes.
+    #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Load(_) | Self::LockedDown | Self::Map { .. } | Self::Consumer(_))
     }

@@ -85,6 +85,7 @@ impl KernelLock {
     }
 
     /// How the programs take part in the checks of the kernel: `lsm` or `modify_return`.
+    #[must_use]
     pub fn hooks(&self) -> String {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }

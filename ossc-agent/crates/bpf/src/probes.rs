@@ -142,6 +142,7 @@ impl Probes {
 
     /// Number of records, and of children of targets, that are missing since the start: they did not fit into the
     /// programs' buffers, or the kernel did not call the programs.
+    #[must_use]
     pub fn dropped(&self) -> u64 {
         (0..LOSSES)
             .filter_map(|slot| self.losses.get(&slot, 0).ok())
@@ -150,6 +151,7 @@ impl Probes {
     }
 
     /// The attached probes, and the features that this kernel lacks.
+    #[must_use]
     pub fn summary(&self) -> ProbeSummary {
         lock(&self.attached).summary.clone()
     }

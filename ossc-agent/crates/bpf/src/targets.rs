@@ -14,6 +14,7 @@ use ossc_common::Span;
 use ossc_sys::procfs;
 
 /// The map `TARGETS` of the programs.
+#[derive(Debug)]
 pub(super) struct TargetMap(pub(super) HashMap<MapData, u32, u32>);
 
 impl TargetMap {
@@ -53,6 +54,7 @@ impl TargetMap {
 }
 
 /// The map `MAPPED` of the programs.
+#[derive(Debug)]
 pub(super) struct MappedRangeMap(pub(super) HashMap<MapData, u32, Span>);
 
 impl MappedRangeMap {

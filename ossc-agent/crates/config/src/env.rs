@@ -15,11 +15,13 @@ pub struct Environment(HashMap<String, String>);
 
 impl Environment {
     /// The folder for the state of this user's programs (XDG Base Directory Specification).
+    #[must_use]
     pub fn state_home(&self) -> Option<PathBuf> {
         self.base_directory("XDG_STATE_HOME", ".local/state")
     }
 
     /// The same for their caches.
+    #[must_use]
     pub fn cache_home(&self) -> Option<PathBuf> {
         self.base_directory("XDG_CACHE_HOME", ".cache")
     }
@@ -82,6 +84,7 @@ impl Environment {
     }
 
     /// The user for whom sudo has started this process.
+    #[must_use]
     pub fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {
         let id = |name| self.get(name)?.parse().ok();
         Some(ossc_modeldir::Owner { user: id("SUDO_UID")?, group: id("SUDO_GID")? })

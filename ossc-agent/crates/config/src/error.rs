@@ -57,6 +57,7 @@ pub enum Error {
 
 impl Error {
     /// Whether there is a PROGRAM, but nothing to load for it. The message is one line with the reason.
+    #[must_use]
     pub fn is_no_model(&self) -> bool {
         match self {
             Self::MissingUnderSudo(error) => error.is_no_model(),

@@ -30,6 +30,7 @@ impl HubCache {
     pub const MODEL_DIR: &'static str = "ossc";
 
     /// Path of the model directory.
+    #[must_use]
     pub fn model_dir(&self) -> PathBuf {
         self.folder.join(Self::MODEL_DIR)
     }

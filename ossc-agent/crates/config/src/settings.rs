@@ -180,6 +180,7 @@ pub struct EvictionLimits {
 
 impl EvictionLimits {
     /// Whether there is any limit.
+    #[must_use]
     pub fn is_limited(self) -> bool {
         self != Self::default()
     }
@@ -196,6 +197,7 @@ pub struct Targets {
 
 impl Config {
     /// URL of the first source, for the fields of logs and reports that have only one.
+    #[must_use]
     pub fn url(&self) -> String {
         self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
     }
@@ -206,16 +208,19 @@ impl Config {
     }
 
     /// URLs of all sources, with a blank between them, as in `OSSC_FROM`.
+    #[must_use]
     pub fn urls(&self) -> String {
         self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
     }
 
     /// The folder that gets the model: its folder in the cache of a hub, or the model directory.
+    #[must_use]
     pub fn folder(&self) -> &Path {
         self.hub_cache.as_ref().map_or(&self.files.model_dir, |cache| &cache.folder)
     }
 
     /// The beginning that the keys of all objects have.
+    #[must_use]
     pub fn key_prefix(&self) -> &str {
         let all = self.sources.first().map_or("", |source| source.prefix.as_str());
         let mut starts = (0..=all.len()).rev().filter_map(|length| all.get(..length));
@@ -225,6 +230,7 @@ impl Config {
     }
 
     /// Whether accesses of all processes are observed, because no process, cgroup or command is named.
+    #[must_use]
     pub fn observes_all_processes(&self) -> bool {
         self.targets == Targets::default() && self.command.is_empty()
     }

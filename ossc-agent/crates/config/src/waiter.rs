@@ -24,6 +24,7 @@ pub enum HubClient {
 
 impl HubClient {
     /// Whether it fetches the files that a load does not deliver.
+    #[must_use]
     pub fn is_online(self) -> bool {
         matches!(self, Self::Online | Self::Locking)
     }
@@ -67,6 +68,7 @@ pub struct Policy {
 
 impl Waiter {
     /// The table of all ways to wait.
+    #[must_use]
     pub fn policy(self) -> Policy {
         let (client, holds_locks, is_sparse, delays_program) = match self {
             Self::User | Self::Service | Self::Preload => (HubClient::None, false, false, false),

@@ -26,7 +26,7 @@ const SAMPLE_BYTES: u64 = 4096;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Results of the checks of the connection to a store.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct OriginReport {
     pub(super) checks: Vec<Check>,
     /// The listed objects.

@@ -79,6 +79,7 @@ impl Report {
     }
 
     /// The worst result.
+    #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.checks().map(|(_, check)| check.verdict).max().unwrap_or(Verdict::Ok)
     }

@@ -25,6 +25,7 @@ const THREADS: u32 = 8;
 const MIN_DIRECT_BYTES: u64 = 2 << 20;
 
 /// The copy of one file.
+#[derive(Debug)]
 struct FileCopy {
     file: Arc<File>,
     /// Descriptor for direct I/O, which bypasses the page cache. Opened before any block is taken, because open(2) may

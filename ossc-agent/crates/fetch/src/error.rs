@@ -121,16 +121,19 @@ impl FetchError {
     /// Errno that the reader's system call should return: ESTALE if the object was replaced or deleted, else EIO. A
     /// full disk is EIO too, because ENOSPC means nothing to a reader. The gate returns the errno if its mechanism can;
     /// fanotify does not support ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
+    #[must_use]
     pub fn errno(&self) -> Errno {
         if self.is_changed() { Errno::ESTALE } else { Errno::EIO }
     }
 
     /// Whether the object was replaced or deleted, so that a new listing would show the current version.
+    #[must_use]
     pub fn is_changed(&self) -> bool {
         matches!(*self.0, Cause::Changed(_))
     }
 
     /// The message followed by those of its causes, for a log line.
+    #[must_use]
     pub fn error_chain(&self) -> String {
         error_chain(self)
     }

@@ -37,6 +37,7 @@ mod worker;
 mod worker_threads;
 mod write_slots;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,6 +66,12 @@ use ossc_peer::Peers;
 pub struct Fetcher {
     shared: Arc<FetchContext>,
     threads: Arc<WorkerThreads>,
+}
+
+impl fmt::Debug for Fetcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Fetcher").field("progress", &self.progress()).finish_non_exhaustive()
+    }
 }
 
 impl Fetcher {
@@ -182,6 +189,7 @@ impl Fetcher {
     }
 
     /// Current progress of the load. Cheap; takes the queue's lock.
+    #[must_use]
     pub fn progress(&self) -> Progress {
         let files = self.shared.model.files();
         Progress {
@@ -198,18 +206,21 @@ impl Fetcher {
     }
 
     /// A number that grows while bytes arrive or are hashed, and why the latest request failed.
+    #[must_use]
     pub fn activity(&self) -> (u64, LastFailure) {
         let steps = self.shared.total_progress() + self.shared.hashers.hashed_blocks();
         (steps, self.shared.last_failure.with(|last| last.clone()))
     }
 
     /// The error of the first write that has failed. The fetcher tries such blocks again and again.
+    #[must_use]
     pub fn write_error(&self) -> Option<std::io::Error> {
         self.shared.write_error.get().map(|errno| (*errno).into())
     }
 
     /// Started and queued blocks of each priority, the most urgent first. Holds the queue's lock while it counts the
     /// requested blocks: less than a millisecond for each thousand.
+    #[must_use]
     pub fn priority_stats(&self) -> Vec<PriorityStats> {
         self.shared.queue.priority_stats()
     }
@@ -221,6 +232,7 @@ impl Fetcher {
     }
 
     /// State of each file.
+    #[must_use]
     pub fn file_states(&self) -> Vec<FileState> {
         let states = self.shared.queue.file_states().into_iter().zip(self.shared.model.files());
         states.map(|(state, file)| if file.is_complete() { FileState::Complete } else { state }).collect()
@@ -241,11 +253,13 @@ impl Fetcher {
     }
 
     /// Numbers of complete and evicted files.
+    #[must_use]
     pub fn file_counts(&self) -> FileCounts {
         FileCounts::of(&self.file_states())
     }
 
     /// Connections to the object store, in total and for each NIC.
+    #[must_use]
     pub fn connection_stats(&self) -> ConnectionStats {
         let (active, max) = self.shared.connections.active_and_max();
         ConnectionStats { active, max, nics: self.shared.nics.stats() }

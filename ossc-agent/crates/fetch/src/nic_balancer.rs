@@ -31,7 +31,7 @@ pub(super) struct NicBalancer {
     epoch: Instant,
 }
 
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 struct NicState {
     /// Active connections through this NIC.
     connections: u32,
@@ -41,7 +41,7 @@ struct NicState {
 }
 
 /// Bytes received through a NIC.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct RxCounter {
     bytes: AtomicU64,
     /// Nanoseconds from the epoch to the last byte received; 0 if there was none.
@@ -49,6 +49,7 @@ struct RxCounter {
 }
 
 /// Bytes received through each NIC up to a point in time; empty if there is only one NIC.
+#[derive(Debug)]
 pub(super) struct RxSnapshot(Vec<u64>);
 
 /// How a request through a NIC failed.

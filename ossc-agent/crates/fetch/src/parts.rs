@@ -46,7 +46,7 @@ impl Part {
 }
 
 /// How the bytes of a read are fetched before the rest of their blocks.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct PartPolicy {
     /// Most bytes of a part.
     pub(super) part_bytes: u64,
@@ -80,6 +80,7 @@ impl PartPolicy {
 }
 
 /// A block with parts. The sets of slices have one bit for each.
+#[derive(Debug)]
 struct SplitBlock {
     file: FileId,
     block: BlockIndex,
@@ -102,7 +103,7 @@ struct SplitBlock {
 }
 
 /// All blocks with parts, in the order of their first readers.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
     /// Bytes of the budget for hedging that are used.

@@ -92,11 +92,13 @@ impl FileCounts {
     }
 
     /// Files that still lack bytes, or a checksum.
+    #[must_use]
     pub fn incomplete(self) -> usize {
         self.total - self.complete - self.evicted
     }
 
     /// Whether each file is complete, or was evicted and not requested since.
+    #[must_use]
     pub fn is_load_complete(self) -> bool {
         self.incomplete() == 0
     }

@@ -21,6 +21,7 @@ const MAX_BURST: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_nanos(u64::MAX >> 8);
 
 /// Rate limiter; without a rate, it never waits.
+#[derive(Debug)]
 pub(super) struct RateLimiter {
     bytes_per_second: Option<NonZeroU64>,
     bucket: Lock<TokenBucket>,

@@ -42,7 +42,7 @@ pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
 }
 
 /// Moving average of the speed of a connection's bodies.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct RequestSizer {
     bytes: f64,
     seconds: f64,

@@ -16,7 +16,7 @@ use super::stall_detector::STALL_TIMEOUT;
 use ossc_base::{Backoff, ThrottleBackoff};
 
 /// Limits of both schedules; tests use short ones.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct RetryPolicy {
     /// Maximum of tries for a request that makes no progress, including the first one.
     pub(super) tries: u32,
@@ -50,6 +50,7 @@ impl RetryPolicy {
 }
 
 /// Tries and waits of one request so far.
+#[derive(Debug)]
 pub(super) struct Retry {
     policy: RetryPolicy,
     failures: u32,
@@ -82,6 +83,7 @@ impl Retry {
 }
 
 /// The latest series of requests that the store has refused.
+#[derive(Debug)]
 pub(super) struct Refusals {
     timeout: Duration,
     /// The times of its first and last refusal.

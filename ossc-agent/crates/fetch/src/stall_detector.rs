@@ -44,7 +44,7 @@ const RETRY_BUDGET_RATIO: u32 = 20;
 const RETRY_BUDGET: u32 = 4 * RETRY_BUDGET_RATIO;
 
 /// Latencies and progress of all connections. The minimum rates of `origin` and `peer` look at one response alone.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct StallDetector {
     stall_timeout: Duration,
     state: Lock<State>,
@@ -62,7 +62,7 @@ pub(super) enum WaitKind {
 }
 
 /// Waits of one kind, of all connections.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct WaitStats {
     in_flight: AtomicU64,
     /// Waits that ended with a response or a chunk.
@@ -74,7 +74,7 @@ struct WaitStats {
     ewma_nanos: AtomicU64,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     /// Moving average of the latency.
     ewma_latency: Duration,
@@ -171,6 +171,7 @@ impl StallDetector {
 }
 
 /// One wait that is being tracked.
+#[derive(Debug)]
 pub(super) struct PendingWait<'a> {
     detector: &'a StallDetector,
     /// Waits of its kind.

@@ -9,7 +9,7 @@ use super::primitives::{Mutex, Notify, sleep_until};
 use ossc_base::ignore_poison;
 
 /// State that is only reachable while holding its lock, for the length of a closure.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Lock<T>(Mutex<T>);
 
 impl<T> Lock<T> {

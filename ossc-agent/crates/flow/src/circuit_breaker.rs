@@ -57,6 +57,7 @@ impl CircuitBreaker {
     }
 
     /// Whether the target is down, also after a cooldown, until a request succeeds.
+    #[must_use]
     pub fn has_reached_max_failures(&self) -> bool {
         self.failures >= self.max_failures
     }

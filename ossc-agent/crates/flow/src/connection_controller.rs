@@ -156,41 +156,49 @@ impl ConnectionController {
     }
 
     /// Number of connections to use.
+    #[must_use]
     pub fn limit(&self) -> u32 {
         self.limit
     }
 
     /// Average time from a request to its response; zero before the first one.
+    #[must_use]
     pub fn latency(&self) -> Duration {
         self.latency.average()
     }
 
     /// Whether the store is known to answer each request late.
+    #[must_use]
     pub fn is_distant(&self) -> bool {
         self.latency.is_distant()
     }
 
     /// Whether the first response was late, and no quick one has followed. This is known sooner than [`Self::is_distant`].
+    #[must_use]
     pub fn is_presumed_distant(&self) -> bool {
         self.is_presumed_distant
     }
 
     /// Whether no response has been quick so far. That is also the case while this machine is very busy.
+    #[must_use]
     pub fn may_be_distant(&self) -> bool {
         self.latency.may_be_distant()
     }
 
     /// The round trip of TCP, if it is long enough for [`Self::on_tcp_sample`] to tell anything.
+    #[must_use]
     pub fn rtt(&self) -> Option<Duration> {
         self.congestion.rtt()
     }
 
     /// The same with the present queueing delay.
+    #[must_use]
     pub fn loaded_rtt(&self) -> Duration {
         self.rtt().unwrap_or_default() + self.congestion.queue()
     }
 
     /// Bytes per second of a link in front of which the connections keep a queue. `None` if they do not.
+    #[must_use]
     pub fn congested_rate(&self) -> Option<f64> {
         self.congestion.congested_rate()
     }
@@ -202,22 +210,26 @@ impl ConnectionController {
     }
 
     /// Whether the link is known to have no queue.
+    #[must_use]
     pub fn has_room(&self) -> bool {
         self.congestion.has_room()
     }
 
     /// Whether the path loses packets although its link is not full.
+    #[must_use]
     pub fn is_lossy(&self) -> bool {
         self.congestion.is_lossy()
     }
 
     /// Bytes per second of one body; `None` until enough bytes have arrived.
+    #[must_use]
     pub fn speed(&self) -> Option<f64> {
         let (bytes, seconds) = self.recent;
         (seconds > 0.0 && (bytes >= MIN_SAMPLE.0 || seconds >= MIN_SAMPLE.1)).then(|| bytes / seconds)
     }
 
     /// The same for a connection that is added now, if it has to share the link with the others.
+    #[must_use]
     pub fn speed_of_new_connection(&self) -> Option<f64> {
         match self.phase {
             Phase::Growing { base, .. } => Some(base.speed * base.connections / f64::from(self.limit)),
@@ -226,6 +238,7 @@ impl ConnectionController {
     }
 
     /// How long the body of a request should take.
+    #[must_use]
     pub fn request_time(&self) -> Duration {
         let is_long = self.limit == self.max && self.max >= MIN_LIMIT_FOR_LONG_REQUESTS && !self.is_link_full;
         let (latencies, longest) = match (is_long, self.congestion.has_slow_tails()) {

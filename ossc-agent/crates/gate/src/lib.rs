@@ -95,6 +95,7 @@ impl Gate {
     }
 
     /// How readers are held.
+    #[must_use]
     pub fn mode(&self) -> Mode {
         self.mode
     }
@@ -190,11 +191,13 @@ impl Gate {
     }
 
     /// Live metrics, with the list of held readers.
+    #[must_use]
     pub fn metrics(&self) -> GateMetrics {
         self.shared.metrics.clone()
     }
 
     /// Current values of the counters.
+    #[must_use]
     pub fn snapshot(&self) -> GateStats {
         self.shared.metrics.snapshot()
     }

@@ -57,6 +57,7 @@ impl Default for GateMetrics {
 
 impl GateMetrics {
     /// Current values of the counters.
+    #[must_use]
     pub fn snapshot(&self) -> GateStats {
         let state = lock(&self.state);
         GateStats { held: state.waiting.len() as u64, ..state.stats }
@@ -69,6 +70,7 @@ impl GateMetrics {
     }
 
     /// How long readers were held, in seconds.
+    #[must_use]
     pub fn hold_times(&self) -> Histogram {
         self.hold_times.clone()
     }

@@ -37,7 +37,7 @@ const WHOLE_FILE_PROGRAMS: [&str; 18] = [
 ];
 
 /// Decides about each open(2), and caches the known mounts.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct OpenPolicy {
     /// Unique ids of mounts that are in a mount table.
     known_mounts: HashSet<u64>,

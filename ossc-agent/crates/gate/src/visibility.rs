@@ -46,6 +46,7 @@ impl HiddenReaders {
     }
 
     /// What to do about it.
+    #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
             Self::NoCapability => "grant CAP_SYS_PTRACE, so that single reads wait instead",

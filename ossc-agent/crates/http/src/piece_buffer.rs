@@ -101,6 +101,7 @@ impl PieceBuffer {
     }
 
     /// The bytes that were not lent yet.
+    #[must_use]
     pub fn received(&self) -> &[u8] {
         self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end)).unwrap_or_default()
     }

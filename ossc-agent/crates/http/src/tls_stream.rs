@@ -120,6 +120,7 @@ impl TlsStream {
     }
 
     /// The certificates that the other end has proved to own, its own first.
+    #[must_use]
     pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         self.records.session.common().peer_certificates().unwrap_or_default()
     }

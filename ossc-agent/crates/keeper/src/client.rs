@@ -120,11 +120,13 @@ impl Keeper {
     }
 
     /// The socket, which reaches its end of file when the keeper has died or resigned.
+    #[must_use]
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.connection.socket.as_fd()
     }
 
     /// Whether the keeper has exited. One that has only resigned still holds the readers.
+    #[must_use]
     pub fn has_exited(&self) -> bool {
         unix_socket::wait_closed(self.socket(), Duration::ZERO)
     }
@@ -178,6 +180,7 @@ impl Keeper {
     }
 
     /// Whether files of an earlier agent are still in use.
+    #[must_use]
     pub fn has_stale_files(&self) -> bool {
         !self.stale_files.is_empty()
     }

@@ -28,7 +28,7 @@ pub(super) fn path_of(fd: &OwnedFd) -> PathBuf {
 }
 
 /// The files, each once.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct IncompleteFiles(Vec<(Inode, OwnedFd)>);
 
 impl IncompleteFiles {

@@ -91,6 +91,7 @@ impl PendingEvents {
     }
 
     /// A buffer to read events with. They are listed from the read until `EventBuffer::clear`.
+    #[must_use]
     pub fn buffer(&self) -> EventBuffer {
         EventBuffer::shared(Arc::clone(&self.memory), BATCH_AT)
     }

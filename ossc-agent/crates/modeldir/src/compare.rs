@@ -37,6 +37,7 @@ const MIN_RECORDED_FILE: u64 = 1 << 20;
 const MAX_OPEN_FILES: usize = 256;
 
 /// A file that only its checksum can identify.
+#[derive(Debug)]
 pub(super) struct UnidentifiedFile {
     pub(super) name: ObjectPath,
     /// The listed object with this name, if there is one.
@@ -48,6 +49,7 @@ pub(super) struct UnidentifiedFile {
 }
 
 /// Result of comparing a file.
+#[derive(Debug)]
 pub(super) enum CompareOutcome {
     /// It is the listed object.
     ListedObject(Box<ReadyRecord>),

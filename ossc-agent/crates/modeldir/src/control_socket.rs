@@ -63,6 +63,7 @@ impl ControlSocket {
     }
 
     /// Its name in the state directory.
+    #[must_use]
     pub const fn name(self) -> &'static str {
         self.name
     }

@@ -100,6 +100,7 @@ struct DiskState {
 }
 
 /// Arguments of [`File::new`], which does not access the disk itself.
+#[derive(Debug)]
 pub(super) struct Parts {
     pub(super) id: FileId,
     pub(super) object: Object,
@@ -152,11 +153,13 @@ impl File {
     }
 
     /// Index of the file in `ModelFiles::files`.
+    #[must_use]
     pub fn id(&self) -> FileId {
         self.id
     }
 
     /// The object it is filled from.
+    #[must_use]
     pub fn object(&self) -> &Object {
         &self.object
     }
@@ -177,21 +180,25 @@ impl File {
     }
 
     /// Its division into blocks.
+    #[must_use]
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
     /// The visible path, absolute. The file has it from `ModelFiles::publish` on.
+    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Whether the file has its visible name.
+    #[must_use]
     pub fn is_visible(&self) -> bool {
         self.visible.load(Ordering::Acquire)
     }
 
     /// How another program has changed the file since it became visible. Never waits for a lock.
+    #[must_use]
     pub fn external_change(&self) -> Option<ExternalChange> {
         if !self.is_visible() {
             return None;
@@ -214,22 +221,26 @@ impl File {
     }
 
     /// Identity of the inode, which stays the same from layout to completion.
+    #[must_use]
     pub fn inode(&self) -> Inode {
         Inode { dev: self.stat.dev, ino: self.stat.ino }
     }
 
     /// The agent's own descriptor, for reading and writing, opened before any fanotify mark exists. Not for a load with
     /// [`StartOptions::descriptors`](crate::StartOptions::descriptors).
+    #[must_use]
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.kept().as_fd()
     }
 
     /// Whether several threads can write at the same time. On a disk, the kernel lets one at a time into a file.
+    #[must_use]
     pub fn has_parallel_writes(&self) -> bool {
         !self.is_on_disk() && self.keeps_descriptor()
     }
 
     /// The map of ready blocks.
+    #[must_use]
     pub fn ready(&self) -> &ReadyMap {
         &self.blocks.ready
     }
@@ -251,6 +262,7 @@ impl File {
     }
 
     /// Whether `finalize` has succeeded, now or in an earlier run.
+    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
@@ -298,6 +310,7 @@ impl File {
     }
 
     /// Whether the file stays open. Otherwise it is opened by its name in the model directory.
+    #[must_use]
     pub fn keeps_descriptor(&self) -> bool {
         matches!(self.descriptor, Descriptor::Kept(_))
     }

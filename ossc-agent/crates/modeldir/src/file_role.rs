@@ -109,7 +109,7 @@ fn form_of(name: &str) -> (String, Form) {
 }
 
 /// The forms in which a listing has its files.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Shardings(HashMap<String, BTreeSet<Form>>);
 
 impl Shardings {

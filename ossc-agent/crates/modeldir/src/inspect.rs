@@ -209,21 +209,25 @@ fn invalid_reason(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str) -> I
 
 impl InspectedFile {
     /// The CRC-64 of the whole file, combined from its recorded blocks; `None` while some are missing.
+    #[must_use]
     pub fn recorded_crc64(&self) -> Option<u64> {
         (self.record.ready_bytes() == self.object.size).then(|| self.record.file_crc64())
     }
 
     /// Whether its load has concluded that its ETag is not an MD5.
+    #[must_use]
     pub fn ignores_md5(&self) -> bool {
         self.record.ignores_md5
     }
 
     /// Whether it has its visible name. If not, an earlier version may have that name.
+    #[must_use]
     pub fn is_visible(&self) -> bool {
         self.relative_path == self.record.name.as_path()
     }
 
     /// Number of its ready bytes.
+    #[must_use]
     pub fn ready_bytes(&self) -> u64 {
         self.record.ready_bytes()
     }

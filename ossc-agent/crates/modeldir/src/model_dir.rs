@@ -46,7 +46,7 @@ pub(super) struct ModelDir {
 }
 
 /// A file or directory that was found under a name.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) stat: FileStat,
     /// Whether an agent or a download made it.

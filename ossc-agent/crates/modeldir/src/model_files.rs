@@ -48,16 +48,19 @@ pub struct ModelFiles {
 
 impl ModelFiles {
     /// The absolute path of the model directory.
+    #[must_use]
     pub fn model_dir(&self) -> &Path {
         self.directories.model.path()
     }
 
     /// What `open` found and did.
+    #[must_use]
     pub fn report(&self) -> &OpenReport {
         &self.report
     }
 
     /// The files, indexed by `FileId`, in natural order of their names.
+    #[must_use]
     pub fn files(&self) -> &[Arc<File>] {
         &self.files
     }
@@ -76,6 +79,7 @@ impl ModelFiles {
     }
 
     /// Names of files in the model directory that are not part of the model; at most 100.
+    #[must_use]
     pub fn foreign_files(&self) -> Vec<String> {
         let OpenReport { edited, excluded, .. } = &self.report;
         find_foreign(self.directories.model.path(), |name| {
@@ -118,11 +122,13 @@ impl ModelFiles {
     }
 
     /// Whether each file is complete.
+    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.files.iter().all(|file| file.is_complete())
     }
 
     /// Whether the model replaces another version, and a power loss could still damage a complete file.
+    #[must_use]
     pub fn awaits_sync(&self) -> bool {
         self.needs_sync.load(Ordering::Relaxed) && self.files.iter().any(|file| file.is_unsynced())
     }
@@ -239,12 +245,14 @@ impl ModelFiles {
     }
 
     /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.
+    #[must_use]
     pub fn is_update(&self) -> bool {
         let has_unlisted = !self.pending().unlisted.is_empty();
         has_unlisted || self.files.iter().any(|file| file.former().is_some())
     }
 
     /// Whether the load of another node has removed a hidden file, or has taken its name. That needs locks that hold only within a node.
+    #[must_use]
     pub fn is_overtaken(&self) -> bool {
         !self.directories.model.is_local() && self.files.iter().any(|file| file.is_overtaken())
     }

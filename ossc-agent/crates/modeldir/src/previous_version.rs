@@ -30,7 +30,7 @@ const PREVIOUS: &str = "files.old";
 type Inodes = HashMap<ObjectPath, Identity>;
 
 /// A file of the previous version, as it is stored.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct PreviousFile {
     name: String,
     key: String,
@@ -246,6 +246,7 @@ pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
 
 impl ModelFiles {
     /// Whether a rollback would have a version to return to. That of a hub's cache is not kept here.
+    #[must_use]
     pub fn has_previous_version(&self) -> bool {
         available(&self.directories).is_some()
     }

@@ -67,6 +67,7 @@ impl ReadyMap {
     }
 
     /// Whether any block is present in part.
+    #[must_use]
     pub fn has_slices(&self) -> bool {
         !lock(&self.slices).is_empty()
     }
@@ -92,6 +93,7 @@ impl ReadyMap {
     }
 
     /// A copy of the words; block 0 is the lowest bit of the first one. `peer` announces it to other nodes.
+    #[must_use]
     pub fn snapshot(&self) -> Vec<u64> {
         self.words.iter().map(|word| word.load(Ordering::Acquire)).collect()
     }
@@ -122,11 +124,13 @@ impl ReadyMap {
     }
 
     /// Number of ready blocks.
+    #[must_use]
     pub fn count(&self) -> u32 {
         self.count.load(Ordering::Acquire)
     }
 
     /// Bytes of the ready blocks.
+    #[must_use]
     pub fn bytes(&self) -> u64 {
         let bytes_of = |blocks: u32| u64::from(blocks) * self.layout.block_size().bytes();
         let blocks = self.layout.block_count();
@@ -138,6 +142,7 @@ impl ReadyMap {
     }
 
     /// Whether all blocks are ready, which is always true for an empty file.
+    #[must_use]
     pub fn is_full(&self) -> bool {
         self.count() >= self.layout.block_count()
     }

@@ -25,7 +25,7 @@ use ossc_sys::file::{self, FreeSpace};
 use ossc_sys::lease;
 
 /// Hidden data files that no plan uses: file names and allocated bytes.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct UnusedFiles {
     /// Files with the hidden name of a new file.
     pub(super) in_place: Vec<(String, u64)>,

@@ -36,7 +36,7 @@ pub(super) enum Validity {
 }
 
 /// The ready files of one name.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct VersionRecords {
     /// The version that was loaded last, or is being loaded.
     pub(super) current: Option<ReadyRecord>,
@@ -67,6 +67,7 @@ pub(super) struct UnprovenFile {
 }
 
 /// What to do for one object. `former` is the file that is visible until this one is published.
+#[derive(Debug)]
 pub(super) enum FilePlan {
     /// The complete file is used as it is, without I/O.
     Keep { record: ReadyRecord, location: FileLocation, former: Option<VisibleFile> },
@@ -108,6 +109,7 @@ impl FilePlan {
 }
 
 /// The plan for one object, or what it still needs.
+#[derive(Debug)]
 pub(super) enum PlanOutcome {
     /// The plan is final.
     Decided(Box<FilePlan>),
@@ -214,7 +216,7 @@ pub(super) fn hide_incomplete(
 }
 
 /// An object, and the properties that a file needs to be resumed for it.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct ExpectedFile<'a> {
     pub(super) name: &'a ObjectPath,
     /// The object at the listed version.
@@ -347,7 +349,7 @@ fn has_hole(
 }
 
 /// Descriptors on the file system of the model directory, with their inode numbers, until they are taken.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct InheritedFds(Vec<(u64, File)>);
 
 impl InheritedFds {

@@ -66,11 +66,13 @@ fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>> {
 
 impl FileRecord {
     /// The object, at the version that was loaded.
+    #[must_use]
     pub fn object(&self) -> &Object {
         &self.record.object
     }
 
     /// Whether its load was completed.
+    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.record.completion.is_some()
     }
@@ -110,6 +112,7 @@ pub struct Staging(Arc<Directories>);
 
 impl ModelFiles {
     /// The model directory of a load that has ended.
+    #[must_use]
     pub fn staging(&self) -> Staging {
         Staging(Arc::clone(&self.directories))
     }

@@ -19,7 +19,7 @@ use super::state_dir::{self, Records};
 use ossc_base::{BlockSize, Object};
 
 /// The plans of a start.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct StartPlan {
     /// For each file of the listing, in the same order.
     pub(super) plans: Vec<(ObjectPath, Object, FilePlan)>,
@@ -44,7 +44,7 @@ pub(super) struct UnlistedFile {
 }
 
 /// Options of [`plan_start`].
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct PlanOptions<'a> {
     /// Block size of new files.
     pub(super) block_size: BlockSize,

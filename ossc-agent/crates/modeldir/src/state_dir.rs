@@ -64,7 +64,7 @@ pub(super) struct StateDir {
 }
 
 /// Contents of the ready files of a model directory.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Records {
     /// Current versions, by the hash of the name.
     pub(super) by_hash: HashMap<String, ReadyRecord>,

@@ -32,6 +32,7 @@ impl ModelId {
     }
 
     /// The id as 32 hexadecimal digits.
+    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -82,6 +83,7 @@ impl Model {
     }
 
     /// The id of the model.
+    #[must_use]
     pub fn id(&self) -> ModelId {
         ModelId::of(&self.files)
     }

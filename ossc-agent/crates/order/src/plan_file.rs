@@ -72,6 +72,7 @@ pub struct Run {
 
 impl Run {
     /// Size of the accessed blocks, in bytes.
+    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.steps.iter().map(|step| step.range.len()).sum()
     }
@@ -104,11 +105,13 @@ impl RecordedRuns {
     }
 
     /// Id of the model.
+    #[must_use]
     pub fn id(&self) -> ModelId {
         ModelId::of(&self.files)
     }
 
     /// Size of the model, in bytes.
+    #[must_use]
     pub fn size(&self) -> u64 {
         self.files.iter().fold(0, |sum, (_, size)| sum.saturating_add(*size))
     }
@@ -154,6 +157,7 @@ impl RecordedRuns {
     }
 
     /// Encodes the runs as JSON.
+    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let text = PlanFile { format: FORMAT, version: VERSION, runs: self };
         // Cannot fail: serde_json fails only for map keys that are not strings, and for writer errors.

@@ -73,6 +73,7 @@ impl Readahead {
     }
 
     /// Counts of first accesses whose bytes were ready, and of those that had to wait.
+    #[must_use]
     pub fn prefetch_metrics(&self) -> PrefetchMetrics {
         self.prefetch_metrics.clone()
     }

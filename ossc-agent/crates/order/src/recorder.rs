@@ -93,6 +93,7 @@ impl AccessRecorder {
     }
 
     /// Blocks that were accessed so far, and all blocks.
+    #[must_use]
     pub fn touched_blocks(&self) -> (u64, u64) {
         let blocks = || self.files.iter().flat_map(|file| &file.first_touch_ns);
         let touched = blocks().filter(|first| first.load(Relaxed) != UNTOUCHED).count();
@@ -100,6 +101,7 @@ impl AccessRecorder {
     }
 
     /// The recording so far, in the order of first access.
+    #[must_use]
     pub fn steps(&self) -> Vec<AccessStep> {
         let mut touched: Vec<_> = (0..)
             .map(FileId)

@@ -63,7 +63,7 @@ pub struct Body<'a> {
 }
 
 /// Measures the rate of the body. Only time spent waiting for the network counts, not the consumer's.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct MinRateCheck {
     bytes: u64,
     waited: Duration,
@@ -104,11 +104,13 @@ impl<'a> Body<'a> {
     }
 
     /// Whether another request would tell nothing more about the digest of the object.
+    #[must_use]
     pub fn has_checksums(&self) -> bool {
         self.has_checksums
     }
 
     /// Digest of the whole object, if the response had it.
+    #[must_use]
     pub fn object_digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
@@ -157,6 +159,7 @@ impl<'a> Body<'a> {
     }
 
     /// Whether [`Self::receive_into`] is possible.
+    #[must_use]
     pub fn is_plain(&self) -> bool {
         self.chunks.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
     }
@@ -170,12 +173,14 @@ impl<'a> Body<'a> {
     }
 
     /// Number of bytes that have arrived and were not lent yet.
+    #[must_use]
     pub fn buffered(&self) -> usize {
         let unread = self.stream.as_ref().map_or(0, Stream::unread_bytes);
         self.pieces.received().len() + unread
     }
 
     /// Bytes that [`Self::fill`] has received and [`Self::next`] has not lent yet.
+    #[must_use]
     pub fn received(&self) -> &[u8] {
         self.pieces.received()
     }

@@ -54,11 +54,13 @@ impl Client {
     }
 
     /// Metrics of the requests of this client and its connections.
+    #[must_use]
     pub fn metrics(&self) -> metrics::RequestMetrics {
         self.observer.metrics.clone()
     }
 
     /// Number of responses so far, without those of an outage or a rate limit.
+    #[must_use]
     pub fn answers(&self) -> u64 {
         self.observer.answers.get()
     }
@@ -120,6 +122,7 @@ impl Client {
     }
 
     /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its parent.
+    #[must_use]
     pub fn servers(&self) -> Vec<String> {
         let server = |source: &Source| Some(source.http()?.session().endpoint.server.origin());
         self.sources.iter().map(|it| server(&it.source).unwrap_or_else(|| it.source.url(""))).collect()
@@ -136,6 +139,7 @@ impl Client {
     }
 
     /// The commit that changed each file last, by its path. Empty unless ModelScope was listed.
+    #[must_use]
     pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
         self.sources.iter().filter_map(|it| it.source.http()).flat_map(|it| it.last_commits()).collect()
     }
@@ -219,6 +223,7 @@ impl Client {
     }
 
     /// Region for which requests are signed: the one of the settings, unless the store named another.
+    #[must_use]
     pub fn region(&self) -> Option<&str> {
         self.source().ok()?.session().endpoint.region()
     }

@@ -155,6 +155,7 @@ pub struct Config {
 
 impl Config {
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
+    #[must_use]
     pub fn url(&self) -> String {
         let (scheme, prefix) = (self.provider().scheme, &self.prefix);
         match self.query.iter().find(|(name, _)| *name == "generation") {
@@ -177,6 +178,7 @@ impl Config {
 
     /// Name of the bucket that no bucket of another kind of store has; for OSS the bucket's own name. Nodes with the same
     /// name have the same checksums of blocks.
+    #[must_use]
     pub fn bucket_id(&self) -> String {
         // Nodes mount a share at different paths.
         let bucket = if self.path().is_some() { "" } else { &self.bucket };
@@ -184,6 +186,7 @@ impl Config {
     }
 
     /// Whether the source is a hub, which has repositories with revisions instead of buckets.
+    #[must_use]
     pub fn is_hub(&self) -> bool {
         self.kind.hub.is_some()
     }

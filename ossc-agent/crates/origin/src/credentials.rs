@@ -80,7 +80,7 @@ impl Credentials {
 ///
 /// The metadata service, STS and the programs of `credential_process` send the same four fields. An error names the
 /// field that is wrong and never quotes its value, which may be a secret.
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CredentialsDocument {
     #[serde(default)]

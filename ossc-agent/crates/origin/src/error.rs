@@ -112,6 +112,7 @@ impl Error {
 
     /// Whether the same request may succeed later, as in the SDKs (`retry/error_retryable`): transport errors, short
     /// bodies, status 401, 408, 429 and 5xx, and a few codes.
+    #[must_use]
     pub fn is_retryable(&self) -> bool {
         matches!(self.reaction(), Reaction::Retry | Reaction::SlowDown | Reaction::SetClock)
     }
@@ -131,6 +132,7 @@ impl Error {
     }
 
     /// Whether the store is down or limits requests, and so has made no decision about the keys. Status 401 is such a decision.
+    #[must_use]
     pub fn is_outage(&self) -> bool {
         let is_refusal = |error: &ServiceError| {
             !(error.is_outage
@@ -143,21 +145,25 @@ impl Error {
 
     /// Whether the store or STS asks for fewer requests or less bandwidth: wait 1 s, doubling, up to 60 s in sum, and use
     /// fewer connections.
+    #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.reaction() == Reaction::SlowDown
     }
 
     /// Whether new credentials may help; `Connection::get`, `list` and `head` already tried once.
+    #[must_use]
     pub fn is_expired_credentials(&self) -> bool {
         self.reaction() == Reaction::RenewKeys
     }
 
     /// Whether the listed version of the object is gone (replaced or deleted), so that no retry can help.
+    #[must_use]
     pub fn is_changed(&self) -> bool {
         self.reaction() == Reaction::Changed
     }
 
     /// The errno for readers of the object: ESTALE for a replaced object, EACCES and ENOENT as the store says, else EIO.
+    #[must_use]
     pub fn errno(&self) -> Errno {
         match self {
             Self::Changed { .. } => Errno::ESTALE,
@@ -174,6 +180,7 @@ impl Error {
     }
 
     /// The error that the store returned, if any: code, request id, EC, status.
+    #[must_use]
     pub fn service(&self) -> Option<&ServiceError> {
         match self {
             Self::Service(error) => Some(error),
@@ -226,6 +233,7 @@ impl CredentialsError {
     }
 
     /// Whether a retry may help.
+    #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.reaction != Reaction::Refuse
     }

@@ -320,7 +320,7 @@ impl Session {
 }
 
 /// A small request: for a listing, for metadata, or for the address of a file.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct ControlRequest<'a> {
     pub(crate) method: Method,
     /// Key of the object; "" for the bucket.
@@ -332,7 +332,7 @@ pub(crate) struct ControlRequest<'a> {
 }
 
 /// Corrects clock skew and region and renews rejected credentials, each once per attempt of a request.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct AuthRecovery {
     /// Credentials of the last attempt.
     pub(crate) last_credentials: Option<Arc<Credentials>>,
@@ -400,7 +400,7 @@ const MAX_TRANSIENT_RETRIES: u32 = 4;
 ///
 /// There are two schedules, as in ossfs2 (PhotonLibOS `ecosystem/oss.cpp`): a short one for transient failures, and a
 /// slow one for "too many requests". Object data is retried by the rules of `fetch`.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct RetryState {
     transient_retries: u32,
     throttle_backoff: ThrottleBackoff,

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::error::{Error, Result};
 
 /// The signed parts of a request.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Request<'a> {
     /// HTTP method, upper case.
     pub(super) method: &'a str,

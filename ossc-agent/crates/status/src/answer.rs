@@ -46,6 +46,7 @@ pub(super) enum Listener {
 }
 
 /// State of the status server.
+#[derive(Debug)]
 pub struct ServerState {
     /// Status of the load.
     pub view: Arc<StatusCollector>,

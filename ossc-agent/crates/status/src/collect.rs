@@ -37,6 +37,7 @@ const MAX_LISTED: usize = 64;
 const MAX_FILES: usize = 4096;
 
 /// Fixed facts about a load.
+#[derive(Debug)]
 pub struct LoadInfo {
     /// The model, as given in OSS_PATH.
     pub source: String,
@@ -49,6 +50,7 @@ pub struct LoadInfo {
 }
 
 /// The parts of a load whose state is collected.
+#[derive(Debug)]
 pub struct LoadComponents {
     /// Files and their contents.
     pub model: Arc<ModelFiles>,
@@ -67,6 +69,7 @@ pub struct LoadComponents {
 }
 
 /// Collects the status of a load.
+#[derive(Debug)]
 pub struct StatusCollector {
     about: LoadInfo,
     components: LoadComponents,
@@ -100,6 +103,7 @@ fn priority_counts(stats: PriorityStats) -> PriorityCounts {
 }
 
 /// Bytes received so far, source by source.
+#[derive(Debug)]
 struct ThroughputSample {
     at: Instant,
     received: Vec<u64>,

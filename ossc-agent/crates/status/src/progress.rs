@@ -57,6 +57,7 @@ impl LoadProgress {
 }
 
 /// Shows progress until it is finished.
+#[derive(Debug)]
 pub struct ProgressReporter {
     bar: Option<&'static ProgressBar>,
     last_line: Instant,

@@ -48,6 +48,7 @@ impl PositionTracker {
     }
 
     /// Positions of readers in the last seconds: file and offset of the last access.
+    #[must_use]
     pub fn recent(&self) -> Vec<(FileId, u64)> {
         let all = lock(&self.0);
         all.iter()
@@ -57,6 +58,7 @@ impl PositionTracker {
     }
 
     /// Processes that have read the model, the latest ones.
+    #[must_use]
     pub fn readers(&self) -> Vec<u32> {
         self.all().iter().map(|seen| seen.pid).collect()
     }

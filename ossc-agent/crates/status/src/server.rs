@@ -40,6 +40,7 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The server of one load. Dropping it removes the socket and ends the thread, which has files of the model open.
+#[derive(Debug)]
 pub struct Server {
     model_dir: PathBuf,
     /// Dropped to end the thread.

@@ -49,6 +49,7 @@ impl Crc64 {
     }
 
     /// The checksum of all bytes so far, as a store sends it.
+    #[must_use]
     pub fn value(&self) -> u64 {
         self.digest.finalize()
     }

@@ -94,6 +94,7 @@ impl FileSystem {
     }
 
     /// Its name as mount(8) shows it.
+    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -105,6 +106,7 @@ impl FileSystem {
     }
 
     /// Whether the data is on a disk, so that it can be preallocated and survives a reboot.
+    #[must_use]
     pub fn is_disk(self) -> bool {
         matches!(self, Self::Ext4 | Self::Xfs | Self::Btrfs)
     }

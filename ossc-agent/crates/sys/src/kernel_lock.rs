@@ -44,6 +44,7 @@ impl LockState {
     }
 
     /// The present state.
+    #[must_use]
     pub fn get(&self) -> Option<Result<(), String>> {
         ossc_base::lock(&self.0).clone()
     }
@@ -101,21 +102,25 @@ impl PinnedLock {
 
     /// Whether it belongs to the user of this process. Others may have anything in theirs: by default, all users may create
     /// directories in a bpf file system.
+    #[must_use]
     pub fn is_own(&self) -> bool {
         self.is_own
     }
 
     /// Its path.
+    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The number that each request has.
+    #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
     /// The model directory for which it was made.
+    #[must_use]
     pub fn model_dir(&self) -> DirectoryId {
         self.model_dir
     }

@@ -53,6 +53,7 @@ impl LogFile {
     }
 
     /// Path of the file.
+    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

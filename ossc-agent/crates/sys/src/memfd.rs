@@ -45,6 +45,7 @@ impl SharedMemory {
     }
 
     /// Number of words.
+    #[must_use]
     pub fn words(&self) -> usize {
         self.memory.len() / WORD_BYTES
     }

@@ -79,6 +79,7 @@ pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
 }
 
 /// Names of a memory cgroup's files and fields.
+#[derive(Debug)]
 struct MemoryFiles {
     /// Files with a limit: the kernel reclaims memory above it, and with `memory.high` also slows the processes down.
     limits: &'static [&'static str],
@@ -101,6 +102,7 @@ const V2: MemoryFiles = MemoryFiles {
 };
 
 /// A cgroup that may have a memory limit.
+#[derive(Debug)]
 struct MemoryCgroup {
     dir: PathBuf,
     files: &'static MemoryFiles,

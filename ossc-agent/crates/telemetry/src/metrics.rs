@@ -163,6 +163,7 @@ impl RequestMetrics {
     }
 
     /// The sums so far.
+    #[must_use]
     pub fn totals(&self) -> RequestTotals {
         let RequestTotals { completed, failed, given_up, retried } = &self.totals;
         RequestTotals {
@@ -251,11 +252,13 @@ impl EvictionMetrics {
     }
 
     /// Bytes of memory that the files took at the last check; 0 before it.
+    #[must_use]
     pub fn memory(&self) -> u64 {
         self.memory.load(Ordering::Relaxed)
     }
 
     /// Number of evictions, and of bytes that they freed.
+    #[must_use]
     pub fn totals(&self) -> (u64, u64) {
         let sum = |family: &Family<Labels<1>, Counter>| {
             EvictionCause::ALL

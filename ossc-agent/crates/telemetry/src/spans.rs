@@ -110,6 +110,7 @@ impl TraceExporter {
     }
 
     /// When the load began.
+    #[must_use]
     pub fn started_at(&self) -> SystemTime {
         self.0.started_at
     }

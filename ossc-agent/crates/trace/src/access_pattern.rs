@@ -42,7 +42,7 @@ pub(super) enum AccessPattern {
 }
 
 /// Counts the steps of one thread in one file, or those of several together.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct PatternDetector {
     last: Option<LastAccess>,
     accesses: u64,
@@ -51,7 +51,7 @@ pub(super) struct PatternDetector {
     jumps: HashMap<i128, u64>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct LastAccess {
     run_start: u64,
     range: ByteRange,

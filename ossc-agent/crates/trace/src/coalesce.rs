@@ -39,7 +39,7 @@ pub(super) struct CoalescedAccess {
 type Key = (u32, FileId, AccessKind);
 
 /// Merges accesses into lines, and holds the lines until they are taken.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Coalescer {
     open: HashMap<Key, CoalescedAccess>,
     /// Finished lines by the time of their first access; the number distinguishes lines of the same instant.

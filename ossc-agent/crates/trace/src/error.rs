@@ -32,6 +32,7 @@ pub enum Error {
 
 impl Error {
     /// Whether the kernel or the privileges do not allow eBPF.
+    #[must_use]
     pub fn is_unsupported(&self) -> bool {
         match self {
             Self::Probes(error) => error.is_unsupported(),
@@ -41,6 +42,7 @@ impl Error {
     }
 
     /// Whether an argument of the command line is wrong.
+    #[must_use]
     pub fn is_usage(&self) -> bool {
         match self {
             Self::Path { .. } | Self::NoFiles => true,

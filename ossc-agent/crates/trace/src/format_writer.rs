@@ -13,6 +13,7 @@ use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, FileId};
 
 /// Files and threads that the lines refer to.
+#[derive(Debug)]
 pub(super) struct TraceInfo {
     pub(super) files: Vec<TracedFile>,
     /// Short names of the files, in the same order.

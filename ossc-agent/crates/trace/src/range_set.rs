@@ -13,7 +13,7 @@ const RANGES_MAX: usize = 1 << 20;
 const FIRST_GRAIN: u64 = 64 << 10;
 
 /// Disjoint ranges that do not touch each other.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct RangeSet {
     /// The end of each range, by its start.
     ranges: BTreeMap<u64, u64>,

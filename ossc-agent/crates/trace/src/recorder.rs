@@ -18,6 +18,7 @@ use ossc_sys::procfs;
 const MAX_PENDING: usize = 1 << 20;
 
 /// Counts accesses and merges them into lines.
+#[derive(Debug)]
 pub(super) struct Recorder {
     /// `CLOCK_MONOTONIC` when the trace began, if it has.
     start_ns: Option<u64>,

@@ -11,7 +11,7 @@ use super::range_set::RangeSet;
 use ossc_base::{Access, AccessKind};
 
 /// Counts the accesses of one file.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct FileCounts {
     /// The counts so far. `summary` computes the rest.
     counts: FileSummary,
@@ -126,7 +126,7 @@ impl FileCounts {
 }
 
 /// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).
-#[derive(Clone, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(super) struct Summary {
     /// From the start of the probes to their end.
     pub(super) duration_ns: u64,

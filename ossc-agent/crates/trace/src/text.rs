@@ -193,7 +193,7 @@ const NO_WRAP: &str = "\x1b[?7l";
 const WRAP: &str = "\x1b[?7h";
 
 /// Shows a trace as a live table.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Top {
     /// Number of lines that were drawn last.
     lines: usize,

@@ -26,6 +26,7 @@ pub struct MemoryUse {
     pub may_reclaim: bool,
 }
 
+#[derive(Debug)]
 pub(super) struct MemoryBudget {
     usage: MemoryUse,
     measure: fn() -> Option<FreeMemory>,

@@ -70,11 +70,13 @@ pub struct WarmupProgress {
 
 impl WarmupProgress {
     /// Bytes that are not processed yet.
+    #[must_use]
     pub fn left(&self) -> u64 {
         self.total.saturating_sub(self.cached + self.read + self.failed)
     }
 
     /// Average read throughput of the disk so far, in bytes per second.
+    #[must_use]
     pub fn speed(&self) -> u64 {
         ossc_base::per_second(self.read, self.elapsed)
     }
@@ -86,6 +88,7 @@ pub struct ProgressHandle(Arc<SharedState>);
 
 impl ProgressHandle {
     /// Progress of the reading ahead.
+    #[must_use]
     pub fn progress(&self) -> WarmupProgress {
         let mut progress = *lock(&self.0.progress);
         if progress.left() > 0 {
@@ -176,11 +179,13 @@ impl Warmer {
     }
 
     /// Progress of the reading ahead.
+    #[must_use]
     pub fn progress(&self) -> WarmupProgress {
         self.progress_handle().progress()
     }
 
     /// A handle that reports the progress to other parts of the program.
+    #[must_use]
     pub fn progress_handle(&self) -> ProgressHandle {
         ProgressHandle(Arc::clone(&self.state))
     }

@@ -18,6 +18,7 @@ pub(super) struct Piece {
     pub(super) index: u64,
 }
 
+#[derive(Debug)]
 pub(super) struct Schedule {
     piece_size: u64,
     order: Vec<Piece>,

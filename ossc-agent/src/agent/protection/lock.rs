@@ -26,6 +26,7 @@ const SEARCH_LIMIT: Duration = Duration::from_secs(60);
 const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
 
 /// Locks the incomplete files of a load.
+#[derive(Debug)]
 pub(super) struct FileLock {
     model_dir: PathBuf,
     group: OwnedFd,
@@ -36,7 +37,7 @@ pub(super) struct FileLock {
     status: LockState,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct LockedFiles {
     /// `None` without incomplete files, and if the kernel refuses the lock.
     lock: Option<KernelLock>,

@@ -22,6 +22,7 @@ const VLLM_TITLE: &str = "VLLM::APIServer";
 const VLLM_FILES: &str = "safetensors";
 
 /// Programs that only read some files.
+#[derive(Debug)]
 pub(super) struct ReadOnlyPrograms {
     record: PathBuf,
     /// Names of the programs that mapped a file after all.

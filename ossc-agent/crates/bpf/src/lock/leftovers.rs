@@ -60,6 +60,7 @@ impl Leftovers {
     }
 
     /// Whether [`Self::remove_orphans`] has something to search for.
+    #[must_use]
     pub fn needs_search(&self) -> bool {
         self.kept.iter().any(|lock| model_dir(lock).is_none())
     }

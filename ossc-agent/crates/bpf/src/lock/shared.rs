@@ -32,7 +32,7 @@ pub(super) const MODEL_DIR: &str = "model-dir";
 const VARIANT: &str = "variant";
 
 /// What locks must have in common to share programs, besides the eBPF object.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Variant {
     pub(super) held: HeldCalls,
     pub(super) is_btrfs: bool,

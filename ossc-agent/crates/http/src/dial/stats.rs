@@ -39,16 +39,19 @@ impl Default for Counters {
 
 impl DialStats {
     /// Number of the dials whose SYN has had no answer for half a second.
+    #[must_use]
     pub fn overdue(&self) -> u32 {
         self.0.overdue.load(Ordering::Relaxed)
     }
 
     /// Whether a dial has recently had no answer to a repeated SYN, as behind a NAT that is full.
+    #[must_use]
     pub fn is_scarce(&self) -> bool {
         lock(&self.0.scarce_until).is_some_and(|until| Instant::now() < until)
     }
 
     /// Whether the listing was late, so that connections for many small objects were opened ahead.
+    #[must_use]
     pub fn was_listing_late(&self) -> bool {
         self.0.was_listing_late.load(Ordering::Relaxed)
     }
@@ -59,6 +62,7 @@ impl DialStats {
     }
 
     /// Duration of the quickest dial that was not overdue.
+    #[must_use]
     pub fn min_rtt(&self) -> Option<Duration> {
         let micros = self.0.min_micros.load(Ordering::Relaxed);
         (micros < u32::MAX).then(|| Duration::from_micros(micros.into()))

@@ -146,6 +146,7 @@ impl Stream {
     }
 
     /// Whether the received bytes are those of the body, without encryption.
+    #[must_use]
     pub fn is_plain(&self) -> bool {
         matches!(self.io, MaybeTlsStream::Plain(_))
     }

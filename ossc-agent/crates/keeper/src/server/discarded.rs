@@ -22,7 +22,7 @@ use ossc_sys::file::open_beneath;
 use ossc_sys::wait;
 
 /// The group with the marks, from the first file on.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct DiscardedFiles(Option<Group>);
 
 impl DiscardedFiles {

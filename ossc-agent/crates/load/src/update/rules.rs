@@ -40,7 +40,7 @@ pub(super) struct Update {
 }
 
 /// The listed files that stand for one unsharded name.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Weights {
     bytes: u64,
     /// One of them is the unsharded file.

@@ -405,11 +405,13 @@ impl File {
 
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
     /// report them.
+    #[must_use]
     pub fn resident_bytes(&self) -> Option<u64> {
         if self.is_on_disk() { file::cached_bytes(self.kept()) } else { self.allocated_bytes().ok() }
     }
 
     /// Whether the file is on a disk, not only in memory.
+    #[must_use]
     pub fn is_on_disk(&self) -> bool {
         self.directories.model.is_on_disk()
     }

@@ -100,16 +100,19 @@ impl File {
     }
 
     /// The MD5 that the file is compared with, or was.
+    #[must_use]
     pub fn md5(&self) -> Option<&Digest> {
         self.verification.digest().filter(|digest| digest.algorithm() == Algorithm::Md5)
     }
 
     /// Whether the file has had the MD5 of its object.
+    #[must_use]
     pub fn has_matched_md5(&self) -> bool {
         self.md5().is_some() && self.verification.verified_crc64.get().is_some() && self.size() > 0
     }
 
     /// Whether the source has given a digest of the object.
+    #[must_use]
     pub fn has_object_digest(&self) -> bool {
         self.verification.expected_crc64().is_some() || self.verification.digest.get().is_some()
     }
@@ -158,6 +161,7 @@ impl File {
     }
 
     /// Whether the file is complete, but was compared with no checksum of its source.
+    #[must_use]
     pub fn is_unverified(&self) -> bool {
         self.is_complete() && self.verification.verified_crc64.get().is_none() && self.size() > 0
     }
@@ -169,11 +173,13 @@ impl File {
     }
 
     /// Whether [`Self::finalize`] leaves the digest to [`Self::hash_next_block`].
+    #[must_use]
     pub fn needs_hashing(&self) -> bool {
         self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH
     }
 
     /// Whether several threads can be useful in [`Self::hash_next_block`].
+    #[must_use]
     pub fn hashes_in_parallel(&self) -> bool {
         self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
     }
@@ -300,11 +306,13 @@ impl File {
 
     /// Whether the file has to be compared with its object first ([`Self::compare`]). Until then none of its blocks is ready. But it is
     /// neither written, nor hidden, nor truncated, because its bytes may be the only copy.
+    #[must_use]
     pub fn is_unproven(&self) -> bool {
         self.comparison.expected().is_some()
     }
 
     /// Whether bytes are missing, which would read as zeros.
+    #[must_use]
     pub fn lacks_bytes(&self) -> bool {
         !self.is_complete() && !self.is_unproven()
     }

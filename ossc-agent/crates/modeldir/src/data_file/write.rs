@@ -153,6 +153,7 @@ impl File {
     }
 
     /// Number of times that blocks were invalidated. Bytes written in an earlier generation may be lost.
+    #[must_use]
     pub fn generation(&self) -> u32 {
         self.blocks.generation()
     }
@@ -224,6 +225,7 @@ impl File {
 
     /// Whether the file is in memory with huge pages, so that it is filled fastest by [`Self::receive_at`]. With small
     /// pages, page faults cost more time than a copy.
+    #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
         self.has_parallel_writes() && self.stat.write_size.min(self.size()) >= PIECE_SIZE
     }

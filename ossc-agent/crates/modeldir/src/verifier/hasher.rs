@@ -213,6 +213,7 @@ impl Hasher {
     }
 
     /// The digest of the bytes, which equals the expected one if they are right.
+    #[must_use]
     pub fn finish(self) -> Digest {
         Arc::clone(&self.segments).combine(&self.into_values())
     }

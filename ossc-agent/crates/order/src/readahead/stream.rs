@@ -174,7 +174,7 @@ fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteR
 const MAX_REORDERING: usize = 8;
 
 /// An access to blocks that were not accessed before.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct FirstTouch {
     pub(super) file: FileId,
     /// The range that the reader accessed.

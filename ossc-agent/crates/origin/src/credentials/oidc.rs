@@ -60,14 +60,14 @@ impl Default for Oidc {
 }
 
 /// Response of AWS's STS, in XML. Either part has some of the fields of [`StsResponse`].
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 struct AwsStsResponse {
     #[serde(rename = "AssumeRoleWithWebIdentityResult", alias = "AssumeRoleResult", alias = "Error")]
     content: StsResponse,
 }
 
 /// The STS response: keys, or `Code` and `Message`.
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct StsResponse {
     credentials: Option<CredentialsDocument>,

@@ -84,6 +84,7 @@ impl CredentialSource {
     }
 
     /// Name of the source, for messages.
+    #[must_use]
     pub fn name(&self) -> String {
         match self {
             Self::Anonymous => "anonymous".to_owned(),

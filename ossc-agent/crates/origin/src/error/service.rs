@@ -62,7 +62,7 @@ pub struct ServiceError {
 }
 
 /// The parts of a response that describe an error, from `http` or from the data path.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) provider: &'static Provider,
     pub(crate) status: u16,
@@ -113,7 +113,7 @@ impl<'a> ErrorResponse<'a> {
 }
 
 /// The error document. All fields may be missing.
-#[derive(Default, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ErrorDocument {
     code: String,
@@ -180,6 +180,7 @@ impl ServiceError {
     }
 
     /// Whether the proxy answered instead of the store.
+    #[must_use]
     pub fn is_from_proxy(&self) -> bool {
         self.proxy.is_some()
     }
@@ -197,6 +198,7 @@ impl ServiceError {
     }
 
     /// Whether the store does not accept the access key or its signature.
+    #[must_use]
     pub fn is_about_keys(&self) -> bool {
         ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken", "AuthenticationFailed"]
             .contains(&self.code.as_str())

@@ -36,7 +36,7 @@ const WEIGHT_SUFFIXES: [&str; 17] = [
 const MAX_LOGGED_NAMES: usize = 5;
 
 /// Objects that are left out for the same reason.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct SkippedObjects {
     names: Vec<String>,
     pub(crate) objects: usize,

@@ -82,6 +82,7 @@ struct GlobList {
 }
 
 /// Which patterns have matched a name.
+#[derive(Debug)]
 pub(crate) struct MatchedPatterns {
     include: Vec<bool>,
     exclude: Vec<bool>,

@@ -22,6 +22,7 @@ use ossc_http::uri;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// What differs between the signatures of two protocols.
+#[derive(Debug)]
 pub(crate) struct Scheme<'a> {
     pub(super) algorithm: &'static str,
     /// Prefix of the secret in the derivation of the key.
@@ -72,6 +73,7 @@ pub(crate) fn sts(payload_hash: &str) -> Scheme<'_> {
 }
 
 /// Credential scope: the day, region and service that a signature is valid for.
+#[derive(Debug)]
 pub(super) struct Scope<'a> {
     scheme: &'a Scheme<'a>,
     /// `YYYYMMDDTHHMMSSZ`.

@@ -82,6 +82,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 impl Config {
     /// The path of the source, if it is a directory or a file of this machine.
+    #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
         (*self.kind == DIRECTORY).then(|| format!("{}/{}", self.bucket, self.prefix).into())
     }

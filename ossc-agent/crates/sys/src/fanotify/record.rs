@@ -66,6 +66,7 @@ pub struct EventRecord {
 }
 
 /// Iterator over the records of one read.
+#[derive(Debug)]
 pub(super) struct EventRecords<'b> {
     rest: &'b [u8],
     /// Error to yield after the record that was cut short.

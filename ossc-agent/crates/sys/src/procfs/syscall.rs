@@ -42,11 +42,13 @@ pub fn thread_state(tid: u32) -> io::Result<ThreadState> {
 
 impl WaitingCall {
     /// Its number; -1 outside of any call.
+    #[must_use]
     pub fn number(self) -> i64 {
         self.number
     }
 
     /// Whether it is open(2) or openat(2) for reads through the page cache.
+    #[must_use]
     pub fn is_buffered_open(self) -> bool {
         let Some([_, second, third, ..]) = self.arguments else { return false };
         let flags = match self.number {
@@ -59,6 +61,7 @@ impl WaitingCall {
     }
 
     /// Whether the caller wants an error rather than to wait (`RWF_NOWAIT`).
+    #[must_use]
     pub fn is_nowait(self) -> bool {
         self.number == libc::SYS_preadv2 && self.arguments.is_some_and(|arguments| arguments[5] & NOWAIT != 0)
     }

@@ -75,6 +75,7 @@ pub struct Remote {
 
 impl Remote {
     /// The address.
+    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -97,6 +98,7 @@ impl Remote {
     }
 
     /// Whether the address has left a request unanswered, on any connection, and has answered none since.
+    #[must_use]
     pub fn is_silent(&self) -> bool {
         matches!(self.outcomes.get(self.address), Some((Outcome::Silent, _)))
     }

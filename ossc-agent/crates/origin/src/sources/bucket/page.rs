@@ -45,7 +45,7 @@ pub(crate) enum Cursor {
     Marker(String),
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(rename = "ListBucketResult", rename_all = "PascalCase")]
 struct ListBucketResult {
     encoding_type: Option<String>,
@@ -55,7 +55,7 @@ struct ListBucketResult {
     contents: Vec<Entry>,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Entry {
     key: String,

@@ -25,6 +25,7 @@ pub(super) struct ThreadPool {
 }
 
 /// The result of a job. A job that has not begun when this is dropped is left out.
+#[derive(Debug)]
 pub(super) struct JobHandle<T> {
     result: oneshot::Receiver<io::Result<T>>,
     answers: Arc<AtomicU64>,

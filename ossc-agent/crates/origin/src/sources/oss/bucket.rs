@@ -44,7 +44,7 @@ struct OssBucket {
 }
 
 /// The response of GetBucketLocation, with a region such as `oss-cn-hangzhou`.
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(rename = "LocationConstraint")]
 struct LocationConstraint {
     #[serde(rename = "$text", default)]

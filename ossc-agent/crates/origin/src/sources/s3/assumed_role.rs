@@ -20,7 +20,7 @@ use ossc_http::uri;
 const ACTION: &str = "AssumeRole";
 
 /// A role to assume.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct AssumedRole {
     /// `arn:aws:iam::<account>:role/<name>`
     pub(super) role_arn: String,

@@ -19,6 +19,7 @@ use ossc_http::secret::Secret;
 use ossc_http::uri;
 
 /// A role that a login gives access to.
+#[derive(Debug)]
 pub(super) struct SsoRole {
     /// Name of the session, or the start URL of a profile without one.
     pub(super) login: String,

@@ -12,6 +12,7 @@ pub(super) const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";
 pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
 /// What a store does in its own way.
+#[derive(Debug)]
 pub(super) struct Store {
     pub(super) provider: Provider,
     /// Domains of its endpoints.
