@@ -28,9 +28,9 @@ pub(crate) fn demo() -> Result<()> {
 /// them again.
 pub(crate) const WORKSPACE_PACKAGES: [&str; 2] = ["--workspace", "--exclude=ossc-ebpf"];
 
-/// Builds the tests and the programs that they run, in the debug profile. `exclusions` are options of cargo.
-pub(crate) fn tests(exclusions: &[&str]) -> Result<()> {
-    cmd::run(cmd::cargo(&["test", "--no-run", "--tests"]).args(WORKSPACE_PACKAGES).args(exclusions))
+/// Builds the tests and the programs that they run, in the debug profile.
+pub(crate) fn tests() -> Result<()> {
+    cmd::run(cmd::cargo(&["test", "--no-run", "--tests"]).args(WORKSPACE_PACKAGES))
 }
 
 pub(crate) fn build() -> Result<()> {

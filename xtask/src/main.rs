@@ -43,7 +43,7 @@ enum Command {
     Ebpf,
     /// Load a real model with llama.cpp through the agent from a local test server (root; no cloud account)
     Demo(demo::Args),
-    /// Set up, build, lint and run the tests (root; continuous integration runs this with --ci)
+    /// Set up, build, lint and run the tests (root; continuous integration runs this)
     Test(test::Args),
     /// Build packages of the release agent in target/dist: .deb, .rpm and .tar.gz
     Dist(dist::Args),

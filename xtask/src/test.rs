@@ -4,7 +4,7 @@
 //! cargo-nextest runs each test in a process of its own. Its profiles in `.config/nextest.toml` select the tests, and
 //! limit their time and how many run at once.
 //!
-//! The end-to-end tests run the release agent, as users do, except with `--ci`, `--quick` or names. Some tests need a switch
+//! The end-to-end tests run the release agent, as users do, except with `--quick` or names. Some tests need a switch
 //! that release builds do not have, for example one that turns the gate off to prove that a test can fail. These tests
 //! run a debug agent. The paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
 
@@ -27,9 +27,6 @@ pub(crate) struct Args {
     /// Run all tests that are not marked as slow, with a debug agent
     #[arg(long, group = "scope")]
     quick: bool,
-    /// Test a debug agent, build no release and skip some slow tests, as continuous integration does
-    #[arg(long, group = "scope")]
-    ci: bool,
     /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
     #[arg(long, group = "scope")]
     all: bool,
@@ -50,17 +47,6 @@ pub(crate) struct Args {
     repeat: Option<NonZero<u32>>,
 }
 
-/// Tests that `--ci` skips. One examines the release agent. The others bound the bytes in flight at a stop, or the time between
-/// bytes, which a debug agent exceeds on a busy machine.
-const NEED_THE_RELEASE_AGENT: [&str; 4] = [
-    "readers::release_build_has_no_switch_to_disable_the_gate",
-    "network::nics::stalled_requests_alone_do_not_disable_a_nic",
-    "recovery::restart::restart_fails_no_reader_and_refetches_nothing",
-    "recovery::resume::after_a_stop_only_what_is_missing_is_fetched",
-];
-/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those stay that look for wrong bytes after
-/// kills, power losses and updates.
-const TOO_SLOW_FOR_CI: &str = "test(/_slow$/) & not test(/^(recovery::(durability|crash_storm)|updates::sequences|run::preload|tests::model)::/)";
 /// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
 const THREADS: usize = 3;
 
@@ -75,11 +61,10 @@ pub(crate) fn test(args: &Args) -> Result<()> {
         _ if is_named => (3, "all", "debug"),
         Args { quick: true, .. } => (4, "quick", "debug"),
         Args { all: true, .. } => (6, "all", "release"),
-        Args { ci: true, .. } => (4, "default", "debug"),
         Args { .. } => (4, "default", "release"),
     };
     let (mut steps, mut runner) =
-        (Steps::new(count), Runner { profile, agent, is_ci: args.ci, reports: String::new() });
+        (Steps::new(count), Runner { profile, agent, reports: String::new() });
     let outcome = match args {
         _ if is_named => named(&mut steps, &mut runner, args),
         Args { quick: true, .. } => quick(&mut steps, &mut runner),
@@ -91,30 +76,19 @@ pub(crate) fn test(args: &Args) -> Result<()> {
 }
 
 fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
-    let exclusions = runner.exclusions();
     let prepare = || {
-        // The lint compares the eBPF object with a hash of its sources, which takes no nightly Rust.
-        if args.ci {
-            return setup::tests()
-                .and_then(|()| setup::deny())
-                .and_then(|_| setup::python_linters())
-                .map(drop);
-        }
         setup::setup()?;
         if args.all {
             setup::machines()?;
         }
-        ebpf::check().and_then(|()| build::tests(exclusions))
+        ebpf::check().and_then(|()| build::tests())
     };
-    let build_agent = || if args.ci { build::tests(exclusions) } else { build::build() };
     // Neither downloads nor the last crates of a build use all processors. The second build has something to do only if this
     // machine's compiler gives other eBPF programs.
-    steps.run("set-up and builds", || setup::alongside(prepare, build_agent).and_then(|()| build_agent()))?;
+    steps.run("set-up and builds", || setup::alongside(prepare, build::build).and_then(|()| build::build()))?;
     steps.run("lint", lint::lint)?;
     let unit = steps.run("unit tests", || runner.unit());
-    let skipped = NEED_THE_RELEASE_AGENT.iter().filter(|_| args.ci).flat_map(|name| ["--skip", name]);
-    let selection: Vec<_> = ["--"].into_iter().chain(skipped).collect();
-    steps.run("end-to-end tests", || runner.end_to_end(&selection)).and(unit)?;
+    steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
     if args.all {
         steps.run("S3 servers", || stores::stores(&stores::Options::default()))?;
         steps.run("kernels", || vm::run(&KernelChoice::INTEGRATION, &release_agent()))?;
@@ -124,7 +98,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
 
 fn quick(steps: &mut Steps, runner: &mut Runner) -> Result<()> {
     steps.run("set-up", setup::tests)?;
-    steps.run("debug build", || build::tests(&[]))?;
+    steps.run("debug build", build::tests)?;
     let unit = steps.run("unit tests", || runner.unit());
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)
 }
@@ -148,17 +122,11 @@ struct Runner {
     profile: &'static str,
     /// Build of the agent under test.
     agent: &'static str,
-    is_ci: bool,
     /// The JUnit reports of all runs so far.
     reports: String,
 }
 
 impl Runner {
-    /// `--ci` skips the test server's own tests, which take long to compile because that package is optimised.
-    fn exclusions(&self) -> &'static [&'static str] {
-        if self.is_ci { &["--exclude=oss-server"] } else { &[] }
-    }
-
     /// Runs all but the end-to-end tests.
     fn unit(&mut self) -> Result<()> {
         self.run(1, "not binary_id(e2e::main)", &["--tests"])
@@ -172,12 +140,8 @@ impl Runner {
         let target = cmd::root().join("target");
         let threads = threads_per_processor * thread::available_parallelism().map_or(1, NonZero::get);
         let mut command = cmd::like_cargo(setup::nextest()?, &["nextest", "run", "--profile", self.profile]);
-        command
-            .arg(format!("--test-threads={threads}"))
-            .args(build::WORKSPACE_PACKAGES)
-            .args(self.exclusions());
-        let skipped = if self.is_ci { TOO_SLOW_FOR_CI } else { "none()" };
-        command.arg(format!("--filterset=({filter}) & not ({skipped})")).args(selection);
+        command.arg(format!("--test-threads={threads}")).args(build::WORKSPACE_PACKAGES);
+        command.arg(format!("--filterset={filter}")).args(selection);
         command
             .env("OSSC_AGENT", target.join(self.agent).join("ossc-agent"))
             .env("OSSC_AGENT_DEBUG", target.join("debug/ossc-agent"))

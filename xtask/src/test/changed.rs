@@ -1,7 +1,7 @@
 //! `cargo xtask test --changed`: selects the checks that the changed files need.
 //!
 //! Each check is a command that a developer can also type. The first one runs all but the long tests with the
-//! release agent, also those that continuous integration skips. The others take longer.
+//! release agent, as continuous integration does. The others take longer.
 
 use std::process::Command;
 
