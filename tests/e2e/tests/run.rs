@@ -189,10 +189,19 @@ fn a_client_without_locks_starts_after_the_download() -> anyhow::Result<()> {
     let machine = Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?;
     machine
         .install("llama-server", "#!/bin/sh\ncat ~/.cache/huggingface/hub/*/snapshots/*/*.gguf | wc -c\n")?;
-    let ended = machine.run().command(["llama-server", "-hf", "org/name:Q8_0"]).run()?;
-    ended.expect_status(exit::OK)?;
-    ended.expect_event(WAY_CHOSEN, &["download_first"])?;
-    ensure!(ended.output.trim() == machine::WEIGHT_BYTES.to_string(), "{}", ended.output);
+    fs::copy(machine.site.scratch_dir().join("llama-server"), machine.site.scratch_dir().join("llama"))?;
+    for line in [
+        "llama-server -hf org/name:Q8_0",
+        "llama serve -hf org/name:Q8_0",
+        "env LLAMA_ARG_HF_REPO=org/name:Q8_0 llama cli",
+    ] {
+        let ended = machine.run().command(line.split(' ')).run()?;
+        ended.expect_status(exit::OK)?;
+        ended.expect_event(WAY_CHOSEN, &["download_first"]).context(line)?;
+        ensure!(ended.output.trim() == machine::WEIGHT_BYTES.to_string(), "{line}: {}", ended.output);
+        machine.wait_until_idle()?;
+        fs::remove_dir_all(machine.cache())?;
+    }
     Ok(())
 }
 

@@ -172,8 +172,13 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Translates the settings of the engine into the variables of huggingface_hub.
+    /// Translates the variables of the engine into its options, and its settings into the variables of huggingface_hub.
     fn with_variables(mut self) -> Self {
+        for &(variable, option) in self.engine.option_variables {
+            if let Some(value) = self.env.get(variable) {
+                self.arguments.set_default(option, value);
+            }
+        }
         for &(name, variable) in self.engine.variables {
             // vLLM also takes `--hf-token true`, for the stored token.
             if let Some((_, value)) =

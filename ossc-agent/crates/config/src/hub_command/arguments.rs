@@ -36,8 +36,8 @@ const LISTS: [&str; 7] = [
 pub(super) struct Arguments {
     /// Names and values; the value of a switch is empty.
     options: Vec<(String, String)>,
-    /// The same from the file, which the command line replaces.
-    of_file: Vec<(String, String)>,
+    /// The options of the file and of variables, which the command line replaces.
+    defaults: Vec<(String, String)>,
     /// The words that are not the value of an option, and whether each comes before all options.
     others: Vec<(String, bool)>,
 }
@@ -88,12 +88,16 @@ impl Arguments {
             let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
             is_set.then(|| (format!("--{}", option_name(unquote(key))), unquote(value).to_owned()))
         };
-        Self { of_file: String::from_utf8_lossy(&bytes).lines().filter_map(option).collect(), ..parsed }
+        Self { defaults: String::from_utf8_lossy(&bytes).lines().filter_map(option).collect(), ..parsed }
+    }
+
+    pub(super) fn set_default(&mut self, option: &str, value: &str) {
+        self.defaults.push((option.to_owned(), value.to_owned()));
     }
 
     /// The value of an option. The last one counts.
     pub(super) fn value(&self, option: &str) -> Option<&str> {
-        let found = self.of_file.iter().chain(&self.options).rfind(|(name, _)| name == option);
+        let found = self.defaults.iter().chain(&self.options).rfind(|(name, _)| name == option);
         found.map(|(_, value)| value.as_str())
     }
 

@@ -49,6 +49,8 @@ pub(super) struct Engine {
     pub(super) draft_revision: Names,
     /// Its settings that stand for a variable of huggingface_hub, each with that variable.
     pub(super) variables: &'static [(&'static str, &'static str)],
+    /// Its variables that stand for an option, each with the last name of that option in this table.
+    pub(super) option_variables: &'static [(&'static str, &'static str)],
     /// Switches that forbid it any request.
     pub(super) offline: Names,
     /// Settings with which it does not read the cache.
@@ -74,6 +76,7 @@ const USUAL: Engine = Engine {
     draft: &[],
     draft_revision: &[],
     variables: &[],
+    option_variables: &[],
     offline: &[],
     other_places: &[],
     modelscope: ("", &[]),
@@ -112,11 +115,18 @@ pub(super) const LLAMA_CPP: Engine = Engine {
     model: &["-hf", "-hfr", "--hf-repo"],
     draft: &["-hfd", "-hfrd", "--hf-repo-draft", "--spec-draft-hf"],
     variables: &[("-hft", "HF_TOKEN"), ("--hf-token", "HF_TOKEN"), ("MODEL_ENDPOINT", "HF_ENDPOINT")],
+    option_variables: &[
+        ("LLAMA_ARG_HF_REPO", "--hf-repo"),
+        ("LLAMA_ARG_HF_FILE", "--hf-file"),
+        ("LLAMA_ARG_MODEL", "--model"),
+        ("LLAMA_ARG_MMPROJ", "--mmproj"),
+        ("LLAMA_ARG_SPEC_DRAFT_HF_REPO", "--spec-draft-hf"),
+    ],
     offline: &["--offline", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"],
     other_places: &["-m", "--model", "LLAMA_CACHE"],
     has_own_client: true,
     weights: |arguments, tag| Weights::Gguf {
-        tag: arguments.value("--hf-file").or_else(|| arguments.value("-hff")).or(tag).map(str::to_owned),
+        tag: arguments.value("-hff").or_else(|| arguments.value("--hf-file")).or(tag).map(str::to_owned),
         has_projector: !["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"]
             .iter()
             .any(|option| arguments.has(option)),
@@ -144,6 +154,8 @@ pub(super) static ENGINES: &[Engine] = &[
     Engine { programs: &["sglang"], subcommands: &["serve"], is_positional: true, ..SGLANG },
     Engine { programs: &["sglang.launch_server"], ..SGLANG },
     LLAMA_CPP,
+    // `app/llama.cpp`.
+    Engine { programs: &["llama"], subcommands: &["serve", "server", "cli", "client"], ..LLAMA_CPP },
     Engine {
         programs: &["text-generation-launcher", "tgi-entrypoint.sh"],
         model: &["--model-id", "MODEL_ID"],

@@ -309,3 +309,20 @@ fn each_url_and_server_has_its_own_folder_in_the_cache() {
     assert_ne!(plain, folder("env AWS_ENDPOINT_URL=http://127.0.0.1:9 vllm serve s3://abc/x/m"));
     assert!(folder(&format!("vllm serve s3://abc/{}", "模".repeat(300))).len() < 255);
 }
+
+#[test]
+fn llama_cpp_names_its_model_behind_a_subcommand_or_in_a_variable() {
+    for (line, tag) in [
+        ("llama serve -hf a/b", None),
+        ("llama cli -hf a/b:Q8_0", Some("Q8_0")),
+        ("env LLAMA_ARG_HF_REPO=a/b LLAMA_ARG_HF_FILE=m.gguf llama-server", Some("m.gguf")),
+        (
+            "env LLAMA_ARG_HF_REPO=c/d LLAMA_ARG_HF_FILE=x.gguf llama serve -hf a/b -hff m.gguf",
+            Some("m.gguf"),
+        ),
+    ] {
+        let model = parse(line, &[]).1.unwrap().remove(0);
+        let weights = Weights::Gguf { tag: tag.map(str::to_owned), has_projector: true };
+        assert_eq!((model.url.as_str(), model.weights), ("hf://a/b", weights), "{line}");
+    }
+}
