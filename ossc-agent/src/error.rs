@@ -84,6 +84,9 @@ pub enum Error {
     /// The status server cannot listen on this address.
     #[error("cannot listen on {address} for --http; give another address or port")]
     Http { address: SocketAddr, source: io::Error },
+    /// The folder of a URL in the user's cache cannot be used.
+    #[error("cannot write in {}; name another cache with XDG_CACHE_HOME, or a folder with --model-dir", path.display())]
+    Cache { path: PathBuf, source: io::Error },
     /// The state directory cannot be used.
     #[error("cannot use the state directory {}; give another one with --state-dir", path.display())]
     StateDir { path: PathBuf, source: io::Error },

@@ -1,7 +1,7 @@
 //! `ossc-agent run`: starts a program on a model, in the best way available.
 //!
-//! `strategy` chooses how the program waits, `launch` carries that out, and `role` starts the other processes. `cli` turns the result
-//! into an exit status.
+//! `url_version` chooses the version of a URL in the command, and `strategy` how the program waits. `launch` carries that out, and
+//! `role` starts the other processes. `cli` turns the result into an exit status.
 
 mod abandoned_load;
 mod downloader;
@@ -12,3 +12,5 @@ pub(crate) mod readahead;
 pub(crate) mod role;
 pub(crate) mod strategy;
 pub(crate) mod sudo;
+pub(crate) mod url_version;
+mod version_dirs;

@@ -63,8 +63,7 @@ pub(crate) fn test(args: &Args) -> Result<()> {
         Args { all: true, .. } => (6, "all", "release"),
         Args { .. } => (4, "default", "release"),
     };
-    let (mut steps, mut runner) =
-        (Steps::new(count), Runner { profile, agent, reports: String::new() });
+    let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
     let outcome = match args {
         _ if is_named => named(&mut steps, &mut runner, args),
         Args { quick: true, .. } => quick(&mut steps, &mut runner),
@@ -85,7 +84,8 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     };
     // Neither downloads nor the last crates of a build use all processors. The second build has something to do only if this
     // machine's compiler gives other eBPF programs.
-    steps.run("set-up and builds", || setup::alongside(prepare, build::build).and_then(|()| build::build()))?;
+    steps
+        .run("set-up and builds", || setup::alongside(prepare, build::build).and_then(|()| build::build()))?;
     steps.run("lint", lint::lint)?;
     let unit = steps.run("unit tests", || runner.unit());
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 
 use super::dependents::{self, Evidence, Need, RemainingPrograms, has_joined_program};
 use super::reexec::{self, StartKind};
-use super::start_mode::{COMMAND_VARIABLE, READY_LINE, StartMode};
+use super::start_mode::{READY_LINE, RUN_VARIABLES, StartMode};
 use super::{Error, Outcome};
 use ossc_config::{Config, Waiter};
 use ossc_load::Destination;
@@ -260,7 +260,7 @@ fn agent_only_variables(config: &Config) -> Vec<&'static str> {
         |name: &&str| !is_of_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty());
     let secrets =
         ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
-    systemd::ENV_VARS.into_iter().chain(secrets).chain([COMMAND_VARIABLE]).collect()
+    systemd::ENV_VARS.into_iter().chain(secrets).chain(RUN_VARIABLES).collect()
 }
 
 #[cfg(test)]

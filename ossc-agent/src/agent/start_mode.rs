@@ -3,14 +3,16 @@
 use std::fmt::Display;
 
 use ossc_base::ByteSize;
-use ossc_config::Config;
+use ossc_config::{ChosenVersion, Config};
 
 /// Target of the log lines that `run` shows at every log level.
 pub const RUN_TARGET: &str = "ossc_agent::run";
 /// The line by which the elevated agent tells the launcher that the files are visible.
 pub const READY_LINE: &str = "ossc-agent: ready\n";
-/// Has the words of the program for the processes of `run`. The program does not inherit it.
+/// Has the words of the program for the processes of `run`.
 pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
+/// The variables that only the processes of `run` have.
+pub const RUN_VARIABLES: [&str; 2] = [COMMAND_VARIABLE, ChosenVersion::VARIABLE];
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

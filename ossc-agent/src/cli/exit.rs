@@ -133,6 +133,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         | Error::Incomplete { .. }
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
+        | Error::Cache { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,
         Error::Command { .. } => 127,
@@ -149,11 +150,12 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
         Error::Origin(Origin::Setting { .. } | Origin::Tls(TlsError::CaFile { .. } | TlsError::NoRoots))
         | Error::Peer(_) => 2,
-        Error::Origin(_) => 3,
+        Error::Origin(_) | Error::VersionChanged { .. } => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }
         | Error::OfOtherUser { .. }
         | Error::Overtaken { .. }
+        | Error::ServedVersionOutdated { .. }
         | Error::NothingRecorded { .. }
         | Error::MissingOffline { .. }
         | Error::TooManyFiles { .. }

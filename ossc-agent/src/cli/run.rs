@@ -4,6 +4,7 @@ mod hints;
 
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 use clap::Args;
 
@@ -16,9 +17,9 @@ use crate::run::launch::{self, Launch};
 use crate::run::preload::{downloader::Report, library::LdPreload};
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{readahead, sudo};
+use crate::run::{readahead, sudo, url_version};
 use ossc_base::error_chain;
-use ossc_config::{AccessFlags, Config, Environment, Flags, Subcommand};
+use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Subcommand};
 use ossc_load::Error as LoadError;
 use ossc_status::Terminal;
 use ossc_sys::privileges;
@@ -65,9 +66,10 @@ impl Run {
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
+        let is_first_start = environment.get(ChosenVersion::VARIABLE).is_none();
         match (role, ossc_config::warmup(&flags, &environment)) {
             // Without that process, the program only starts more slowly.
-            (None, Some(_)) if readahead::start_records().is_some() => {
+            (None, Some(_)) if is_first_start && readahead::start_records().is_some() => {
                 role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
             }
             (Some(Role::Readahead(program)), log) => {
@@ -127,6 +129,10 @@ impl Run {
                 Report::Failed(exit.code()).send();
                 return exit;
             }
+            Some(Role::Cleaner(program)) => {
+                url_version::remove_earlier_versions(&launch.config, program);
+                return Exit::SUCCESS;
+            }
             Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
             _ => {
                 warn_of_ignored_model_dir(&flags, &launch.config);
@@ -139,13 +145,18 @@ impl Run {
                     let config = ossc_config::resolve(&Flags { model_index, ..flags.clone() }, &environment)?;
                     new_launch(config, model_index).provide()
                 };
-                (1..launch.config.model_count)
-                    .try_for_each(provide)
-                    .and_then(|()| launch.start(privileges, "use --sudo to start it during the download"))
+                let advice = sudo::advice(&launch.config);
+                launch
+                    .choose_version()
+                    .and_then(|()| (1..launch.config.model_count).try_for_each(provide))
+                    .and_then(|()| launch.start(privileges, advice))
             }
         };
         match result {
             Ok(outcome) => end_like(outcome),
+            Err(Error::Interrupted(signal)) => {
+                end_like(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
+            }
             // The launcher joins the other load, or reports this error.
             Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))
                 if role.is_some() && !has_started =>

@@ -1,6 +1,5 @@
 //! Downloads a model while huggingface_hub waits at its own lock files.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, RawFd};
 use std::time::Duration;
@@ -19,13 +18,13 @@ use ossc_config::{Config, Environment, HubCache, Waiter};
 use ossc_hub_cache::BlobLocks;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_load::{Listing, unverified_note};
-use ossc_sys::procfs;
+use ossc_sys::{procfs, standard_error};
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
-const FIRST_DESCRIPTOR: RawFd = 10;
+/// The lowest number of a descriptor that the program inherits. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
+pub(super) const FIRST_DESCRIPTOR: RawFd = 10;
 
 /// Starts the downloader of the model with this index, for this process.
 ///
@@ -54,11 +53,18 @@ pub(super) fn log_completion(download: &Download) {
     }
 }
 
-/// Whether the program is alive, or a process that it has left in the background, as a start script does.
+/// Whether the program is alive, or a process that it has left in the background, as a start script does. The caller of such a
+/// script may read its output up to the end, so this process closes its own when no other writer is left.
 pub(super) fn has_processes(program: u32) -> bool {
+    if procfs::is_alive(program) {
+        return true;
+    }
     let input = io::stdin();
-    procfs::is_alive(program)
-        || poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
+    let has_others = poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
+    if standard_error::is_last_writer() {
+        standard_error::close();
+    }
+    has_others
 }
 
 /// The work of the downloader for the process `program`. Logs its error.
@@ -97,8 +103,6 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         let mut downloader = Downloader { cache, locks, program, stop, is_announced };
         log_completion(&with_progress(config, Target::ModelDir, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
-            // The caller of a start script may read this output up to its end.
-            File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
             while downloader.next_demand().await.is_some() {}
             ossc_hub_cache::remove_moved_blobs(cache);
         }

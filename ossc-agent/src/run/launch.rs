@@ -15,9 +15,9 @@ use super::other_load::{Provided, download_or_join};
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy};
-use super::{downloader, preload, sudo};
+use super::{downloader, preload, sudo, url_version};
 use crate::agent::dependents::join_load;
-use crate::agent::{self, COMMAND_VARIABLE, ListenFds, Outcome, StartMode};
+use crate::agent::{self, ListenFds, Outcome, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
 use ossc_config::{Config, Environment, HubClient, OnChange, Waiter};
@@ -63,6 +63,17 @@ impl Launch {
         unprivileged?.map_or_else(|| Err(execute(&self.config.command)), Ok)
     }
 
+    /// Executes `run` again with the version of the URL in the command, if that is still to be chosen.
+    pub(crate) fn choose_version(&self) -> Result<(), Error> {
+        let Some(cache) = &self.config.url_cache else { return Ok(()) };
+        let Err(error) = url_version::choose_and_execute(&self.config, cache);
+        if self.config.offline || matches!(error, Error::Interrupted(_)) {
+            Err(error)
+        } else {
+            self.fall_back(error)
+        }
+    }
+
     /// Provides a model besides the first one, which alone may get an agent.
     pub(crate) fn provide(&self) -> Result<(), Error> {
         let strategy = Facts::of(&self.config, Privileges::None).choose();
@@ -94,7 +105,7 @@ impl Launch {
             .filter(|_| self.config.state_dir == *ossc_config::DEFAULT_STATE_DIR);
         let state_dir = of_user.map_or(self.config.state_dir, |home| home.join("ossc"));
         let config = Config { waiter: Waiter::Preload, state_dir, ..self.config };
-        preload::downloader::download(&config, program).map(|()| Outcome::Complete)
+        preload::downloader::download(config, program).map(|()| Outcome::Complete)
     }
 
     /// The work of the agent that sudo has started for the process `launcher`.
@@ -224,9 +235,11 @@ pub(crate) fn execute(words: &[OsString]) -> Error {
 
 fn execute_with(words: &[OsString], variables: Variables) -> Error {
     let program = words.first().cloned().unwrap_or_default();
-    let source = start_state::restore(
-        Command::new(&program).args(words.iter().skip(1)).env_remove(COMMAND_VARIABLE).envs(variables),
-    )
-    .exec();
+    let mut command = Command::new(&program);
+    command.args(words.iter().skip(1)).envs(variables);
+    for name in RUN_VARIABLES {
+        command.env_remove(name);
+    }
+    let source = start_state::restore(&mut command).exec();
     Error::Command { program: program.to_string_lossy().into_owned(), source }
 }

@@ -9,17 +9,22 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::preload::{self, downloader::Report, library::Variables};
+use super::preload::{
+    self,
+    downloader::{BUSY, Report},
+    library::Variables,
+};
 use crate::agent::StartMode;
 use crate::agent::dependents::join_load;
 use crate::agent::download::{StopSignals, block_on, with_progress};
 use crate::error::{Error, LoadError};
-use ossc_base::Object;
+use ossc_base::{Object, error_chain};
 use ossc_config::{Config, HubClient};
 use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::other_users::is_loaded_by_other_user;
-use ossc_load::{Destination, listing, update};
-use ossc_modeldir::Error as DirError;
+use ossc_load::update::{self, Loader};
+use ossc_load::{Destination, listing};
+use ossc_modeldir::{Error as DirError, FileRole, is_weights};
 use ossc_origin::Observers;
 
 /// Interval of looks at the other load.
@@ -49,10 +54,11 @@ pub(super) fn download_or_join(
         let (mut stop, of_download) = (StopSignals::listen()?, StopSignals::listen()?);
         let work = async {
             let advice = match library {
+                // An agent shows its files at once, and no library can wait for it.
+                Ok(_) if is_served(config).await? => BUSY.to_owned(),
                 Ok(variables) => match preload::start(config).await {
                     Report::Ready => return Ok(Provided::Files(variables)),
                     Report::Failed(status) => return Ok(Provided::Failed(status)),
-                    Report::Busy => "another process is loading into the folder".to_owned(),
                     Report::Declined(reason) => reason,
                 },
                 Err(reason) => reason,
@@ -78,8 +84,9 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
     let (url, model_dir) = (config.url(), config.files.model_dir.clone());
     loop {
         if is_served(config).await? {
-            if config.hub_client() == HubClient::None {
-                warn_if_outdated(config, list(config).await);
+            // The directory of a chosen version has no other.
+            if config.hub_client() == HubClient::None && config.version.is_none() {
+                check_served_version(config).await?;
             }
             StartMode::announce_other_load(&url);
             return Ok(());
@@ -115,19 +122,48 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
 async fn is_served(config: &Config) -> Result<bool, Error> {
     let path = &config.files.model_dir;
     match ossc_status::Client::new(path).status().await {
-        Ok(status) if status.source != config.urls() && config.hub_cache.is_none() => {
+        Ok(status)
+            if status.source != config.urls() && config.hub_cache.is_none() && config.version.is_none() =>
+        {
             Err(DirError::Busy { path: path.clone(), pid: Some(status.agent.pid) }.into())
         }
         status => Ok(status.is_ok()),
     }
 }
 
-/// The objects that the source has. Empty if it does not tell soon: the other agent may have keys or a route that this process lacks.
-async fn list(config: &Config) -> Vec<Object> {
-    let list =
-        async { listing::list(config, &ossc_load::connect(config, Observers::default())?, 0..=0).await };
-    let listed = tokio::time::timeout(LIST_TIMEOUT, list).await;
-    listed.ok().and_then(Result::ok).map(|listing| listing.objects).unwrap_or_default()
+/// Fails if the source has a whole model with other weights or settings than those that the other agent serves.
+async fn check_served_version(config: &Config) -> Result<(), LoadError> {
+    let list = async {
+        let client = ossc_load::connect(config, Observers::default())?;
+        let listing = listing::list_source(config, &client, 0..=0).await?;
+        update::check(config, &Destination::of(config), &client, &listing, Loader::Agent).await?;
+        Ok::<_, LoadError>(listing)
+    };
+    let listing = match tokio::time::timeout(LIST_TIMEOUT, list).await {
+        Ok(Ok(listing)) => listing,
+        // The other agent may have keys or a route that this process lacks.
+        failed => {
+            let cause =
+                failed.ok().and_then(Result::err).map_or("no answer".to_owned(), |it| error_chain(&it));
+            tracing::warn!(
+                event = "recorded_model_used",
+                "using the model that the other ossc-agent serves, without a comparison with its source: {cause}"
+            );
+            return Ok(());
+        }
+    };
+    let model_dir = &config.files.model_dir;
+    let listed: HashMap<_, _> =
+        listing.objects.iter().chain(&listing.excluded).map(|it| (&it.key, &it.etag)).collect();
+    let is_replaced = |it: &Object| {
+        (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
+            && listed.get(&it.key) != Some(&&it.etag)
+    };
+    if ossc_modeldir::recorded_objects(model_dir).unwrap_or_default().iter().any(is_replaced) {
+        return Err(LoadError::ServedVersionOutdated { url: config.urls(), model_dir: model_dir.clone() });
+    }
+    warn_if_outdated(config, listing.objects);
+    Ok(())
 }
 
 /// Tells the user if the other agent serves another version than that of these objects. It cannot switch while its program runs.

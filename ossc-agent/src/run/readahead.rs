@@ -1,7 +1,6 @@
 //! Reads ahead the own files of the program of `run`, in a process beside it.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::agent::RUN_TARGET;
@@ -9,7 +8,7 @@ use ossc_base::command_line::{self, is_shell};
 use ossc_config::Environment;
 use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process::find_program;
-use ossc_sys::small_file;
+use ossc_sys::{small_file, standard_error};
 use ossc_warm::start::{StartReport, observe};
 
 /// Largest shell script that is read; a larger file is a compiled program.
@@ -66,12 +65,11 @@ fn record_of_script(words: &[String], find: impl Fn(&Path) -> Option<PathBuf>) -
 /// Logs the report of a cold start, and closes the standard error, for whose end the caller of `run` may wait. After the program's
 /// end only a log file gets the line, because a terminal shows the next prompt by then.
 pub(crate) fn log(report: StartReport) {
-    let close_stderr = || File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
     if report.has_ended {
-        close_stderr();
+        standard_error::close();
     }
     if report.is_cold {
         tracing::info!(target: RUN_TARGET, event = "program_read_ahead", "{}", report.summary);
     }
-    close_stderr();
+    standard_error::close();
 }

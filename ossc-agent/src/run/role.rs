@@ -3,6 +3,7 @@
 //! The launcher starts the others with its own arguments, and tells them their role in an environment variable. It first moves the
 //! program's words into another variable, so that `pgrep -f` finds only the program.
 
+use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -31,6 +32,8 @@ pub(crate) enum Role {
     Elevated(u32),
     /// Reads ahead the own files of the program, and records them.
     Readahead(u32),
+    /// Removes the earlier versions of the program's URL when their programs have ended.
+    Cleaner(u32),
 }
 
 impl Role {
@@ -43,6 +46,7 @@ impl Role {
             "preload" => Some(Self::PreloadDownloader(pid)),
             "elevated" => Some(Self::Elevated(pid)),
             "readahead" => Some(Self::Readahead(pid)),
+            "cleaner" => Some(Self::Cleaner(pid)),
             _ => None,
         }
     }
@@ -54,6 +58,7 @@ impl Role {
             Self::PreloadDownloader(pid) => format!("preload:{pid}"),
             Self::Elevated(pid) => format!("elevated:{pid}"),
             Self::Readahead(pid) => format!("readahead:{pid}"),
+            Self::Cleaner(pid) => format!("cleaner:{pid}"),
         };
         (VARIABLE, value)
     }
@@ -74,14 +79,26 @@ pub(crate) fn arguments() -> Vec<OsString> {
 /// Executes this program again without the `command` in its arguments, unless that has happened. Returns if it fails, as with more
 /// than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 pub(crate) fn hide_command(command: &[OsString]) {
-    let (Ok(program), None) = (env::current_exe(), env::var_os(COMMAND_VARIABLE)) else { return };
-    let mut own = env::args_os().rev().skip(command.len()).rev();
+    if env::var_os(COMMAND_VARIABLE).is_some() {
+        return;
+    }
+    let own = env::args_os().rev().skip(command.len()).rev();
     let encode = |word: &OsString| percent_encode(word.as_bytes(), const { &CONTROLS.add(b'%') }).to_string();
     let words = command.iter().map(encode).collect::<Vec<_>>().join("\n");
-    let mut again = Command::new(program);
-    again.arg0(own.next().unwrap_or_default()).args(own).arg(PLACEHOLDER).env(COMMAND_VARIABLE, words);
-    drop(start_state::restore(&mut again).exec());
+    execute_again(own.chain([PLACEHOLDER.into()]), COMMAND_VARIABLE, &words).ok();
+}
+
+/// Executes this program again with these arguments and a further variable.
+pub(super) fn execute_again(
+    mut arguments: impl Iterator<Item = OsString>,
+    variable: &str,
+    value: &str,
+) -> io::Result<Infallible> {
+    let mut again = Command::new(env::current_exe()?);
+    again.arg0(arguments.next().unwrap_or_default()).args(arguments).env(variable, value);
+    let error = start_state::restore(&mut again).exec();
     ossc_sys::signals::unblock().ok();
+    Err(error)
 }
 
 /// Starts this program with the same arguments in another role, detached from this process.

@@ -10,6 +10,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::AsFd;
@@ -25,16 +26,19 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, geteuid};
 use serde::{Deserialize, Serialize};
 
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
 use super::role::Role;
 use crate::agent::dependents::{Evidence, has_joined_program, join_load};
-use crate::agent::{COMMAND_VARIABLE, READY_LINE};
+use crate::agent::{READY_LINE, RUN_VARIABLES};
 use crate::error::Error;
 use ossc_config::{Config, HubClient};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
+use ossc_sys::file::FileSystem;
+use ossc_sys::privileges::{self, Capability};
+use ossc_sys::process::find_program;
 use ossc_sys::signals::{Signals, defer_interrupt};
 use ossc_sys::{systemd, unix_socket};
 
@@ -168,9 +172,8 @@ impl ElevatedAgent {
         let mut signals = Signals::listen()?;
         // The agent is not the parent of an engine that a script leaves behind, and would free its memory.
         let joined = config.in_memory.then(|| join_load(&config.files.model_dir));
-        let mut program =
-            ChildProcess::start(&config.command, &[COMMAND_VARIABLE], OnParentDeath::Kill, |_| ())?
-                .ok_or(io::ErrorKind::InvalidInput)?;
+        let mut program = ChildProcess::start(&config.command, &RUN_VARIABLES, OnParentDeath::Kill, |_| ())?
+            .ok_or(io::ErrorKind::InvalidInput)?;
         drop(joined);
         // The runtime drops this task when the agent has ended.
         tokio::spawn(async move {
@@ -216,6 +219,21 @@ impl ElevatedAgent {
         let own = last.filter(|last| last.is_shutdown()).map(|last| ExitStatus::from_raw(last.0 as i32));
         let of_agent = of_agent.ok().and_then(Result::ok).filter(|_| is_agent_decisive);
         Ok(of_agent.map_or(status, |ended| own.filter(|_| !ended.success()).unwrap_or(ended)))
+    }
+}
+
+/// The end of a message about what only an agent can do. It names `--sudo` only where that can work.
+pub(crate) fn advice(config: &Config) -> &'static str {
+    let has_sudo =
+        find_program("sudo".as_ref(), &env::var_os("PATH").unwrap_or_default(), "".as_ref()).is_some();
+    let existing =
+        config.files.model_dir.ancestors().find_map(|path| File::open(path).and_then(FileSystem::of).ok());
+    let can_hold_readers = config.in_memory || !matches!(existing, Some(FileSystem::Other(_)));
+    if has_sudo && can_hold_readers && privileges::may_gain(Capability::CAP_SYS_ADMIN) && !geteuid().is_root()
+    {
+        "if you may use sudo, add --sudo to start it during the download"
+    } else {
+        "readers cannot wait in the kernel here"
     }
 }
 

@@ -31,7 +31,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask vm 6.12 --count-instructions --test kernel::lock:: kernel::single_reads::", PROTECTION),
     ("xtask test --release llama_cpp_answers_from_a_model_on_overlayfs", &[":gate"]),
     ("xtask test --release agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
-    ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same", RUN),
+    ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same an_engine_reads_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),

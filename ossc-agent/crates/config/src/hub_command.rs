@@ -55,6 +55,8 @@ pub(super) struct NoModel {
     pub(super) reason: String,
     /// The engine reads a model of a hub, but not from the cache.
     pub(super) is_of_hub: bool,
+    /// The engine names a model that it has to read by itself, so that no option of ossc would help.
+    pub(super) is_final: bool,
 }
 
 /// A PROGRAM that starts a known engine.
@@ -89,7 +91,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
         let program = Program { env, has_own_client, preload, ..Program::default() };
-        return (program, Err(NoModel { reason, is_of_hub: false }));
+        return (program, Err(NoModel { reason, ..NoModel::default() }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
     // The folders that an engine names elsewhere are not those of this machine and this user.
@@ -230,13 +232,17 @@ impl<'a> Start<'a> {
 
     fn models(&self) -> Result<Vec<NamedModel>, NoModel> {
         let Self { program, engine, .. } = self;
-        let no_name = |reason| NoModel { reason: format!("{program} {reason}"), is_of_hub: false };
+        let no_name = |reason| NoModel { reason: format!("{program} {reason}"), ..NoModel::default() };
         let (named, argument) = self.named().map_err(no_name)?;
         let main = match ossc_origin::parse_url(named) {
             Some((kind, _))
                 if kind.hub.is_none() && named.contains("://") && !engine.served_urls.is_empty() =>
             {
-                self.copied_model(named).map_err(|reason| NoModel { reason, is_of_hub: false })?
+                self.copied_model(named).map_err(|reason| NoModel {
+                    reason,
+                    is_of_hub: false,
+                    is_final: self.is_of_run,
+                })?
             }
             _ => self.model(named, &argument, engine.revision)?,
         };
@@ -259,7 +265,11 @@ impl<'a> Start<'a> {
     /// The model with this name, at the revision that one of these settings has.
     fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
         let Self { program, engine, env, .. } = self;
-        let fail = |reason: String, is_of_hub| NoModel { reason: escape_control(&reason), is_of_hub };
+        let fail = |reason: String, is_of_hub| NoModel {
+            reason: escape_control(&reason),
+            is_of_hub,
+            is_final: false,
+        };
         let (name, weights) = self.split_tag(named);
         if engine.takes_paths && Path::new(name).exists() {
             return Err(fail(format!("{name} is a local path"), false));
@@ -298,7 +308,8 @@ impl<'a> Start<'a> {
 
     /// The model at the URL of a store, or why the engine has to read that URL itself.
     fn copied_model(&self, url: &str) -> Result<NamedModel, String> {
-        let Self { program, arguments, .. } = self;
+        let Self { program, engine, arguments, .. } = self;
+        let has_draft_url = self.setting(engine.draft).is_some_and(|(_, draft)| draft.contains("://"));
         let format = arguments.value("--load-format");
         if !self.is_of_run {
             return Err("only `ossc-agent run` takes a URL from the command".to_owned());
@@ -310,12 +321,18 @@ impl<'a> Start<'a> {
             return Err(format!(
                 "with these options, {program} reads no folder; --load-format runai_streamer does"
             ));
+        } else if has_draft_url && format.is_none_or(|format| format == "auto") {
+            // The draft model gets the loader of the main one.
+            return Err(format!(
+                "beside a folder, {program} reads no draft model from a URL; with --load-format runai_streamer it does"
+            ));
         }
         self.other_place().map_or(Ok(()), Err)?;
         source_url::parse(url).map_err(|error| error.to_string())?;
         let (argument, local_copy) =
             (format!("{program} {}", source_url::shown(url)), LocalCopy::new(self, url));
-        Ok(NamedModel { url: url.to_owned(), argument, weights: Weights::All, local_copy: Some(local_copy) })
+        let weights = (engine.weights)(arguments, None);
+        Ok(NamedModel { url: url.to_owned(), argument, weights, local_copy: Some(local_copy) })
     }
 
     /// Why the engine does not read the model from the cache.

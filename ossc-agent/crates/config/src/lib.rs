@@ -22,6 +22,7 @@ mod resolve;
 mod settings;
 mod source;
 mod source_url;
+mod url_cache;
 mod waiter;
 
 pub use env::Environment;
@@ -37,6 +38,7 @@ pub use settings::{
 };
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;
+pub use url_cache::{ChosenVersion, UrlCache};
 pub use waiter::{HubClient, Policy, Waiter};
 
 #[cfg(test)]

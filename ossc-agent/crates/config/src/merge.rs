@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::config_file::{keep_machine_keys, remove_placeholders, set, take, value_of};
 use super::flags::VARIABLES;
-use super::hub_command::{self, Program};
+use super::hub_command::{self, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
 use super::{Environment, Error, Flags, Volume, lenient};
@@ -75,8 +75,10 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         || env.get("MODEL_DIR").is_some()
         || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
     if urls.is_empty() && !flags.command.is_empty() {
-        let named = named
-            .map_err(|error| Error::NoModel { reason: error.reason, advice: advice_for(&flags.command) })?;
+        let named = named.map_err(|NoModel { reason, is_final, .. }| Error::NoModel {
+            reason,
+            advice: if is_final { "the engine reads its URL itself" } else { advice_for(&flags.command) },
+        })?;
         merged.model_count = named.len();
         let model = selected(named, flags)?;
         (urls, merged.named_by, merged.program.weights) =
@@ -128,7 +130,7 @@ fn advice_for(command: &[OsString]) -> &'static str {
     } else if has("--local-dir") {
         "this loads a model into a folder: ossc-agent download hf://ORG/NAME FOLDER"
     } else {
-        "name one with --from"
+        "name one with --from hf://ORG/NAME, or with --from URL --model-dir FOLDER for a program that reads FOLDER"
     }
 }
 

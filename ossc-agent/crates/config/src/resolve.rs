@@ -10,12 +10,11 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-use super::hub_command::LocalCopy;
 use super::merge::{Merged, given_urls, merge};
 use super::{
-    Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient, Log, LogFormat,
-    LogLevel, SecretVariables, Subcommand, Targets, Volume, Waiter, Weights, config_file, hub, paths, source,
-    source_url,
+    ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient, Log,
+    LogFormat, LogLevel, SecretVariables, Subcommand, Targets, UrlCache, Volume, Waiter, Weights,
+    config_file, hub, paths, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -132,12 +131,15 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let is_download = flags.subcommand == Subcommand::Download;
+    let (mut chosen, mut url_cache) = (None, None);
     // A download takes no directory of the node's service.
     let model_dir = if is_download {
         Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
-    } else if let (Some(_), [source]) = (&program.local_copy, &sources[..]) {
+    } else if let (Some(_), [source], None) = (&program.local_copy, &sources[..], &flags.model_dir) {
         // Many images set MODEL_DIR for a purpose of their own.
-        flags.model_dir.clone().or_else(|| LocalCopy::default_folder(source, of_engine))
+        chosen = ChosenVersion::of(env);
+        url_cache = UrlCache::of(source, of_engine).filter(|_| chosen.is_none());
+        chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
     } else {
         settings.model_dir.clone()
     };
@@ -174,7 +176,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             )?
             .map(NonZeroU64::get),
         },
-        offline: settings.offline,
+        offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
         volume: env.get(Volume::VERSION_VARIABLE).map(|version| Volume {
             version: version.to_owned(),
             folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned),
@@ -195,6 +197,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         command_with_url: None,
+        url_cache,
+        // `--on-change restart` asks for later versions.
+        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(crate::OnChange::Restart)),
         preload: program.preload,
         waiter: if is_download { Waiter::User } else { Waiter::Service },
         caller: env.sudo_caller().filter(|_| is_download),
@@ -268,6 +273,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // A wrapper may change the working directory.
         let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
         config.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
+        if config.sources.iter().all(|source| source.include.is_empty()) {
+            config.weights = Some(program.weights.clone());
+        }
     }
     Ok(config)
 }

@@ -29,7 +29,7 @@ pub struct Config {
     pub model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub named_by: Option<String>,
-    /// The weights that the PROGRAM reads from the cache of a hub; None = the choice of files does not depend on a PROGRAM.
+    /// The weights that the PROGRAM reads from the cache of a hub, or from the copy of its URL; None = the choice of files does not depend on a PROGRAM.
     pub weights: Option<Weights>,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,
@@ -82,6 +82,10 @@ pub struct Config {
     pub command: Vec<OsString>,
     /// The program as it was typed, if [`Self::command`] has the model directory in place of its URL. It needs no load.
     pub command_with_url: Option<Vec<OsString>>,
+    /// Set if that URL has no model directory yet, because `run` has to choose a version first.
+    pub url_cache: Option<crate::UrlCache>,
+    /// The version that the program of `run` reads ([`ossc_base::version_of`]). The load lays out no other.
+    pub version: Option<String>,
     /// What the preloaded library can do for the PROGRAM.
     pub preload: crate::Preload,
     /// Who waits for the load, and how.

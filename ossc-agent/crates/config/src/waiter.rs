@@ -64,6 +64,8 @@ pub struct Policy {
     pub awaits_other_download: bool,
     /// Programs run before the load has ended.
     pub has_running_program: bool,
+    /// The program starts on the complete files of its directory while their source is down.
+    pub accepts_earlier_version: bool,
 }
 
 impl Waiter {
@@ -85,6 +87,7 @@ impl Waiter {
             listing_timeout,
             awaits_other_download: self == Self::User,
             has_running_program: !matches!(self, Self::User | Self::Launcher(_)),
+            accepts_earlier_version: client == HubClient::None && !matches!(self, Self::User | Self::Service),
         }
     }
 }
@@ -116,6 +119,7 @@ mod tests {
                 listing_timeout,
                 awaits_other_download,
                 has_running_program,
+                ..
             } = waiter.policy();
             let seconds = listing_timeout.map(|timeout| timeout.as_secs());
             assert_eq!(

@@ -132,6 +132,12 @@ impl FetchError {
         matches!(*self.0, Cause::Changed(_))
     }
 
+    /// Whether the load has ended, and nothing is wrong with the bytes or their source.
+    #[must_use]
+    pub fn is_shutdown(&self) -> bool {
+        matches!(*self.0, Cause::ShuttingDown)
+    }
+
     /// The message followed by those of its causes, for a log line.
     #[must_use]
     pub fn error_chain(&self) -> String {

@@ -2,8 +2,10 @@
 //!
 //! The engine's row in `config` names its [`Weights`], and this module finds them in the listing.
 //! For a PROGRAM that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
-//! file when the engine asks for it. Other loads have all files, but one GGUF model. `files` calls this.
+//! file when the engine asks for it. The copy of a bucket's URL has no such client, so it lacks only what the engine surely does not
+//! read. Other loads have all files, but one GGUF model. `files` calls this.
 
+mod bucket;
 mod gguf;
 mod repository;
 #[cfg(test)]
@@ -36,14 +38,16 @@ pub(super) async fn exclude_unread(
     if *weights == Weights::AllFormats {
         keep_one_quantization(listing, SourceId::default());
     }
-    let chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
+    let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
+    if config.hub_cache.is_none() {
+        chosen = bucket::files_to_copy(&listing.objects, chosen);
+    }
     if let Some((files, bytes)) = skip(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(
             event = "unread_files_skipped",
             files,
             %bytes,
-            "left out files that the command may not read; the client of the hub fetches those that it needs. To load them, \
-             name the files with --include"
+            "left out files that the command may not read; to load them, name the files with --include"
         );
     }
     Ok(())

@@ -12,8 +12,8 @@ pub enum Error {
     /// The store refused a request or cannot be reached.
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),
-    /// A hub is too slow for a program that waits.
-    #[error("the hub has not listed {url} within {seconds} s")]
+    /// The source is too slow for a program that waits.
+    #[error("the source has not listed {url} within {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
     /// The model directory cannot be used.
     #[error(transparent)]
@@ -36,6 +36,15 @@ pub enum Error {
          --force-update to replace them in any case", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
+    /// The source has another version than the one that a program was given.
+    #[error("{url} has changed since this start began; start again to get the new version")]
+    VersionChanged { url: String },
+    /// A running agent has other weights in the directory than the source.
+    #[error(
+        "another ossc-agent serves an earlier version of {url} in {}; stop that agent first, or give another --model-dir",
+        model_dir.display()
+    )]
+    ServedVersionOutdated { url: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
         "the last load into {0}, with sudo or by another user, may be incomplete, and its state is closed to this user; `ossc-agent run --sudo` continues it, and `sudo ossc-agent hide {0}` releases any locked files",

@@ -11,6 +11,7 @@ mod error;
 mod layout;
 pub mod listing;
 pub mod other_users;
+pub mod outage;
 mod peer_bridge;
 mod pending_files;
 mod placement;

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use nix::sys::resource::{Resource, getrlimit};
 
 pub use self::checksums::{add_checksums, head_objects};
-use super::Destination;
+use super::{Destination, outage};
 use crate::error::{Error, Result};
-use ossc_base::{ByteSize, Object, millis, total_size};
+use ossc_base::{ByteSize, Object, millis, total_size, version_of};
 use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile, Location};
@@ -104,11 +104,7 @@ pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Li
 }
 
 /// The objects that an earlier load has recorded, in the model directory or else in its copy on a disk.
-pub(super) fn recorded_objects(
-    config: &Config,
-    model_dir: &Path,
-    copy_dir: Option<&Path>,
-) -> Result<Vec<Object>> {
+pub fn recorded_objects(config: &Config, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = ossc_modeldir::recorded_objects(directory)?;
         // The directory may contain another model, too.
@@ -161,8 +157,35 @@ fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
     config.fetch.distant_connections(object_bytes).min(most).max(config.fetch.initial_connections())
 }
 
-/// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
+/// The objects to load: those of the source, unless the program of `run` has another version, or needs its earlier copy.
 pub async fn list(config: &Config, client: &Client, connections: RangeInclusive<u32>) -> Result<Listing> {
+    let list = async { keep_version(config, list_source(config, client, connections).await?) };
+    if !config.waiter.policy().accepts_earlier_version {
+        return list.await;
+    }
+    let find_copy = || {
+        let destination = Destination::of(config);
+        destination.roll_back_abandoned(config);
+        complete_listing(config, &destination).ok().flatten()
+    };
+    outage::list_or_copy(config, client, list, find_copy).await
+}
+
+/// Puts the recorded objects in the place of the listed ones, if only those are the version of the program.
+fn keep_version(config: &Config, mut listing: Listing) -> Result<Listing> {
+    let is_other = |objects: &[Object]| config.version.as_ref().is_some_and(|it| *it != version_of(objects));
+    if is_other(&listing.objects) {
+        listing.objects = recorded_objects(config, &config.files.model_dir, None).unwrap_or_default();
+    }
+    if is_other(&listing.objects) { Err(Error::VersionChanged { url: config.urls() }) } else { Ok(listing) }
+}
+
+/// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
+pub async fn list_source(
+    config: &Config,
+    client: &Client,
+    connections: RangeInclusive<u32>,
+) -> Result<Listing> {
     let (began, opened) = (Instant::now(), *connections.end());
     let select = async {
         let mut listing = client.list_and_connect(connections).await?;

@@ -17,7 +17,7 @@ const OPEN_TO_OTHERS: u32 = 0o001;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a load has begun and has not been completed.
-fn is_unfinished(model_dir: &Path) -> bool {
+pub fn is_unfinished(model_dir: &Path) -> bool {
     fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
 }
 

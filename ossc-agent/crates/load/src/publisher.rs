@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Destination, Load, update};
 use crate::error::Result;
 use ossc_config::Config;
-use ossc_modeldir::{File, FileRole};
+use ossc_modeldir::{File, FileRole, is_weights};
 use ossc_origin::Client;
 
 /// The complete files that wait for their names.
@@ -31,7 +31,7 @@ impl Publisher {
             // A further index may turn engines away from the weights that are there.
             load.model.is_update()
                 || load.model.has_previous_version()
-                || !first.is_empty() && !visible.iter().all(is_index)
+                || !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()))
         } else {
             load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
         };

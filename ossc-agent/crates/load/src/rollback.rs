@@ -8,10 +8,11 @@ use std::collections::HashSet;
 
 use ossc_base::error_chain;
 use ossc_config::Config;
-use ossc_modeldir::{ModelFiles, NewFiles, roll_back_update, series_of};
+use ossc_modeldir::{ModelFiles, NewFiles, all_files, roll_back_update, series_of};
 
 use super::{Destination, Error, listing};
 use crate::error::Result;
+use crate::other_users::is_unfinished;
 
 impl Destination {
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -54,14 +55,20 @@ impl Destination {
         log_failure(roll_back_update(self.model_dir(), config.key_prefix(), NewFiles::Discard).map(drop));
     }
 
-    /// Prepares the files for a program that starts offline, without an agent. Fails if they have only some shards of a series.
+    /// Prepares the files for a program that starts offline, without an agent. Fails if they are not those of a complete load, or have
+    /// only some shards of a series.
     pub fn check_offline(&self, config: &Config) -> Result<()> {
         let Self::Directory(model_dir) = self else { return Ok(()) };
         // The state may be another user's, or that of a running update.
         let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
-        let objects = listing::recorded_objects(config, model_dir, None).unwrap_or_default();
+        let objects = match listing::recorded_objects(config, model_dir, None) {
+            // Another program may have filled the directory.
+            Err(_) if all_files(model_dir).next().is_some() => Vec::new(),
+            Err(_) => return Err(Error::NothingRecorded { model_dir: model_dir.clone() }),
+            Ok(objects) => objects,
+        };
         // A copy of the directory has other inodes, and a user may have edited a file.
         let (there, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
@@ -74,7 +81,7 @@ impl Destination {
             files: objects.len(),
             model_dir: model_dir.clone(),
         };
-        if is_begun(name) {
+        if is_begun(name) || there.is_empty() || is_unfinished(model_dir) {
             return Err(error);
         }
         // The program may need only the others, and notices a file that is missing.

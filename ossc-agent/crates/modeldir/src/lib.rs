@@ -25,6 +25,7 @@ mod file_role;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/store.rs"]
 pub mod fuzzing;
+mod hard_links;
 mod inspect;
 mod journal;
 mod loaded;
@@ -57,6 +58,7 @@ pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutco
 pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use file_role::{FileRole, extension_of, is_weights, series_of, split_folder, unsharded_name};
+pub use hard_links::link_equal_files;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{LoadedFile, Location, compare_read_only, loaded_files};
 pub use model_dir::check_mount;

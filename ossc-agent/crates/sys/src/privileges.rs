@@ -73,6 +73,13 @@ pub fn has(capability: Capability) -> bool {
     caps::has_cap(None, CapSet::Effective, capability).unwrap_or(false)
 }
 
+/// Whether a set-user-ID program such as sudo would get a capability. The defaults of containers forbid that.
+#[must_use]
+pub fn may_gain(capability: Capability) -> bool {
+    prctl::get_no_new_privs() == Ok(false)
+        && caps::has_cap(None, CapSet::Bounding, capability).unwrap_or(false)
+}
+
 /// Drops all capabilities of this thread except `kept`. Threads that it starts have no others, either, and neither have
 /// programs, whatever their user or file says (`PR_SET_NO_NEW_PRIVS`).
 pub fn retain_capabilities(kept: &[Capability]) {

@@ -3,6 +3,7 @@
 //! A pipe that no program reads, or a terminal after Ctrl-S, would otherwise stop the agent in the middle of a load,
 //! and with it the readers of the model. Lines that cannot be written for a second are dropped and counted.
 
+use std::fs;
 use std::io::{self, Write as _, stderr};
 use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::stat::fstat;
 
+use crate::procfs;
 use crate::wait::uninterrupted;
 
 /// How long a line waits, unless an earlier one could not be written.
@@ -34,6 +36,23 @@ pub fn is_writable() -> bool {
 #[must_use]
 pub fn is_stream(id: &str) -> bool {
     fstat(stderr()).is_ok_and(|stat| id == format!("{}:{}", stat.st_dev, stat.st_ino))
+}
+
+/// Puts /dev/null in its place, so that a program that reads it sees its end.
+pub fn close() {
+    fs::File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
+}
+
+/// Whether it is a pipe or a socket that only processes of this program still have as their output.
+#[must_use]
+pub fn is_last_writer() -> bool {
+    let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
+    let (own, name) = (target(std::process::id(), 2), procfs::name_of(std::process::id()).ok());
+    let is_other_writer =
+        |pid| (target(pid, 1) == own || target(pid, 2) == own) && procfs::name_of(pid).ok() != name;
+    // Their links are `pipe:[INODE]` and `socket:[INODE]` (proc_pid_fd(5)).
+    own.as_ref().is_some_and(|link| link.is_relative())
+        && !procfs::process_ids().into_iter().flatten().any(is_other_writer)
 }
 
 /// Writes a line, or drops it.

@@ -1,25 +1,34 @@
 //! Downloads a model while its program waits in the preloaded library.
+//!
+//! Each `run` has its own downloader, which lives as long as its program needs files. One of them has the model directory. The others
+//! are standbys, and one of those continues the load when that one ends or is killed.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::library::LAUNCHER_VARIABLE;
-use super::server::Server;
-use crate::agent::dependents::{Evidence, has_joined_program};
+use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on, with_progress};
 use crate::agent::header_prefetch::HeaderPrefetch;
 use crate::agent::learn::AccessLearner;
 use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
 use crate::run::downloader::{POLL_INTERVAL, has_processes, log_completion};
-use ossc_base::{Object, error_chain};
+use ossc_base::{Object, error_chain, version_of};
 use ossc_config::Config;
-use ossc_load::download::{DownloadObserver, Target};
+use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::other_users::is_unfinished;
 use ossc_load::{Listing, Load};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
+use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
 use ossc_sys::{procfs, unix_socket};
 
+/// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const BUSY: &str = "another process is loading into the folder";
 pub(super) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
 
 /// What the downloader tells its launcher.
@@ -27,8 +36,6 @@ pub(super) const UPDATE: &str = "the folder has earlier files, which stay until 
 pub(crate) enum Report {
     /// Each file has its name, or a placeholder.
     Ready,
-    /// Another process has the model directory.
-    Busy,
     /// The launcher has to download first, for this reason.
     Declined(String),
     /// The source gives no model. The downloader has logged why, and has ended with this status.
@@ -44,90 +51,163 @@ impl Report {
     }
 }
 
-/// Downloads until the model is complete, or no process of `program` or of another `run` needs it.
-pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
+/// Downloads until the model is complete, or no process of `program` needs it.
+pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
     block_on(async {
-        let stop = StopSignals::listen()?;
-        let mut downloader =
-            Downloader { config, program, stop, shared_order: None, serving: None, obstacle: None };
-        let result = with_progress(config, Target::ModelDir, &mut downloader).await;
-        let Some((server, _)) = downloader.serving else {
-            let report = match result {
-                // A second listing would double the time until the error.
-                Err(
-                    error @ Error::Load(
-                        LoadError::Origin(_) | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }),
-                    ),
-                ) => return Err(error),
-                Err(Error::Load(LoadError::ModelDir(Busy { .. }))) => Report::Busy,
-                Err(error) => Report::Declined(error_chain(&error)),
-                Ok(_) => Report::Declined(downloader.obstacle.unwrap_or(UPDATE.to_owned())),
-            };
-            report.send();
-            return Ok(());
-        };
-        if config.observe {
-            server.record_opens();
-            server.learner.save();
-        }
-        match result {
-            // The program reports the shards that it needs.
-            Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
-                tracing::warn!(event = "shards_missing", "{error}")
+        let mut program = Program { pid: program, stop: StopSignals::listen()?, standby_lock: None };
+        let result = loop {
+            let mut downloader = Downloader::new(&config, &mut program);
+            let result = with_progress(&config, Target::ModelDir, &mut downloader).await;
+            let Downloader { version, serving, obstacle, .. } = downloader;
+            if let Some((server, _)) = serving.filter(|_| config.observe) {
+                server.record_opens();
+                server.learner.save();
             }
-            result => log_completion(&result?),
-        }
-        Ok(())
+            if !matches!(result, Err(Error::Load(LoadError::ModelDir(Busy { .. })))) {
+                obstacle.inspect(|reason| Report::Declined(reason.clone()).send());
+                break result;
+            }
+            if !program.stand_by(&config, &server::identity(&config, &version)).await {
+                Report::Declined(BUSY.to_owned()).send();
+                return Ok(());
+            }
+            if program.has_started() {
+                config.version = Some(version);
+            }
+        };
+        finish(result, program.has_started())
     })
 }
 
+/// Reports the end of the download, to the launcher unless the program `has_started`.
+fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Error> {
+    match result {
+        Ok(download) if has_started => log_completion(&download),
+        Ok(_) => Report::Declined(UPDATE.to_owned()).send(),
+        // The program reports the shards that it needs.
+        Err(Error::Load(error @ LoadError::MissingShards { .. })) if has_started => {
+            tracing::warn!(event = "shards_missing", "{error}");
+        }
+        Err(error) if has_started => return Err(error),
+        // A second listing would double the time until the error.
+        Err(
+            error @ Error::Load(LoadError::Origin(_) | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })),
+        ) => return Err(error),
+        Err(error) => Report::Declined(error_chain(&error)).send(),
+    }
+    Ok(())
+}
+
+/// The program for which this process downloads.
+struct Program {
+    pid: u32,
+    stop: StopSignals,
+    /// Tells the library that a downloader is alive (`ossc_preload::protocol`). It is taken before the program starts.
+    standby_lock: Option<File>,
+}
+
+impl Program {
+    fn has_started(&self) -> bool {
+        self.standby_lock.is_some()
+    }
+
+    /// Lets the launcher start the program, unless it has done so, after the line that `announce` writes.
+    fn start(&mut self, config: &Config, announce: impl FnOnce()) -> io::Result<()> {
+        if !self.has_started() {
+            let hidden_files = File::open(config.files.model_dir.join(STATE_DIR).join(INCOMING_DIR))?;
+            hidden_files.lock_shared()?;
+            self.standby_lock = Some(hidden_files);
+            announce();
+            Report::Ready.send();
+        }
+        Ok(())
+    }
+
+    fn is_alive(&self) -> bool {
+        // Python's subprocess closes the descriptor by which the others are known.
+        let is_marked = |pid| {
+            let variables = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+            String::from_utf8_lossy(&variables).contains(&format!("{LAUNCHER_VARIABLE}={}\0", self.pid))
+        };
+        has_processes(self.pid) || procfs::process_ids().into_iter().flatten().any(is_marked)
+    }
+
+    /// Waits for the end of the other load, and starts the program if that load serves the same files. Returns whether this process
+    /// has to continue the load.
+    async fn stand_by(&mut self, config: &Config, identity: &Identity) -> bool {
+        let (model_dir, since) = (&config.files.model_dir, Instant::now());
+        loop {
+            if !self.has_started() && server::serves(model_dir, identity) {
+                self.start(config, || StartMode::announce_other_load(&config.url())).ok();
+            }
+            let is_stopped = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await.is_ok();
+            if is_stopped || !self.is_alive() {
+                return false;
+            }
+            let is_in_vain = match self.has_started() {
+                true => !is_unfinished(model_dir),
+                // An agent needs no library.
+                false => {
+                    since.elapsed() > JOIN_TIMEOUT
+                        || ossc_status::Client::new(model_dir).status().await.is_ok()
+                }
+            };
+            if is_in_vain || !UsageLock::is_held(model_dir) && !ossc_modeldir::is_locked(model_dir) {
+                return !is_in_vain;
+            }
+        }
+    }
+}
+
+/// One attempt at the download.
 struct Downloader<'a> {
     config: &'a Config,
-    program: u32,
-    stop: StopSignals,
+    program: &'a mut Program,
+    /// The version of the listed objects.
+    version: String,
     shared_order: Option<Vec<u8>>,
     serving: Option<(Arc<Server>, HeaderPrefetch)>,
     /// Why the program cannot start before the download.
     obstacle: Option<String>,
 }
 
-impl Downloader<'_> {
-    fn is_needed(&self) -> bool {
-        // Python's subprocess closes the descriptor by which the others are known.
-        let is_marked = |pid| {
-            let variables = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            String::from_utf8_lossy(&variables).contains(&format!("{LAUNCHER_VARIABLE}={}\0", self.program))
-        };
-        let has_programs =
-            has_processes(self.program) || procfs::process_ids().into_iter().flatten().any(is_marked);
-        let has_joined_program = !has_programs && has_joined_program(&self.config.files.model_dir);
-        Evidence { has_programs, has_joined_program, ..Evidence::default() }.need().is_some()
+impl<'a> Downloader<'a> {
+    fn new(config: &'a Config, program: &'a mut Program) -> Self {
+        Self { config, program, version: String::new(), shared_order: None, serving: None, obstacle: None }
+    }
+
+    fn serve(&mut self, Load { model, fetcher, peers, .. }: &Load) -> io::Result<()> {
+        let (config, progress) = (self.config, fetcher.progress());
+        let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
+        let identity = server::identity(config, &self.version);
+        let server = Server::start(identity, model, fetcher, Arc::clone(&learner))?;
+        let when = "while the program starts; it waits for each file that it needs";
+        let missing = progress.bytes_total - progress.bytes_ready;
+        self.program.start(config, || StartMode::Preload.announce_load(config, missing, when))?;
+        peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
+        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
+        Ok(())
     }
 }
 
 impl DownloadObserver for Downloader<'_> {
     async fn listed(&mut self, client: &ossc_origin::Client, listing: &Listing) {
+        self.version = version_of(&listing.objects);
         self.shared_order = shared_order::download(client, &listing.excluded).await;
     }
 
-    fn started(&mut self, Load { model, fetcher, peers, pending, .. }: &Load, is_update: bool) {
-        if is_update || pending.count() == 0 {
-            return self.obstacle = Some(UPDATE.to_owned());
+    /// The layout would wait for the lock of a load in another container, whose process it cannot see.
+    fn claim(&mut self, config: &Config, _: &mut Vec<Object>) -> Result<(), LoadError> {
+        let path = config.files.model_dir.clone();
+        if UsageLock::is_held(&path) { Err(Busy { path, pid: None }.into()) } else { Ok(()) }
+    }
+
+    fn started(&mut self, load: &Load, is_update: bool) {
+        if is_update || load.pending.count() == 0 {
+            self.obstacle = Some(UPDATE.to_owned());
+        } else if let Err(error) = self.serve(load) {
+            self.obstacle = Some(format!("the folder takes no socket or symbolic link: {error}"));
         }
-        let learner =
-            Arc::new(AccessLearner::start(self.config, model, fetcher, self.shared_order.as_deref()));
-        let server = match Server::start(self.config, model, fetcher, Arc::clone(&learner)) {
-            Ok(server) => server,
-            Err(error) => {
-                return self.obstacle = Some(format!("the folder takes no socket or symbolic link: {error}"));
-            }
-        };
-        let progress = fetcher.progress();
-        let when = "while the program starts; it waits for each file that it needs";
-        StartMode::Preload.announce_load(self.config, progress.bytes_total - progress.bytes_ready, when);
-        Report::Ready.send();
-        peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
-        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
     }
 
     fn completed(&mut self, object: &Object) {
@@ -136,11 +216,9 @@ impl DownloadObserver for Downloader<'_> {
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            let continues = match &self.serving {
-                Some((server, _)) => server.continues_if(|| self.is_needed()),
-                None => self.obstacle.is_none() && self.is_needed(),
-            };
-            continues.then_some(())?;
+            if self.obstacle.is_some() || !self.program.is_alive() {
+                return None;
+            }
             let plan_header = async {
                 let (server, headers) = self.serving.as_mut()?;
                 server.record_opens();
@@ -149,7 +227,7 @@ impl DownloadObserver for Downloader<'_> {
                 Some(())
             };
             tokio::select! {
-                stopped = self.stop.next_demand() => return stopped,
+                stopped = self.program.stop.next_demand() => return stopped,
                 Some(()) = plan_header => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }

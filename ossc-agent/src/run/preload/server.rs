@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use crate::agent::learn::AccessLearner;
 use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
 use ossc_config::Config;
-use ossc_fetch::Fetcher;
+use ossc_fetch::{FetchError, Fetcher};
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
+use ossc_preload::protocol::{FAILED, READY, REQUEST_END};
 use ossc_sys::unix_socket;
 
 /// Bytes at the start and at the end of a file that a program gets before the whole file has been compared with its checksum.
@@ -31,8 +33,8 @@ pub(super) struct Server {
     pub(super) fetcher: Fetcher,
     pub(super) learner: Arc<AccessLearner>,
     by_hidden_name: HashMap<Vec<u8>, Arc<File>>,
-    /// The request by which another `run` joins. `None` when the download ends.
-    identity: Mutex<Option<[u8; 32]>>,
+    /// The request by which another `run` joins.
+    identity: Identity,
     /// Connections that wait for whole files.
     waiting: Mutex<Vec<(FileId, Arc<OwnedFd>)>>,
     /// The library does not tell of files that have arrived before the program asks.
@@ -41,38 +43,41 @@ pub(super) struct Server {
 }
 
 /// Equal for loads of the same files.
-fn identity(config: &Config) -> [u8; 32] {
-    let sources: Vec<_> = config
-        .sources
-        .iter()
-        .map(|it| (it.url(), it.endpoint.to_string(), &it.include, &it.exclude))
-        .collect();
-    blake3::hash(format!("{sources:?}").as_bytes()).into()
+pub(super) type Identity = [u8; 32];
+
+/// `version` is that of the listed objects.
+pub(super) fn identity(config: &Config, version: &str) -> Identity {
+    let sources: Vec<_> =
+        config.sources.iter().map(|it| (it.bucket_id(), it.endpoint.trim_end_matches('/'))).collect();
+    blake3::hash(format!("{sources:?} {version}").as_bytes()).into()
 }
 
-/// Whether a server answers for the files of these settings.
-pub(super) fn serves(config: &Config) -> bool {
-    let Ok(ConnectOutcome::Connected(socket)) =
-        ControlSocket::READERS.connect_to_query(&config.files.model_dir)
-    else {
+/// Whether a server answers for these files.
+pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
+    let Ok(ConnectOutcome::Connected(socket)) = ControlSocket::READERS.connect_to_query(model_dir) else {
         return false;
     };
     let socket = socket.as_fd();
-    unix_socket::set_timeout(socket, TIMEOUT)
-        .and(unix_socket::send(socket, &identity(config), &[], true))
-        .is_ok()
+    unix_socket::set_timeout(socket, TIMEOUT).and(unix_socket::send(socket, identity, &[], true)).is_ok()
         && matches!(unix_socket::receive(socket, &mut [0]), Ok((1, _)))
 }
 
-fn confirm(socket: &OwnedFd) {
+fn reply(socket: &OwnedFd, answer: u8) {
     // The program may have ended.
-    unix_socket::send(socket.as_fd(), &[1], &[], false).ok();
+    unix_socket::send(socket.as_fd(), &[answer], &[], false).ok();
+}
+
+/// After a stop of the download, the library gets no answer, and asks the downloader that takes over.
+fn on_fetched(socket: &OwnedFd, fetched: Result<(), FetchError>) {
+    if fetched.is_err_and(|error| !error.is_shutdown()) {
+        reply(socket, FAILED);
+    }
 }
 
 impl Server {
     /// Shows the placeholders, and answers until this process ends.
     pub(super) fn start(
-        config: &Config,
+        identity: Identity,
         model: &Arc<ModelFiles>,
         fetcher: &Fetcher,
         learner: Arc<AccessLearner>,
@@ -83,7 +88,7 @@ impl Server {
             model: Arc::clone(model),
             fetcher: fetcher.clone(),
             learner,
-            identity: Mutex::new(Some(identity(config))),
+            identity,
             waiting: Mutex::default(),
             inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
             watched: Mutex::default(),
@@ -106,19 +111,22 @@ impl Server {
         unix_socket::set_timeout(socket.as_fd(), TIMEOUT).ok()?;
         let (length, _) = unix_socket::receive(socket.as_fd(), &mut bytes).ok()?;
         let request = bytes.get(..length)?;
-        if lock(&self.identity).is_some_and(|identity| identity == request) {
-            confirm(&socket);
+        if self.identity == request {
+            reply(&socket, READY);
         }
-        let (offset, rest) = request.split_first_chunk()?;
+        let (offset, rest) = request.strip_suffix(&[REQUEST_END])?.split_first_chunk()?;
         let (length, name) = rest.split_first_chunk()?;
-        let (file, offset) = (self.by_hidden_name.get(name)?, u64::from_ne_bytes(*offset));
-        let size = file.size();
+        let Some(file) = self.by_hidden_name.get(name) else {
+            reply(&socket, FAILED);
+            return None;
+        };
+        let (offset, size) = (u64::from_ne_bytes(*offset), file.size());
         let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
         if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
             self.fetcher.demand(
                 file.id(),
                 range,
-                Box::new(move |fetched| drop(fetched.map(|()| confirm(&socket)))),
+                Box::new(move |fetched| on_fetched(&socket, fetched.map(|()| reply(&socket, READY)))),
             );
             return Some(());
         }
@@ -126,11 +134,10 @@ impl Server {
         if !file.is_visible() {
             tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
             waiting.push((file.id(), Arc::clone(&socket)));
-            let on_error = move |_| unix_socket::shut_down(socket.as_fd());
             self.fetcher.demand(
                 file.id(),
                 ByteRange::new(0, size),
-                Box::new(|fetched| drop(fetched.map_err(on_error))),
+                Box::new(move |fetched| on_fetched(&socket, fetched)),
             );
             self.record_opens();
             self.record(file);
@@ -167,10 +174,5 @@ impl Server {
             tid: 0,
             at_ns,
         });
-    }
-
-    /// Whether the download continues. No `run` joins between the question and its end.
-    pub(super) fn continues_if(&self, is_needed: impl FnOnce() -> bool) -> bool {
-        lock(&self.identity).take_if(|_| !is_needed()).is_none()
     }
 }

@@ -7,6 +7,7 @@
 //! Each case is a program with its repository, a client, a state of the cache, a caller, and a course of the start. The program then
 //! starts again without `run`, online or offline. `OSSC_TEST_CASES` asks for more cases.
 
+mod buckets;
 mod case;
 
 use std::fs;

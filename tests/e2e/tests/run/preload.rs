@@ -14,7 +14,7 @@ use e2e::process::kill_together;
 use e2e::reader::{KINDS, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, run, unmount};
 use e2e::{python, user};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
 use super::machine::{Machine, WAY_CHOSEN, WEIGHT_BYTES, expect_way, wait_for_line};
@@ -188,6 +188,122 @@ fn the_download_lasts_as_long_as_any_of_its_programs() -> anyhow::Result<()> {
     of_other_files.terminate()?;
     stall.remove();
     expect_bucket(&machine, &second.wait()?)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn another_run_continues_the_load_whichever_process_stops_slow() -> anyhow::Result<()> {
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let machine = Machine::with_bucket()?;
+        let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+        let start = || with_library(&machine).command(READ_BUCKET).spawn();
+        let mut replicas = Vec::new();
+        for way in ["preload", "present", "present"] {
+            let before = machine.processes("preload")?;
+            let running = start()?;
+            expect_way(&running, way)?;
+            wait_for_line(&running, "started")?;
+            let own = machine.processes("preload")?.into_iter().find(|pid| !before.contains(pid));
+            replicas.push((running, own));
+        }
+        // The end of a container reaches all of its processes. The last replica keeps its version.
+        machine.site.origin().server().put(&format!("{PREFIX}late.bin"), Object::synthetic(1, 1000));
+        let (last, _) = replicas.pop().context("no replica")?;
+        for (_, downloader) in &replicas {
+            downloader.map(|pid| kill(pid, signal)).transpose()?;
+        }
+        wait_for_readers(&last, 1)?;
+        stall.remove();
+        expect_bucket(&machine, &last.wait()?)?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restart_waits_for_the_downloader_that_is_exiting() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
+    let script = r#"cat "$MODEL_DIR"/*1-of* >/dev/null; echo has one; exec sleep 600"#;
+    let mut first = with_library(&machine).command(["sh", "-c", script]).spawn()?;
+    wait_for_line(&first, "has one")?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    first.process().signal(Signal::SIGTERM)?;
+    first.process().wait(TIMEOUT)?;
+    let second = with_library(&machine).command(READ_BUCKET).spawn()?;
+    wait_for_line(&second, "started")?;
+    stall.remove();
+    expect_bucket(&machine, &second.wait()?)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn the_caller_of_a_start_script_does_not_wait_for_the_download() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let script = r#"cd; (cat "$MODEL_DIR"/*.bin | wc -c >count) >/dev/null 2>&1 &"#;
+    let mut running = with_library(&machine).command(["sh", "-c", script]).spawn()?;
+    ensure!(running.process().wait(TIMEOUT)?.success(), "the script has failed");
+    running.log().wait_for_end(TIMEOUT);
+    let downloader = *machine.processes("preload")?.first().context("the download has ended")?;
+    let output = fs::read_link(format!("/proc/{downloader}/fd/2"))?;
+    ensure!(output == std::path::Path::new("/dev/null"), "the downloader keeps {}", output.display());
+    stall.remove();
+    machine.wait_until_idle()?;
+    let count = fs::read_to_string(machine.home().join("count"))?;
+    ensure!(count.trim() == (2 * WEIGHT_BYTES).to_string(), "{count}");
+    Ok(())
+}
+
+#[test]
+fn python_gets_keyboard_interrupt_while_it_waits() -> anyhow::Result<()> {
+    let machine =
+        Machine::new(Config::default(), vec![ModelFile::synthetic("model.safetensors", WEIGHT_BYTES)])?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*"));
+    for call in ["open(path)", "safe_open(path, 'np')"] {
+        let script = format!(
+            "import os, signal
+from safetensors import safe_open
+signal.signal(signal.SIGINT, signal.default_int_handler)
+path = os.environ['MODEL_DIR'] + '/model.safetensors'
+try: {call}
+except KeyboardInterrupt: print('interrupted')"
+        );
+        let running =
+            with_library(&machine).command([python::interpreter()?, "-c".into(), script.into()]).spawn()?;
+        wait_for_readers(&running, 1)?;
+        let ended = running.interrupt()?;
+        ensure!(ended.output.trim() == "interrupted", "{call}: {}", ended.log_text());
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+/// Makes the system call itself, as tcmalloc does.
+const OWN_MMAP: &str = "long syscall(long, ...);
+#include <sys/syscall.h>
+long mmap(long a, long b, long c, long d, long e, long f) { return syscall(SYS_mmap, a, b, c, d, e, f); }
+long mmap64(long a, long b, long c, long d, long e, long f) { return mmap(a, b, c, d, e, f); }
+";
+
+#[test]
+fn an_engine_maps_its_weights_behind_an_allocator_with_its_own_mmap() -> anyhow::Result<()> {
+    let machine =
+        Machine::new(Config::default(), vec![ModelFile::synthetic("model.safetensors", WEIGHT_BYTES)])?;
+    let (source, allocator) = (machine.home().join("allocator.c"), machine.home().join("allocator.so"));
+    fs::write(&source, OWN_MMAP)?;
+    run(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&allocator, &source]))?;
+    let script = "import mmap, os
+fd = os.open(os.environ['MODEL_DIR'] + '/model.safetensors', os.O_RDONLY)
+print(len(mmap.mmap(fd, 0, prot=mmap.PROT_READ)[:]))";
+    machine.install("vllm", &format!("#!{}\n{script}", python::interpreter()?.display()))?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*"));
+    let running =
+        machine.run().arg("--log-level=debug").env("LD_PRELOAD", &allocator).command(ENGINE).spawn()?;
+    wait_for_readers(&running, 1)?;
+    stall.remove();
+    let ended = running.wait()?;
+    ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
     machine.wait_until_idle()
 }
 

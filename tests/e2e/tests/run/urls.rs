@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, AgentOutput, exit};
@@ -40,7 +42,8 @@ fn the_engine_gets_a_folder_of_its_user_and_keeps_its_name() -> anyhow::Result<(
         [(machine.run(), user::ID), (run_as_sudoer(&machine)?, user::ID), (machine.run_as_root(), 0)]
     {
         let ended = serve(&machine, start.clone(), &url)?;
-        let folder = fs::read_dir(&models)?.next().context("no folder")??.path();
+        let folder = PathBuf::from(ended.output.split(' ').nth(1).context("no folder")?);
+        ensure!(folder.starts_with(&models), "{}\n{}", ended.output, ended.log_text());
         let wanted =
             format!("serve {} --served-model-name={url} key\n{}", folder.display(), 2 * WEIGHT_BYTES);
         ensure!(ended.output.trim() == wanted, "{}\n{}", ended.output, ended.log_text());
@@ -48,6 +51,9 @@ fn the_engine_gets_a_folder_of_its_user_and_keeps_its_name() -> anyhow::Result<(
             target.verify_file(WEIGHT_BYTES)?;
         }
         ensure!(fs::metadata(&folder)?.uid() == owner, "the folder belongs to another user");
+        let mut other_user = Command::new("setpriv");
+        other_user.args(["--reuid=4711", "--regid=4711", "--clear-groups", "ls"]).arg(&folder);
+        ensure!(!other_user.output()?.status.success(), "another user can enter the folder");
         let sent = machine.site.origin().bytes_sent();
         ensure!(serve(&machine, start, &url)?.output.trim() == wanted, "the second start differs");
         ensure!(machine.site.origin().bytes_sent() == sent, "the second start has fetched again");
@@ -82,4 +88,114 @@ fn the_command_runs_unchanged_without_a_listing_or_without_room() -> anyhow::Res
         }
     }
     Ok(())
+}
+
+/// Uploads files that have their names as their bytes, below a prefix. Returns its URL.
+fn upload(machine: &Machine, prefix: &str, names: &[&str]) -> String {
+    for name in names {
+        machine.site.origin().server().put(&format!("{prefix}/{name}"), Object::bytes(*name));
+    }
+    format!("s3://test-bucket/{prefix}")
+}
+
+/// The names of the files that the engine finds for a URL.
+fn files_of(machine: &Machine, url: &str) -> anyhow::Result<Vec<String>> {
+    machine.install("vllm", "#!/bin/sh\ncd \"$2\" && find * ! -type d | LC_ALL=C sort\n")?;
+    Ok(serve(machine, machine.run(), url)?.output.lines().map(str::to_owned).collect())
+}
+
+#[test]
+fn the_folder_has_the_files_that_the_engine_reads() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let read =
+        ["2_Dense/model.safetensors", "config.json", "model.safetensors", "sparse_linear.pt", "tekken.bpe"];
+    let spare = [
+        "checkpoint-500/config.json",
+        "checkpoint-500/model.safetensors",
+        "optimizer.pt",
+        "original/consolidated.00.pth",
+        "pytorch_model-00001-of-00001.bin",
+    ];
+    let url = upload(&machine, "trained", &[read, spare].concat());
+    let found = files_of(&machine, &url)?;
+    ensure!(found == read, "{found:?}");
+    let unknown = ["config.json", "onnx/model.onnx"];
+    let found = files_of(&machine, &upload(&machine, "unknown", &unknown))?;
+    ensure!(found == unknown, "{found:?}");
+    Ok(())
+}
+
+#[test]
+fn a_stale_index_does_not_reach_the_engine() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let index = r#"{"weight_map": {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}}"#;
+    for (prefix, weights) in
+        [("single", "model.safetensors"), ("resharded", "model-00001-of-00001.safetensors")]
+    {
+        machine
+            .site
+            .origin()
+            .server()
+            .put(&format!("{prefix}/model.safetensors.index.json"), Object::bytes(index));
+        let found = files_of(&machine, &upload(&machine, prefix, &["config.json", weights]))?;
+        ensure!(found == ["config.json", weights], "{found:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_draft_model_at_a_url_leaves_the_command_unchanged() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (url, draft) =
+        (machine.site.origin().path(), r#"--speculative-config={"model":"s3://test-bucket/eagle"}"#);
+    let start = |more: &[&str]| {
+        machine.run().env_remove("OSSC_FROM").command([&["vllm", "serve", &url, draft], more].concat()).run()
+    };
+    let unchanged = start(&[])?;
+    ensure!(unchanged.output.trim() == format!("serve {url} {draft} key"), "{}", unchanged.output);
+    ensure!(unchanged.log_text().contains("--load-format runai_streamer"), "{}", unchanged.log_text());
+    let advised = start(&["--load-format", "runai_streamer"])?;
+    ensure!(advised.output.trim().ends_with(&(2 * WEIGHT_BYTES).to_string()), "{}", advised.output);
+    machine.wait_until_idle()
+}
+
+#[test]
+fn python_can_make_a_package_of_the_name_of_the_folder() -> anyhow::Result<()> {
+    let machine = machine()?;
+    for prefix in ["Qwen2.5-0.5B".to_owned(), "long/".repeat(60) + "模型"] {
+        let ended = serve(&machine, machine.run(), &upload(&machine, &prefix, &["m.bin"]))?;
+        let folder = ended.output.split(' ').nth(1).context("no folder")?;
+        let name = folder.rsplit('/').next().unwrap_or_default();
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        ensure!(folder.starts_with('/') && is_plain && name.len() < 64, "{folder}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_slash_at_the_end_of_url_or_endpoint_gives_no_second_copy() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (url, endpoint) = (machine.site.origin().path(), machine.site.origin().server().endpoint());
+    serve(&machine, machine.run(), url.trim_end_matches('/'))?;
+    let sent = machine.site.origin().bytes_sent();
+    serve(&machine, machine.run().env("AWS_ENDPOINT_URL", format!("{endpoint}/")), &url)?;
+    ensure!(machine.site.origin().bytes_sent() == sent, "the second start has fetched again");
+    Ok(())
+}
+
+#[test]
+fn a_fallback_gives_only_advice_that_works() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let advice =
+        |start: AgentCommand, words: &[&str]| Ok::<_, anyhow::Error>(start.command(words).run()?.log_text());
+    let in_pod = machine.run_as_root().wrapped_by([&user::SETPRIV[..], &["--no-new-privs"]].concat());
+    let log = advice(in_pod, &["true"])?;
+    ensure!(log.contains("--ld-preload on") && !log.contains("--sudo"), "{log}");
+    let bare = machine.run().env_remove("OSSC_FROM").env_remove("MODEL_DIR");
+    let log = advice(bare.clone(), &["true"])?;
+    ensure!(log.contains("--from URL --model-dir FOLDER"), "{log}");
+    let with_ray = ["vllm", "serve", "s3://test-bucket/m", "--distributed-executor-backend=ray"];
+    let log = advice(bare, &with_ray)?;
+    ensure!(log.contains("Ray") && !log.contains("--from"), "{log}");
+    machine.wait_until_idle()
 }

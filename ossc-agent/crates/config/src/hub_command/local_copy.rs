@@ -1,15 +1,13 @@
 //! Gives an engine a local folder in place of the URL of a store.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::Start;
-use crate::{Environment, source_url};
+use crate::source_url;
 
 /// The option by which vLLM and SGLang keep the name that their clients use.
 const SERVED_NAME: &str = "--served-model-name";
-/// Most letters of a URL in the name of its folder, which has at most 255 bytes (NAME_MAX).
-const MAX_NAME_LETTERS: usize = 200;
 
 /// The words of a command, each with whether the folder is appended to it.
 pub(crate) struct LocalCopy(Vec<(String, bool)>);
@@ -46,16 +44,6 @@ impl LocalCopy {
             .iter()
             .map(|(word, has_folder)| OsString::from_iter([word.as_ref(), tail(*has_folder)]))
             .collect()
-    }
-
-    /// The folder for a source in the user's cache. Its name shows the URL, and a hash keeps servers and similar URLs apart.
-    pub(crate) fn default_folder(source: &ossc_origin::Config, env: &Environment) -> Option<PathBuf> {
-        let url = source.url();
-        let url = url.trim_end_matches('/');
-        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        let name = url.replace("://", "/").replace(|letter| !is_plain(letter), "--");
-        let hash = xxhash_rust::xxh3::xxh3_64(format!("{} {url}", source.endpoint).as_bytes());
-        Some(env.cache_home()?.join(format!("ossc/models/{name:.MAX_NAME_LETTERS$}--{hash:016x}")))
     }
 }
 

@@ -164,6 +164,7 @@ fn a_command_without_a_model_has_a_reason() {
         ("vllm serve s3://abc/b --model-loader-extra-config {}", "reads no folder", false),
         ("sglang serve s3://abc/b --load-format remote", "reads no folder", false),
         ("vllm serve s3://abc/b --load-format dummy", "reads no weights", false),
+        ("vllm serve s3://abc/b --spec-model s3://abc/d", "no draft model", false),
         ("srun vllm serve s3://abc/b", "srun may start", false),
         ("vllm serve ./a/b", "not the name", false),
         ("vllm serve a/b/c", "not the name", false),
@@ -303,7 +304,7 @@ fn each_url_and_server_has_its_own_folder_in_the_cache() {
         config.files.model_dir.display().to_string()
     };
     let plain = folder("vllm serve s3://abc/x/m");
-    assert!(plain.starts_with("/h/.cache/ossc/models/s3--abc--x--m--"), "{plain}");
+    assert!(plain.starts_with("/h/.cache/ossc/models/m_"), "{plain}");
     assert_eq!(plain, folder("vllm serve s3://abc/x/m/"));
     assert_ne!(plain, folder("vllm serve s3://abc/x--m"));
     assert_ne!(plain, folder("env AWS_ENDPOINT_URL=http://127.0.0.1:9 vllm serve s3://abc/x/m"));

@@ -40,7 +40,7 @@ struct Index {
 }
 
 /// Paths in the repository.
-type Names = BTreeSet<String>;
+pub(super) type Names = BTreeSet<String>;
 
 /// The files of a repository, by their paths.
 pub(super) struct Repository<'a, R> {
@@ -65,7 +65,7 @@ pub(crate) fn is_setting(name: &str) -> bool {
     SETTINGS.iter().any(|end| name.ends_with(end))
 }
 
-fn is_of_training(name: &str) -> bool {
+pub(super) fn is_of_training(name: &str) -> bool {
     TRAINING.iter().any(|start| name.starts_with(start))
 }
 

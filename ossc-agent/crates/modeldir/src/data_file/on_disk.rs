@@ -447,7 +447,9 @@ impl File {
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
-        let in_use = self.is_in_use();
+        // The ready file of another name would still count the evicted blocks.
+        let has_other_name = self.kept().metadata().is_ok_and(|about| about.nlink() > 1);
+        let in_use = self.is_in_use().map(|is_open| is_open || has_other_name);
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
             return in_use.map(|_| EvictOutcome::InUse);

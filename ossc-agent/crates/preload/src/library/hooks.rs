@@ -18,10 +18,9 @@ use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
 use crate::placeholder::{WHOLE, hidden_file, is_loading, wait};
-use crate::sys::{self, AT_FDCWD, CPath, EIO, IS_X86, O_CLOEXEC, errno, syscall};
+use crate::sys::{self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, dlsym, errno, syscall};
 
 const EBADF: i32 = 9;
-const EACCES: i32 = 13;
 const EINVAL: i32 = 22;
 const ENOSYS: i32 = 38;
 const ELOOP: i32 = 40;
@@ -35,7 +34,6 @@ const STREAM_BUFFER: usize = 128 << 10;
 type Function = unsafe extern "C" fn(isize, isize, isize, isize, isize, isize) -> isize;
 
 unsafe extern "C" {
-    fn dlsym(handle: isize, name: *const u8) -> usize;
     fn dlerror() -> usize;
     fn dirfd(directory: isize) -> i32;
     fn malloc(size: usize) -> *mut i32;

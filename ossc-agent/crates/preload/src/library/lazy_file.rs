@@ -5,19 +5,22 @@
 
 use crate::placeholder::{WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
-use crate::sys::{AT_FDCWD, CPath, Fd, O_CLOEXEC, dup3, fchmod, fcntl, flock, getenv, lseek};
+use crate::sys::{
+    AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, dup3, fchmod, fcntl, flock, getenv, is_own_function,
+    lseek,
+};
 
 /// The access mode, and O_DSYNC as a mark that sets these descriptors apart from those of devices.
 const FLAGS: i32 = 0o10_003;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
-const LOCK_EX: i32 = 2;
-const LOCK_UN: i32 = 8;
 pub(crate) const SEEK_CUR: i32 = 1;
 
 /// `None` if the program has to wait for the whole file.
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
-    if getenv(&CPath::join(&[LAZY_OPEN_VARIABLE.as_bytes()])?) == 0 {
+    // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would get an error.
+    let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
+    if getenv(&CPath::join(&[LAZY_OPEN_VARIABLE.as_bytes()])?) == 0 || !are_calls_hooked {
         return None;
     }
     let file = Fd::open(at, hidden, 0)?;

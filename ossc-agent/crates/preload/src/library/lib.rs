@@ -11,6 +11,7 @@ mod lazy_file;
 mod placeholder;
 #[path = "../protocol.rs"]
 pub mod protocol;
+mod python;
 mod sys;
 
 #[cfg(shared_library)]

@@ -1,12 +1,17 @@
 //! Finds the hidden file behind a placeholder, and waits for it.
 
-use crate::protocol::{PLACEHOLDER_SUFFIX, SOCKET};
-use crate::sys::{self, CPath, Fd};
+use crate::protocol::{PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET};
+use crate::python;
+use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, SignalSet, Timespec, errno, flock};
 
 /// Offset and length of any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
 /// All signals but those with which a user ends or stops a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
+const AF_UNIX: u16 = 1;
+const O_PATH: i32 = 0o10_000_000;
+/// The time between two requests while a downloader takes over.
+const RETRY_PAUSE: Timespec = [0, 50_000_000];
 
 /// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
 pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
@@ -24,35 +29,87 @@ pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
 
 /// Whether this folder is a model directory that may have placeholders.
 pub(crate) fn is_loading(folder: i32) -> bool {
-    const O_PATH: i32 = 0o10_000_000;
     CPath::join(&[b".ossc/", SOCKET.as_bytes()])
         .is_some_and(|socket| Fd::open(folder, &socket, O_PATH).is_some())
 }
 
 /// Waits until the hidden file has these bytes. `None`: it has got its name meanwhile, the load has failed, or a signal has arrived.
 pub(crate) fn wait(at: i32, hidden: &CPath, [offset, length]: [isize; 2]) -> Option<()> {
-    const AF_UNIX: u16 = 1;
-    const SOCK_SEQPACKET: i32 = 5;
-    const MSG_NOSIGNAL: i32 = 0x4000;
     let (folder, name) = hidden.split();
     // By a descriptor, because an address has only 108 bytes (unix(7)).
     let folder = Fd::open(at, &CPath::join(&[folder])?, 0)?;
     let address =
         CPath::join(&[&AF_UNIX.to_ne_bytes(), CPath::of_fd(folder.0)?.bytes(), b"/../", SOCKET.as_bytes()])?;
-    let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name])?;
-    let (socket, mut signals) =
-        (Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | sys::O_CLOEXEC, 0)), [0; 16]);
-    // SIG_BLOCK: programs do not expect that a timer or the end of a child interrupts the read of a file.
-    sys::sigprocmask(0, &[DEFERRED_SIGNALS; 16], Some(&mut signals));
-    // SAFETY: the length is that of the address.
-    let is_ready = unsafe { sys::connect(socket.0, &address, address.bytes().len()) } == 0
-        // SAFETY: the length is that of the request.
-        && unsafe { sys::send(socket.0, &request, request.bytes().len(), MSG_NOSIGNAL) } > 0
-        // SAFETY: this is one `struct pollfd`, with POLLIN. Unlike a read, the call is not restarted after a signal.
-        && unsafe { sys::poll(&mut [socket.0, 1], 1, -1) } > 0
-        // SAFETY: the buffer has one byte.
-        && unsafe { sys::recv(socket.0, &mut 0, 1, 0) } > 0;
+    let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[REQUEST_END]])?;
+    let mut signals = [0; 16];
+    // SIG_BLOCK, so that a signal cannot arrive just before the wait.
+    sys::sigprocmask(0, &[!0; 16], Some(&mut signals));
+    // Programs do not expect that a timer or the end of a child interrupts the read of a file.
+    let blocked = signals.map(|word| word | DEFERRED_SIGNALS);
+    let answer = loop {
+        match ask(&address, &request, &blocked) {
+            Answer::None if Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder) => {
+                if !poll(-1, Some(&RETRY_PAUSE), &blocked) {
+                    break Answer::Interrupted;
+                }
+            }
+            answer => break answer,
+        }
+    };
     // SIG_SETMASK.
     sys::sigprocmask(2, &signals, None);
-    is_ready.then_some(())
+    if answer == Answer::Interrupted {
+        python::run_signal_handlers();
+    }
+    (answer == Answer::Ready).then_some(())
+}
+
+/// The end of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    Ready,
+    Failed,
+    /// The file has its name, or no downloader listens.
+    None,
+    /// By a signal.
+    Interrupted,
+}
+
+fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
+    const SOCK_SEQPACKET: i32 = 5;
+    const MSG_NOSIGNAL: i32 = 0x4000;
+    let (socket, mut answer) = (Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | sys::O_CLOEXEC, 0)), 0);
+    if socket.0 < 0 {
+        return Answer::Failed;
+    }
+    // SAFETY: the length is that of the address.
+    let is_sent = unsafe { sys::connect(socket.0, address, address.bytes().len()) } == 0
+        // SAFETY: the length is that of the request.
+        && unsafe { sys::send(socket.0, request, request.bytes().len(), MSG_NOSIGNAL) } > 0;
+    if !is_sent {
+        // A process of another user may not connect.
+        return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
+    } else if !poll(socket.0, None, blocked) {
+        return Answer::Interrupted;
+    }
+    // SAFETY: the buffer has one byte.
+    match unsafe { sys::recv(socket.0, &mut answer, 1, 0) } {
+        1 if answer == READY => Answer::Ready,
+        1 => Answer::Failed,
+        _ => Answer::None,
+    }
+}
+
+/// Waits for input on a descriptor, or for the timeout. False after a signal: unlike a read, ppoll(2) is not restarted.
+fn poll(fd: i32, timeout: Option<&Timespec>, blocked: &SignalSet) -> bool {
+    // SAFETY: this is one `struct pollfd`, with POLLIN.
+    unsafe { sys::ppoll(&mut [fd, 1], 1, timeout, blocked) >= 0 }
+}
+
+fn has_downloader(hidden_files: &Fd) -> bool {
+    const LOCK_NB: i32 = 4;
+    const EWOULDBLOCK: i32 = 11;
+    let is_locked = flock(hidden_files.0, LOCK_EX | LOCK_NB) != 0 && errno().get() == EWOULDBLOCK;
+    flock(hidden_files.0, LOCK_UN);
+    is_locked
 }

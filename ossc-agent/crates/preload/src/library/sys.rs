@@ -3,13 +3,22 @@
 //! The numbers are those of include/uapi/asm-generic: errno-base.h, errno.h and fcntl.h.
 
 use core::cell::Cell;
+use core::ffi::CStr;
 use core::fmt;
 
 pub(crate) const EIO: i32 = 5;
+pub(crate) const EACCES: i32 = 13;
+pub(crate) const LOCK_EX: i32 = 2;
+pub(crate) const LOCK_UN: i32 = 8;
 pub(crate) const AT_FDCWD: i32 = -100;
 pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
 pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
 const PATH_MAX: usize = 4096;
+
+/// A `sigset_t`.
+pub(crate) type SignalSet = [u64; 16];
+/// A `struct timespec`: seconds and nanoseconds.
+pub(crate) type Timespec = [i64; 2];
 
 // SAFETY: the signatures are those of the manual pages. A function is safe if its references have all that it reads or writes: a
 // `CPath` ends with a zero, and a `sigset_t` has 128 bytes.
@@ -23,19 +32,38 @@ unsafe extern "C" {
     pub(crate) safe fn dup3(from: i32, to: i32, flags: i32) -> i32;
     pub(crate) safe fn close(fd: i32) -> i32;
     pub(crate) safe fn socket(domain: i32, kind: i32, protocol: i32) -> i32;
-    pub(crate) safe fn sigprocmask(how: i32, new: &[u64; 16], old: Option<&mut [u64; 16]>) -> i32;
+    pub(crate) safe fn sigprocmask(how: i32, new: &SignalSet, old: Option<&mut SignalSet>) -> i32;
     pub(crate) fn connect(fd: i32, address: &CPath, length: usize) -> i32;
     pub(crate) fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
-    pub(crate) fn poll(fd_and_events: &mut [i32; 2], count: usize, timeout: i32) -> i32;
+    pub(crate) fn ppoll(
+        fd_and_events: &mut [i32; 2],
+        count: usize,
+        timeout: Option<&Timespec>,
+        blocked: &SignalSet,
+    ) -> i32;
     pub(crate) fn recv(fd: i32, to: *mut u8, length: usize, flags: i32) -> isize;
     /// For the calls whose functions are hooks. Their numbers are in the kernel's syscall_64.tbl and asm-generic/unistd.h.
     pub(crate) fn syscall(number: isize, ...) -> isize;
+    pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
+    /// The result is a `Dl_info`, whose second word is the address of the library.
+    safe fn dladdr(address: usize, about: &mut [usize; 4]) -> i32;
     pub(crate) fn readlinkat(at: i32, path: *const u8, to: *mut u8, length: usize) -> isize;
 }
 
 pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
     // SAFETY: lseek(2) takes only numbers.
     unsafe { syscall(if IS_X86 { 8 } else { 62 }, fd, offset, whence) }
+}
+
+/// Whether the calls of this function by the program lead to this library first.
+pub(crate) fn is_own_function(name: &CStr) -> bool {
+    let library_of = |address| {
+        let mut about = [0; 4];
+        dladdr(address, &mut about);
+        about[1]
+    };
+    // SAFETY: the name ends with a zero. The handle is RTLD_DEFAULT.
+    library_of(unsafe { dlsym(0, name.as_ptr().cast()) }) == library_of(is_own_function as *const () as usize)
 }
 
 /// An owned descriptor.

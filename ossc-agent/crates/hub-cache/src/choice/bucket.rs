@@ -1,0 +1,51 @@
+//! Finds the files that an engine needs of a model in a bucket. Pure.
+//!
+//! No client fetches a file that the copy lacks, and engines read further weights by names that only the model's code knows, such as
+//! `sparse_linear.pt` and `2_Dense/model.safetensors`. So only other forms of the same weights and the files of a training stay out.
+
+use super::repository::{Names, is_of_training};
+use ossc_base::Object;
+use ossc_modeldir::{FileRole, is_weights, unsharded_name};
+
+/// Folders with the weights for other programs, and the beginnings of those in which transformers and DeepSpeed save checkpoints.
+const SIDE_FOLDERS: [&str; 7] =
+    ["original/", "onnx/", "openvino/", "coreml/", "metal/", "checkpoint-", "global_step"];
+/// The names that the main weights have in each format. They also stand for their shards and their index.
+const FORMS: [&str; 7] = [
+    "model.safetensors",
+    "consolidated.safetensors",
+    "pytorch_model.bin",
+    "tf_model.h5",
+    "flax_model.msgpack",
+    "rust_model.ot",
+    "model.onnx",
+];
+
+/// `read` are the files that the engine's loader takes from a folder with all objects.
+pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
+    let all: Names = objects.iter().map(|object| object.name.clone()).collect();
+    let safetensors: Names =
+        all.iter().filter(|name| name.ends_with(".safetensors") && !name.contains('/')).cloned().collect();
+    // The streamer of a URL ignores an index that an earlier upload has left, while the loader of a folder fails on it.
+    let has_other_weights =
+        all.contains(FORMS[0]) || !safetensors.is_empty() && read.is_disjoint(&safetensors);
+    if !read.is_subset(&all) && has_other_weights {
+        read.retain(|name| FileRole::of(name) != FileRole::Index);
+        read.extend(safetensors);
+    }
+    if !read.iter().any(|name| is_weights(name, 0)) {
+        return all;
+    }
+    all.into_iter().filter(|name| read.contains(name) || !is_spare(name)).collect()
+}
+
+fn is_spare(name: &str) -> bool {
+    if name.contains('/') {
+        return SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder));
+    }
+    let is_of_mistral = name.starts_with("consolidated.") && name.ends_with(".pth");
+    is_of_mistral
+        || name.ends_with(".gguf")
+        || is_of_training(name)
+        || FORMS.contains(&&*unsharded_name(name))
+}

@@ -1,0 +1,42 @@
+//! Shares the unchanged files of a model with the directory of its next version.
+//!
+//! Hard links take neither time nor space. A complete file never changes: a repair makes a new one, and an eviction skips it.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::error::Result;
+use super::model_dir::ModelDir;
+use super::recover::is_same_version;
+use super::rollback::Rollback;
+use super::state_dir::{self, StateDir};
+use ossc_base::{Object, total_size};
+
+/// Links the complete files that the `others` have of these objects into an empty model directory, with their ready files. Its load
+/// checks them as any file of an earlier load. Returns the bytes that it still has to fetch.
+pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
+    let mut missing: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
+    let (model, mut rollback) = (ModelDir::open_existing(model_dir)?, Rollback::default());
+    let state = StateDir::open(&model, Duration::ZERO, &mut rollback)?;
+    rollback.disarm();
+    for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
+        for record in state_dir::read_unlocked(&other).unwrap_or_default().all() {
+            let name = &record.name;
+            let is_equal = missing.get(name.as_str()).is_some_and(|object| is_same_version(record, object));
+            if !is_equal || record.completion.is_none() || other.identity_of(name) != Some(record.identity) {
+                continue;
+            }
+            let mut folders = Rollback::default();
+            model.make_directories(name, false, &mut folders)?;
+            // Some file systems have no hard links.
+            if fs::hard_link(other.path_of(name), model.path_of(name)).is_ok() {
+                folders.disarm();
+                state.write_record_as(&name.hash(), record, false, true)?;
+                missing.remove(name.as_str());
+            }
+        }
+    }
+    Ok(total_size(missing.into_values()))
+}

@@ -1,0 +1,53 @@
+//! Lets a Python program see KeyboardInterrupt when Ctrl-C ends its wait.
+//!
+//! CPython runs signal handlers between bytecodes. The error of the failed call would unwind the program before the next one, and
+//! safetensors turns each errno into FileNotFoundError. So the handlers run here, and a trace function puts their exception in the place
+//! of that error. It takes the place of a debugger's trace function. The functions are those of the Python/C API of 3.8 and later.
+
+use core::mem::transmute;
+use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use crate::sys::dlsym;
+
+/// Type, value and traceback of the exception of a handler. Only the main thread runs handlers.
+static EXCEPTION: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+
+/// Calls a function of the interpreter. Returns 0 in a process without it.
+///
+/// # Safety
+/// The name ends with a zero, and the arguments are those that the function takes.
+unsafe fn call(name: &str, [a, b, c]: [usize; 3]) -> usize {
+    // SAFETY: the name ends with a zero. The handle is RTLD_DEFAULT.
+    let address = unsafe { dlsym(0, name.as_ptr()) };
+    // SAFETY: all arguments are integers or pointers in registers, so one signature serves each function.
+    let function =
+        unsafe { transmute::<usize, Option<extern "C" fn(usize, usize, usize) -> usize>>(address) };
+    function.map_or(0, |function| function(a, b, c))
+}
+
+/// To be called after a signal has ended a wait. Does nothing in a thread that is not Python's.
+#[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
+pub(crate) fn run_signal_handlers() {
+    // SAFETY: the thread has a state of the interpreter, and the GIL for each call that needs it.
+    unsafe {
+        if call("PyGILState_GetThisThreadState\0", [0; 3]) == 0 {
+            return;
+        }
+        let gil = call("PyGILState_Ensure\0", [0; 3]);
+        // An `int` leaves the upper half of its register undefined.
+        if call("PyErr_CheckSignals\0", [0; 3]) & 1 != 0 {
+            call("PyErr_Fetch\0", EXCEPTION.each_ref().map(|part| part.as_ptr() as usize));
+            call("PyEval_SetTrace\0", [raise as *const () as usize, 0, 0]);
+        }
+        call("PyGILState_Release\0", [gil, 0, 0]);
+    }
+}
+
+/// A `Py_tracefunc` that raises the exception at the next event, and removes itself.
+extern "C" fn raise() -> i32 {
+    // SAFETY: the interpreter calls this with the GIL.
+    unsafe { call("PyEval_SetTrace\0", [0; 3]) };
+    // SAFETY: these are the references that `PyErr_Fetch` has given.
+    unsafe { call("PyErr_Restore\0", EXCEPTION.each_ref().map(|part| part.swap(0, Relaxed))) };
+    -1
+}

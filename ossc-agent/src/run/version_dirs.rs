@@ -1,0 +1,175 @@
+//! The model directories of one URL in a user's cache, one for each version.
+//!
+//! A directory never changes its version. `NAME_1.version` has the version of the directory `NAME_1`, and each program that uses the
+//! directory inherits a shared flock(2) of that file. Its modification time tells when the source last had the version.
+//!
+//! A new version gets the lowest number that no program uses, because vLLM compiles its model again for each new path.
+
+use std::cmp::Reverse;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{FcntlArg, fcntl};
+
+use super::downloader::FIRST_DESCRIPTOR;
+use ossc_base::{Object, version_of};
+use ossc_config::UrlCache;
+use ossc_load::other_users::is_unfinished;
+use ossc_modeldir::{UsageLock, recorded_objects};
+use ossc_sys::file::{create_public_dirs, ignore_missing};
+use ossc_sys::file_tree::FileTree;
+
+/// The mode of each folder.
+const PRIVATE: u32 = 0o700;
+/// The unit of `st_blocks` (stat(2)).
+const BLOCK_BYTES: u64 = 512;
+/// The file that has the URL, for people. Its lock allows changes of the directories.
+const URL_FILE: &str = "url";
+
+/// The folder of a URL, while this process has its lock.
+#[derive(Debug)]
+pub(super) struct VersionDirs<'a> {
+    folder: &'a Path,
+    _lock: File,
+}
+
+/// The model directory of one version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct VersionDir(pub(super) PathBuf);
+
+impl<'a> VersionDirs<'a> {
+    /// Creates the folder if it is missing, and takes over the model directories of release 0.4.
+    pub(super) fn lock(cache: &'a UrlCache, url: &str) -> io::Result<Self> {
+        let folder = &cache.folder;
+        create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
+        DirBuilder::new().recursive(true).mode(PRIVATE).create(folder)?;
+        // Kubernetes opens the folders of a volume to its `fsGroup`.
+        fs::set_permissions(folder, Permissions::from_mode(PRIVATE)).ok();
+        let lock = open(&folder.join(URL_FILE))?;
+        lock.lock()?;
+        if lock.metadata()?.len() == 0 {
+            (&lock).write_all(format!("{url}\n").as_bytes())?;
+        }
+        let dirs = Self { folder, _lock: lock };
+        cache.legacy_dirs.iter().try_for_each(|legacy| dirs.adopt(legacy)).map(|()| dirs)
+    }
+
+    /// Leaves a link at the old path, for the programs that run on it.
+    fn adopt(&self, legacy: &Path) -> io::Result<()> {
+        let is_own = |about: fs::Metadata| about.is_dir() && about.uid() == nix::unistd::geteuid().as_raw();
+        if !legacy.symlink_metadata().is_ok_and(is_own) || UsageLock::is_held(legacy) {
+            return Ok(());
+        }
+        let dir = self.first(|dir| !dir.0.exists());
+        dir.set_version(&version_of(&recorded_objects(legacy).unwrap_or_default()))?;
+        fs::rename(legacy, &dir.0)?;
+        symlink(&dir.0, legacy)
+    }
+
+    /// The directory with the lowest number that fits.
+    fn first(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
+        let name = self.folder.file_name().unwrap_or_default().display();
+        let mut number = 0;
+        loop {
+            number += 1;
+            let dir = VersionDir(self.folder.join(format!("{name}_{number}")));
+            if fits(&dir) {
+                return dir;
+            }
+        }
+    }
+
+    /// Makes an empty directory without a version. The unused directory that has its number gets a higher one.
+    pub(super) fn create(&self) -> io::Result<VersionDir> {
+        let move_away = |dir: &VersionDir| {
+            let free = self.first(|other| !other.0.exists());
+            // This fails for the mount of a model in memory.
+            let is_moved = fs::rename(&dir.0, &free.0).is_ok();
+            if is_moved {
+                fs::rename(dir.version_file(), free.version_file()).ok();
+            }
+            is_moved
+        };
+        let dir = self.first(|dir| !dir.0.exists() || !dir.is_in_use() && move_away(dir));
+        ignore_missing(fs::remove_file(dir.version_file()))?;
+        DirBuilder::new().mode(PRIVATE).create(&dir.0).map(|()| dir)
+    }
+
+    /// Removes the directories that no program uses, except for these.
+    pub(super) fn remove_unused(&self, kept: &[VersionDir]) {
+        for dir in list(self.folder).iter().filter(|dir| !kept.contains(dir) && !dir.is_in_use()) {
+            // The version goes first, so that the rest of an interrupted removal has none.
+            ignore_missing(fs::remove_file(dir.version_file()))
+                .and_then(|()| fs::remove_dir_all(&dir.0))
+                .ok();
+        }
+    }
+
+    /// Removes the unused directories but the newest one. Until that is complete, the newest complete one stays for an outage.
+    pub(super) fn prune(&self) {
+        let all = list(self.folder);
+        if all.iter().skip(1).all(VersionDir::is_in_use) {
+            return;
+        }
+        let complete = all.iter().find(|dir| !is_unfinished(&dir.0) && dir.objects().is_some());
+        self.remove_unused(&Vec::from_iter(all.first().into_iter().chain(complete).cloned()));
+    }
+}
+
+/// The directories in the folder of a URL, the newest version first. Needs no lock.
+pub(super) fn list(folder: &Path) -> Vec<VersionDir> {
+    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut dirs: Vec<_> = paths.filter(|path| path.is_dir()).map(VersionDir).collect();
+    dirs.sort_by_cached_key(|dir| Reverse(dir.version_file().metadata().and_then(|it| it.modified()).ok()));
+    dirs
+}
+
+/// NFS locks only a file that is open for writing (flock(2)).
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).append(true).create(true).open(path)
+}
+
+impl VersionDir {
+    fn version_file(&self) -> PathBuf {
+        self.0.with_extension("version")
+    }
+
+    pub(super) fn has_version(&self, version: &str) -> bool {
+        fs::read(self.version_file()).is_ok_and(|text| text == version.as_bytes())
+    }
+
+    /// Records the version, and that the source has it at this time.
+    pub(super) fn set_version(&self, version: &str) -> io::Result<()> {
+        // Without truncation, so that a kill or a full disk cannot empty the file.
+        let mut file = File::options().write(true).create(true).truncate(false).open(self.version_file())?;
+        file.write_all(version.as_bytes())
+    }
+
+    /// The objects of its version, if a load has laid out all of them.
+    pub(super) fn objects(&self) -> Option<Vec<Object>> {
+        recorded_objects(&self.0).ok().filter(|objects| self.has_version(&version_of(objects)))
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        let file = File::options().write(true).open(self.version_file());
+        UsageLock::is_held(&self.0) || file.is_ok_and(|file| file.try_lock().is_err())
+    }
+
+    /// The space that its removal would free.
+    pub(super) fn unshared_bytes(&self) -> u64 {
+        let mut tree = FileTree::default();
+        // The files that were found before an error are listed.
+        tree.add(&self.0, |_| false).ok();
+        let files = tree.files.iter().map(|(_, file)| file);
+        files.filter(|file| file.nlink() == 1).map(|file| file.blocks() * BLOCK_BYTES).sum()
+    }
+
+    /// Marks the directory as used until the program of this process and its children have ended.
+    pub(super) fn reserve_for_program(&self) -> io::Result<()> {
+        let file = open(&self.version_file())?;
+        file.lock_shared()?;
+        Ok(fcntl(file, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).map(drop)?)
+    }
+}
