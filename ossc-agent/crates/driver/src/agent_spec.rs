@@ -5,7 +5,6 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
 
 use super::Error;
 use super::error::STORE_TIMEOUT;
@@ -39,8 +38,7 @@ pub(super) struct AgentSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Content {
-    /// Servers, buckets and prefixes.
-    pub(super) origin: String,
+    pub(super) origin: Origin,
     /// Revision and patterns. Versions of one model have the same.
     pub(super) selection: String,
     /// See [`version_of`].
@@ -51,6 +49,16 @@ pub(super) struct Content {
     /// Patterns of `include` that have chosen no file.
     #[serde(skip)]
     pub(super) unmatched: Vec<String>,
+}
+
+/// Servers, buckets and prefixes, as JSON. A prefix is the same with a `/` at its end.
+#[derive(Debug, Clone, Default, Eq, Serialize, Deserialize)]
+pub(super) struct Origin(pub(super) String);
+
+impl PartialEq for Origin {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.replace(r#"/"]"#, r#""]"#) == other.0.replace(r#"/"]"#, r#""]"#)
+    }
 }
 
 impl Content {
@@ -171,7 +179,7 @@ impl Connected {
         let origins = origins.map(|(source, server)| (server, source.bucket_id(), &source.prefix));
         let selections = sources().map(|source| (&source.revision, &source.include, &source.exclude));
         Content {
-            origin: serde_json::json!(origins.collect::<Vec<_>>()).to_string(),
+            origin: Origin(serde_json::json!(origins.collect::<Vec<_>>()).to_string()),
             selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
             version: version_of(objects),
             bytes: total_size(objects),
@@ -207,13 +215,7 @@ impl Connected {
 
     /// Returns when the store has given no answer for [`STORE_TIMEOUT`].
     pub(super) async fn silence(&self) -> Error {
-        let (mut answers, mut since) = (self.client.answers(), Instant::now());
-        while since.elapsed() < STORE_TIMEOUT {
-            sleep(STORE_TIMEOUT / 10).await;
-            if std::mem::replace(&mut answers, self.client.answers()) != answers {
-                since = Instant::now();
-            }
-        }
+        ossc_load::outage::silence(&self.client, STORE_TIMEOUT).await;
         Error::NoAnswer { url: self.config.urls() }
     }
 
@@ -244,6 +246,20 @@ mod tests {
         let model = json!({"name": "qwen3", "nodeSelector": {}, "folder": "/m", "inMemory": false, "copy": false, "config": model});
         let settings = serde_json::from_value(json!({"config": config, "models": [model]})).unwrap();
         check_settings(&settings).map_err(|error| ossc_base::error_chain(&error))
+    }
+
+    #[test]
+    fn a_slash_at_the_end_of_url_or_endpoint_names_the_same_copy() {
+        let content = |from, endpoint| {
+            let config = json!({"from": from, "endpoint": endpoint, "credentials": "anonymous"});
+            let config = config.as_object().unwrap().clone();
+            AgentSpec { config, env: Variables::new(), has_identity: false }.connect().unwrap().content(&[])
+        };
+        let plain = content("s3://bucket/m", "http://127.0.0.1:9");
+        assert!(plain.is_same(&content("s3://bucket/m/", "http://127.0.0.1:9/")));
+        assert!(!plain.is_same(&content("s3://bucket/m2", "http://127.0.0.1:9")));
+        // The records of copies have this text.
+        assert!(json!(plain)["origin"].is_string());
     }
 
     #[test]

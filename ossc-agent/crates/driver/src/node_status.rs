@@ -258,7 +258,7 @@ impl NodeStatus {
             |port: &u16| self.announced.borrow().values().all(|other| other.address.port() != *port);
         let address =
             SocketAddr::new(self.address, (FIRST_PORT..u16::MAX).find(is_free).unwrap_or(FIRST_PORT));
-        let cluster = short_hash(&[&record.content.origin, &record.content.version]);
+        let cluster = short_hash(&[&record.content.origin.0, &record.content.version]);
         let own = Announcement { label: self.keys.label(&record.url), cluster, address };
         self.announced.borrow_mut().insert(id.to_owned(), own.clone());
         self.labels().await;
