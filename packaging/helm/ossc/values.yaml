@@ -32,14 +32,14 @@ volumes:
 
 # Models that their nodes load ahead of any pod. Each gets a volume claim with its name in each of its namespaces:
 #   - name: qwen3
-#     from: oss://my-bucket/qwen3/ # or s3://, gs://, hf://Qwen/Qwen3-8B, ms://
+#     from: oss://my-bucket/qwen3/ # or s3://, gs://, az://CONTAINER@ACCOUNT/qwen3/, oci://, ollama://, hf://Qwen/Qwen3-8B, ms://
 #     namespaces: [inference]
 models: []
 
 # Settings of all `models`. A model can have each of them, too, and then its own value counts. The volumes of pods use
 # endpoint, folder and config.
 defaults:
-  endpoint: "" # of buckets, such as https://oss-cn-hangzhou-internal.aliyuncs.com; S3 of AWS, gs:// and hubs need none
+  endpoint: "" # of oss:// and s3://, such as https://oss-cn-hangzhou-internal.aliyuncs.com; S3 of AWS needs none
   namespaces: []
   nodeSelector: {} # labels of the nodes; without any, ossc/model=true
   folder: /var/lib/ossc-models # on a disk of the node, with space for the model
@@ -55,6 +55,7 @@ defaults:
 # Access to the store for `models`: a RAM role (RRSA) or the ARN of an IAM role (IRSA), a secret with OSS_ACCESS_KEY_ID and
 # OSS_ACCESS_KEY_SECRET, with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or with HF_TOKEN, or a key or token for which the
 # chart makes such a secret. With none of them, S3 uses the role of the instance, and OSS and hubs are read without keys.
+# The keys for Google, Azure and registries go into `existingSecret`; docs/reference/kubernetes.md has the names of its entries.
 credentials:
   ramRole: ""
   existingSecret: ""

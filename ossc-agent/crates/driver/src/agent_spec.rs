@@ -263,6 +263,28 @@ mod tests {
     }
 
     #[test]
+    fn a_model_of_the_chart_gets_the_keys_and_the_server_of_its_own_store() {
+        let credentials = tempfile::tempdir().unwrap();
+        for (name, value) in [("AZURE_STORAGE_SAS_TOKEN", "sig=1"), (".dockerconfigjson", "{}")] {
+            std::fs::write(credentials.path().join(name), value).unwrap();
+        }
+        for (from, endpoint, keys) in [
+            ("az://models@one/m/", "https://one.blob.core.windows.net", "AZURE_STORAGE_SAS_TOKEN"),
+            ("oci://ghcr.io/org/m:1", "https://ghcr.io", ".dockerconfigjson"),
+            ("ollama://qwen2.5:0.5b", "https://registry.ollama.ai", ".dockerconfigjson"),
+        ] {
+            let model = json!({
+                "name": "m", "nodeSelector": {}, "folder": "/m", "inMemory": false, "copy": false, "config": {"from": from},
+            });
+            let settings = json!({"endpoint": "http://minio:9000", "credentialsDir": credentials.path(), "models": [model]});
+            let settings: Settings = serde_json::from_value(settings).unwrap();
+            let source =
+                AgentSpec::of_model(&settings.models[0], &settings).resolve().unwrap().sources.remove(0);
+            assert_eq!((&*source.endpoint, &*source.credentials.name()), (endpoint, keys));
+        }
+    }
+
+    #[test]
     fn wrong_settings_are_refused_but_missing_keys_and_wrong_models_are_not() {
         let model = json!({"from": "oss://bucket/m/", "endpoint": "https://oss-cn-hangzhou.aliyuncs.com", "credentials": "env"});
         for config in [

@@ -19,24 +19,43 @@ imagePullSecrets:
   {{- end }}
 {{- end }}
 
-{{/* Whose keys the URL of a model needs: `AWS` for S3 and its relatives, `HF` or `MODELSCOPE` for a hub, else `OSS`. */}}
+{{/* Whose keys the URL of a model needs: `AWS` for S3 and its relatives, `HF` or `MODELSCOPE` for a hub, `AZURE`,
+`REGISTRY`, else `OSS`. */}}
 {{- define "ossc.store" -}}
 {{- if regexMatch "^(s3|gs)://" . }}AWS
 {{- else if regexMatch "^(hf|huggingface)://|^https?://(www\\.)?(huggingface\\.co|hf\\.co|hf-mirror\\.com)/" . }}HF
 {{- else if regexMatch "^(ms|modelscope)://|^https?://(www\\.)?modelscope\\.(cn|ai)/" . }}MODELSCOPE
+{{- else if regexMatch "^(az|azure|as|abfss?|wasbs?)://|^https?://[^/]+(\\.(blob|dfs)\\.|:10000/|/devstoreaccount1/)" . }}AZURE
+{{- else if regexMatch "^(oci|ollama)://" . }}REGISTRY
 {{- else }}OSS{{ end }}
 {{- end }}
 
-{{/* Settings of a model: its own ones, or else the defaults. Adds `store`, and `directory`, where the node has its files. An
-endpoint among the defaults is that of buckets, and one of OSS is for OSS alone. */}}
+{{/* The cloud of a model's URL or of an endpoint, if one endpoint of that cloud can replace another. */}}
+{{- define "ossc.cloud" -}}
+{{- if hasPrefix "gs://" . }}googleapis
+{{- else }}{{ regexFind "^(https?://)?[^/]+" (lower .) | regexFind "aliyuncs|amazonaws|googleapis" }}{{ end }}
+{{- end }}
+
+{{/* Not empty if the default endpoint, the first argument, is for the model with the URL in the second. It gets the model's keys, so it
+is only for oss://, for s3:// unless it is one of OSS, and for other URLs of its own cloud. */}}
+{{- define "ossc.takesEndpoint" -}}
+{{- $endpoint := first . }}
+{{- $url := last . }}
+{{- if hasPrefix "oss://" $url }}true
+{{- else if hasPrefix "s3://" $url }}{{ if not (regexMatch "^(https?://)?oss-" $endpoint) }}true{{ end }}
+{{- else if regexMatch "^(gs|https?)://" $url }}
+{{- $cloud := include "ossc.cloud" $url }}
+{{- if and $cloud (eq $cloud (include "ossc.cloud" $endpoint)) (ne (include "ossc.store" $url) "AZURE") }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Settings of a model: its own ones, or else the defaults. Adds `store`, and `directory`, where the node has its files. */}}
 {{- define "ossc.model" -}}
 {{- $model := deepCopy (first .).Values.defaults }}
-{{- $store := include "ossc.store" ((last .).from | default (last .).ossPath) }}
-{{- if or (has $store (list "HF" "MODELSCOPE")) (and (eq $store "AWS") (regexMatch "^(https?://)?oss-" $model.endpoint)) }}
-{{- $_ := set $model "endpoint" "" }}
-{{- end }}
+{{- $url := (last .).from | default (last .).ossPath }}
+{{- if not (include "ossc.takesEndpoint" (list ($model.endpoint | default "") $url)) }}{{ $_ := set $model "endpoint" "" }}{{ end }}
 {{- range $key, $value := last . }}{{ $_ := set $model $key $value }}{{ end }}
-{{- $_ := set $model "store" $store }}
+{{- $_ := set $model "store" (include "ossc.store" $url) }}
 {{- if not $model.nodeSelector }}{{ $_ := set $model "nodeSelector" (dict "ossc/model" "true") }}{{ end }}
 {{- $onDisk := printf "%s/%s" $model.folder $model.name }}
 {{- $_ := set $model "directory" (ternary (printf "%s.memory" $onDisk) $onDisk $model.inMemory) }}

@@ -55,6 +55,9 @@
 {{- if and (hasPrefix "oss://" (.from | default .ossPath)) (not $model.endpoint) }}
 {{- fail (printf "model %s has no endpoint, such as https://oss-cn-hangzhou-internal.aliyuncs.com" .name) }}
 {{- end }}
+{{- if regexMatch "[?&]sig=" (.from | default .ossPath) }}
+{{- fail (printf "model %s: its URL has a SAS, which everyone could read; put it into the secret of credentials.existingSecret as AZURE_STORAGE_SAS_TOKEN" .name) }}
+{{- end }}
 {{- if and $model.copy (not $model.inMemory) }}
 {{- fail (printf "model %s: only a model in memory has a copy; set inMemory as well, or remove copy" .name) }}
 {{- end }}

@@ -89,6 +89,7 @@ MISTAKES = [
     (values(volumes={"diskBudget": "much"}), "/volumes/diskBudget"),
     (values(model("qwen3"), credentials={"accessKeyId": "id"}), "belong together"),
     (values(model("qwen3"), from_s3("r1"), credentials=KEY), "the models are in two"),
+    (values(from_hub("qwen3") | {"from": "az://models@one/m/?sv=1&sig=a"}), "its URL has a SAS"),
     (values(from_hub("qwen3") | {"from": "hg://a/b"}), "/models/0/from"),
     (values(from_hub("qwen3"), from_hub("r1") | {"from": "ms://a/b"}, credentials={"token": "t"}), "on two"),
     (values(from_hub("qwen3"), credentials={"token": "t", "existingSecret": "oss"}), "existingSecret replaces"),
@@ -114,6 +115,43 @@ def check_token():
         [secret] = [each for each in objects if each["kind"] == "Secret" and name in each.get("stringData", {})]
         assert secret["stringData"] == {name: SECRET}
         assert secret["metadata"]["name"] in find(objects, "secretName")
+
+
+def check_endpoints():
+    """The default endpoint, which gets a model's keys, stays with its kind of store."""
+    minio, oss = "http://minio:9000", "https://oss-cn-hangzhou-internal.aliyuncs.com"
+    aws, google = "https://s3.eu-west-1.amazonaws.com", "https://storage-a.p.googleapis.com"
+    endpoints = [minio, oss, aws, google, "https://two.blob.core.windows.net"]
+    taken = {
+        "https://one.blob.core.windows.net/models/m/": [],
+        "https://amazonaws.dfs.core.windows.net/models/m/": [],
+        "http://azurite:10000/one/models/m/": [],
+        "az://models@one/m/": [],
+        "abfss://models@one.dfs.core.windows.net/m/": [],
+        "oci://registry.cn-hangzhou.aliyuncs.com/org/m:1": [],
+        "ollama://qwen2.5:0.5b": [],
+        "hf://org/amazonaws": [],
+        "oss://models/m/": endpoints,
+        "s3://models/m/": [each for each in endpoints if each != oss],
+        "gs://models/m/": [google],
+        "https://storage.googleapis.com/models/m/": [google],
+        "https://models.s3.amazonaws.com/m/": [aws],
+        "https://models.oss-cn-hangzhou.aliyuncs.com/m/": [oss],
+    }
+    for url, expected in taken.items():
+        for endpoint in endpoints:
+            models = [{"name": "a", "from": url}, {"name": "b", "from": url, "endpoint": "http://own"}]
+            [settings] = find(render(values(*models, defaults={"endpoint": endpoint})), "driver.json")
+            found = [each["config"].get("endpoint") for each in json.loads(settings)["models"]]
+            assert found == [endpoint if endpoint in expected else None, "http://own"], (url, endpoint, found)
+
+
+def check_key():
+    """Models in Azure and in registries do not count as a second store for the chart's access key."""
+    urls = ["az://models@one/m/", "https://one.blob.core.windows.net/models/m/", "oci://ghcr.io/org/m:1"]
+    others = [{"name": f"m{index}", "from": url} for index, url in enumerate(urls)]
+    [entries] = find(render(values(from_s3("qwen3"), *others, credentials=KEY)), "stringData")
+    assert set(entries) == {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}, entries
 
 
 def check(values, version):
@@ -272,6 +310,8 @@ def check_example(path):
 
 
 check_token()
+check_endpoints()
+check_key()
 check_keeper()
 check_rendering()
 check_pod_identity()
