@@ -3,6 +3,8 @@ image:
   repository: ""
   tag: ""
 pullSecrets: [] # names of secrets
+# The account that the chart makes for the driver. No other pod may use it. Without a name it is RELEASE, or RELEASE-ossc in a subchart.
+serviceAccountName: ""
 
 # Volumes in which a pod names its model: `csi: {driver: ossc, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}`.
 volumes:

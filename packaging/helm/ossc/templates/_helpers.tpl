@@ -4,6 +4,16 @@
 {{- if gt (len $name) 63 }}{{ trunc 54 $name }}-{{ sha256sum $name | trunc 8 }}{{ else }}{{ $name }}{{ end -}}
 {{- end }}
 
+{{/* Name of the objects of which the chart has only one. A parent chart often gives its own objects the name of the release. */}}
+{{- define "ossc.fullname" -}}
+{{- if contains "/charts/" .Template.BasePath }}{{ include "ossc.name" (list .Release.Name "ossc") }}{{ else }}{{ .Release.Name }}{{ end -}}
+{{- end }}
+
+{{/* The service account of the driver and the keeper. Roles of clouds trust it by its name. */}}
+{{- define "ossc.serviceAccount" -}}
+{{- .Values.serviceAccountName | default (include "ossc.fullname" .) -}}
+{{- end }}
+
 {{/* Labels of all objects of the release. Selectors use them, too. */}}
 {{- define "ossc.labels" -}}
 app.kubernetes.io/name: ossc

@@ -1,7 +1,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "ossc.serviceAccount" . }}
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" . | nindent 4 }}
   {{- with .Values.credentials.ramRole }}

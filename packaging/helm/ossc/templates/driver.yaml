@@ -71,7 +71,7 @@ spec:
         prometheus.io/port: "9464"
         {{- end }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ include "ossc.serviceAccount" . }}
       automountServiceAccountToken: true
       enableServiceLinks: false
       {{- /* A critical pod with large requests would preempt inference servers. */}}
@@ -166,4 +166,4 @@ metadata:
   labels: {{- include "ossc.labels" . | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ include "ossc.serviceAccount" . }}, namespace: {{ .Release.Namespace }}}

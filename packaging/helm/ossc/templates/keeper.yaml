@@ -16,7 +16,7 @@ spec:
       labels: *labels
       annotations: {{- include "ossc.unconfinedAnnotation" (list . "keeper") | default "{}" | nindent 8 }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ include "ossc.serviceAccount" . }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 40
       # The kubelet evicts these pods last.

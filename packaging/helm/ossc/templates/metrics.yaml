@@ -3,7 +3,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "ossc.fullname" . }}
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- merge (include "ossc.labels" . | fromYaml) .Values.metrics.labels | toYaml | nindent 4 }}
 spec:
@@ -19,7 +19,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "ossc.fullname" . }}
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- merge (include "ossc.labels" . | fromYaml) .Values.metrics.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}

@@ -16,7 +16,7 @@ data:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "ossc.fullname" . }}
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" $ | nindent 4 }}
 spec:

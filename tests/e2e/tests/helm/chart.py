@@ -14,21 +14,21 @@ CHART = Chart.load(FOLDER)
 NAMESPACE = "ossc"
 
 
-def for_version(version):
+def for_version(version, load=Chart.load):
     """The chart as a cluster with this version of Kubernetes and with the Prometheus operator sees it."""
     with TemporaryDirectory() as folder:
         shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
         for template in Path(folder, "templates").iterdir():
             text = template.read_text().replace(".Capabilities.KubeVersion.Version", f'"{version}.0"')
             template.write_text(text.replace('.Capabilities.APIVersions.Has "monitoring.coreos.com/v1"', "true"))
-        return Chart.load(folder)
+        return load(folder)
 
 
-def as_dependency():
-    """A chart that has this one as its part."""
+def as_dependency(source):
+    """A chart that has the one in this folder as its part."""
     dependency = {"name": "ossc", "version": CHART.version, "condition": "ossc.enabled"}
     with TemporaryDirectory() as folder:
-        shutil.copytree(FOLDER, Path(folder, "charts/ossc"), symlinks=True)
+        shutil.copytree(source, Path(folder, "charts/ossc"), symlinks=True)
         parent = {"apiVersion": "v2", "name": "platform", "version": "9.0.0", "dependencies": [dependency]}
         Path(folder, "Chart.yaml").write_text(yaml.dump(parent))
         return Chart.load(folder)

@@ -246,15 +246,38 @@ def check_memory_namespaces():
 
 
 def check_rendering():
-    """The chart needs no cluster, takes each way to name an image, and is the same as a part of another one."""
+    """The chart needs no cluster, and takes each way to name an image."""
     monitored = values(metrics={"enabled": True}, peers={"existingSecret": "peers"})
     assert not FOREIGN & {each["kind"] for each in render(monitored)}
     assert FOREIGN.issubset(each["kind"] for each in render(monitored, CHARTS[VERSIONS[-1]]))
-    of_parent = render({"ossc": monitored | {"enabled": True}, "global": {"a": 1}}, as_dependency())
-    assert sorted(map(json.dumps, of_parent)) == sorted(map(json.dumps, render(monitored)))
     name, digest = "registry:5000/ossc", "sha256:" + "0" * 64
     for end, tag, expected in [(f"@{digest}", "", f"@{digest}"), ("", digest, f"@{digest}"), (":1", "", ":1"), ("", "1", ":1")]:
         assert set(find(render(values(image={"repository": name + end, "tag": tag})), "image")) == {name + expected}
+
+
+def check_subchart():
+    """A subchart leaves the name of the release to its parent. Its role binding keeps its name, so an upgrade replaces the subject."""
+    own = values(metrics={"enabled": True}, peers={"existingSecret": "peers"})
+    chart, parent = CHARTS[VERSIONS[-1]], for_version(VERSIONS[-1], as_dependency)
+
+    def as_part(values):
+        return render({"ossc": values | {"enabled": True}, "global": {"a": 1}}, parent)
+
+    alone, part = render(own, chart), as_part(own)
+    # That of the CSIDriver is `volumes.driverName`.
+    assert [each["kind"] for each in part if each["metadata"]["name"] == "ossc"] == ["CSIDriver"]
+    named = own | {"serviceAccountName": "driver"}
+    for objects, account in [(alone, "ossc"), (part, "ossc-ossc"), (render(named, chart), "driver"), (as_part(named), "driver")]:
+        lasting = [each for each in objects if "helm.sh/hook" not in json.dumps(each)]
+        assert [each["metadata"]["name"] for each in lasting if each["kind"] == "ServiceAccount"] == [account]
+        assert set(find(lasting, "serviceAccountName")) == {account}
+        [binding] = [each for each in lasting if each["kind"] == "ClusterRoleBinding"]
+        assert binding["metadata"]["name"] == "ossc-ossc-csi-node"
+        assert binding["subjects"] == [{"kind": "ServiceAccount", "name": account, "namespace": NAMESPACE}]
+        [[condition]] = find(lasting, "matchConditions")
+        assert condition["expression"].endswith(f":{NAMESPACE}:{account}'")
+    renamed = [re.sub("ossc-ossc(?!-)", "ossc", json.dumps(each)) for each in part]
+    assert sorted(renamed) == sorted(map(json.dumps, alone))
 
 
 def check_pod_identity():
@@ -314,6 +337,7 @@ check_endpoints()
 check_key()
 check_keeper()
 check_rendering()
+check_subchart()
 check_pod_identity()
 check_shares()
 check_memory_namespaces()
