@@ -3,6 +3,7 @@
 //! Sources: the OCI Image Specification 1.1, that of ModelPack, Docker Model Runner's `pkg/distribution/types`, and Ollama's
 //! `server/images.go`.
 
+use std::path::Path;
 use std::time::SystemTime;
 
 use serde::Deserialize;
@@ -19,6 +20,12 @@ pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json
 const MAX_LAYERS: usize = 20_000;
 /// Largest compressed layer that counts as a part of the base image. That of ubi9 has 80 MB.
 const MAX_BASE_BYTES: u64 = 256 << 20;
+/// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation.
+const COMPANION_EXTENSIONS: [&str; 12] =
+    ["", "json", "yaml", "yml", "txt", "model", "tiktoken", "jinja", "py", "md", "png", "jpg"];
+/// What to do about a compressed layer.
+const REPACK: &str = "push the files, not their folder, with `oras push`, or pack all of them with modctl, with olot and \
+    `oras cp`, or with `kit pack --compression none`";
 /// Annotations with the name of a layer's file.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
@@ -79,6 +86,23 @@ impl Descriptor {
     fn is_compressed(&self) -> bool {
         [".tar+", ".tar.gzip", ".tar.zstd"].iter().any(|mark| self.media_type.contains(mark))
     }
+
+    /// The file or folder that its packer has put into it.
+    fn name(&self) -> Option<&str> {
+        NAME_KEYS.iter().find_map(|key| self.annotations[key].as_str())
+    }
+
+    fn is_model_card(&self) -> bool {
+        self.annotations["io.opendatahub.modelcar.layer.type"] == "modelcard"
+    }
+}
+
+/// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as `model.json`.
+fn may_be_weights(file: &Object) -> bool {
+    let path = Path::new(&file.key);
+    let extension = path.extension().unwrap_or_default();
+    let is_companion = COMPANION_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
+    !is_companion || path.file_stem().is_some_and(|stem| stem == "model") || file.size > MAX_BASE_BYTES
 }
 
 impl Manifest {
@@ -99,7 +123,36 @@ impl Manifest {
         time.and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do, above a compressed base image.
+    /// Whether it is a container image. Ollama's configuration has the type of one, too.
+    fn is_image(&self) -> bool {
+        self.artifact_type.is_none()
+            && self.config.media_type.contains(".image.")
+            && self.layers.iter().all(|layer| layer.media_type.contains(".tar"))
+    }
+
+    /// Number of the compressed layers at the bottom that are left out as the base image.
+    ///
+    /// olot names each layer that it adds for the model, which tells these from the base image. Without such names, any layer may
+    /// have a part of the model.
+    fn base_layers(&self) -> usize {
+        let has_names = self.layers.iter().any(|layer| layer.name().is_some() && !layer.is_model_card());
+        let is_base = |layer: &&Descriptor| {
+            layer.is_compressed() && layer.name().is_none() && layer.size <= MAX_BASE_BYTES
+        };
+        if has_names && self.is_image() { self.layers.iter().take_while(is_base).count() } else { 0 }
+    }
+
+    /// Fails if the files of [`Self::layers`] have no weights, which may then be in the base image.
+    pub(super) fn check_weights(&self, files: &[Object]) -> Result<(), String> {
+        if self.base_layers() == 0 || files.iter().any(may_be_weights) {
+            return Ok(());
+        }
+        Err(format!(
+            "its plain layers have no weights in /models, and its compressed layers cannot be read by ranges: {REPACK}"
+        ))
+    }
+
+    /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do.
     pub(crate) fn layers(&self) -> Result<Vec<Layer>, String> {
         if !(1..=MAX_LAYERS).contains(&self.layers.len()) {
             return Err(format!(
@@ -107,17 +160,10 @@ impl Manifest {
                 self.layers.len()
             ));
         }
-        let is_image = self.artifact_type.is_none() && self.config.media_type.contains(".image.");
-        // Ollama's configuration has the type of an image.
-        let is_image = is_image && self.layers.iter().all(|layer| layer.media_type.contains(".tar"));
-        let is_base = |layer: &&Descriptor| is_image && layer.is_compressed() && layer.size <= MAX_BASE_BYTES;
-        let base = self.layers.iter().take_while(is_base).count();
-        let is_card =
-            |layer: &Descriptor| layer.annotations["io.opendatahub.modelcar.layer.type"] == "modelcard";
-        // Without a layer above them, the last one is taken for the model, and refused.
-        let own = self.layers.iter().enumerate().skip(base.min(self.layers.len() - 1));
+        let is_image = self.is_image();
+        let own = self.layers.iter().enumerate().skip(self.base_layers());
         let layer = |(index, layer): (usize, &Descriptor)| {
-            let fail = |reason| {
+            let fail = |reason: &str| {
                 format!("layer {} ({}, {}) {reason}", index + 1, layer.media_type, ByteSize(layer.size))
             };
             let digest = sha256(&layer.digest).filter(|_| layer.size <= Object::MAX_SIZE);
@@ -125,22 +171,19 @@ impl Manifest {
             Ok(Layer {
                 digest,
                 size: layer.size,
-                packing: self.packing(index, layer, is_image).map_err(fail)?,
+                packing: self.packing(index, layer, is_image).map_err(|reason| fail(&reason))?,
             })
         };
-        own.filter(|(_, layer)| !is_card(layer)).map(layer).collect()
+        own.filter(|(_, layer)| !layer.is_model_card()).map(layer).collect()
     }
 
-    fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, &'static str> {
-        let (kind, name) =
-            (&layer.media_type, NAME_KEYS.iter().find_map(|key| layer.annotations[key].as_str()));
+    fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, String> {
+        let kind = &layer.media_type;
+        let name = layer.name();
         // oras labels each file as a tar.
         let is_of_oras = !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
         if layer.is_compressed() {
-            Err(
-                "is compressed, so it has no ranges: push the files, not their folder, with `oras push`, or pack them with modctl, \
-                 with olot, or with `kit pack --compression none`",
-            )
+            Err(format!("is compressed, so it has no ranges, and it may have files of the model: {REPACK}"))
         } else if kind.ends_with(".tar") && !is_of_oras {
             let of_file = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
             Ok(Packing::Tar { folder: if is_image || of_file.is_some() { "models/" } else { "" }, of_file })
@@ -219,9 +262,11 @@ mod tests {
             (
                 IMAGE,
                 &[(GZIP, ""), (GZIP, "")][..],
-                "layer 2 (application/vnd.oci.image.layer.v1.tar+gzip, 9 B) is compressed",
+                "layer 1 (application/vnd.oci.image.layer.v1.tar+gzip, 9 B) is compressed",
             ),
-            (IMAGE, &[(GZIP, "large"), (TAR, "")], "layer 1 "),
+            (IMAGE, &[(GZIP, "large"), (TAR, NAME_KEYS[2])], "layer 1 "),
+            (IMAGE, &[(GZIP, ""), (TAR, "")], "layer 1 "),
+            (IMAGE, &[(GZIP, ""), (GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "layer 2 "),
             (IMAGE, &[(TAR, ""), ("docker.image.rootfs.diff.tar.gzip", "")], "layer 2 "),
             ("oci.empty.v1+json", &[(GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "with `oras push`"),
             ("docker.container.image.v1+json", &[("ollama.image.tensor", "")], "has no file name"),

@@ -168,6 +168,7 @@ impl Registry {
                 archives.extend(archive.parts.iter().map(|(_, key)| (key.clone(), Arc::clone(&archive))));
             }
         }
+        manifest.check_weights(&files).map_err(|reason| self.repository.bad_listing(&reason))?;
         files.sort_by(|a, b| a.key.cmp(&b.key));
         match files.array_windows().find(|[a, b]| a.key == b.key) {
             Some([twice, _]) => {
