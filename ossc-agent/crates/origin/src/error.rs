@@ -33,7 +33,7 @@ pub enum Error {
     Signing { reason: &'static str },
     /// No usable access keys.
     #[error(transparent)]
-    Credentials(#[from] CredentialsError),
+    Credentials(CredentialsError),
     /// The store answered with an error.
     #[error(transparent)]
     Service(Box<ServiceError>),
@@ -73,6 +73,16 @@ pub enum Error {
     /// The URL of the model matches no object.
     #[error("{target} matches no object: {}", hint(target))]
     NoObject { target: String },
+}
+
+impl From<CredentialsError> for Error {
+    fn from(error: CredentialsError) -> Self {
+        if error.is_store_down {
+            Self::transport(&error.origin, "connecting", io::Error::other(error.reason))
+        } else {
+            Self::Credentials(error)
+        }
+    }
 }
 
 impl ossc_http::request_observer::RequestError for Error {
@@ -207,14 +217,16 @@ fn hint(target: &str) -> &'static str {
 #[error("no credentials from {origin}: {reason}")]
 pub struct CredentialsError {
     origin: String,
-    reason: String,
+    pub(crate) reason: String,
     reaction: Reaction,
+    /// `origin` is the store itself, which has not decided about any keys.
+    is_store_down: bool,
 }
 
 impl CredentialsError {
     /// `reaction` is `Refuse`, `Retry` or `SlowDown`. [`Self::of`] adds the source.
     pub(crate) fn new(reaction: Reaction, reason: impl Into<String>) -> Self {
-        Self { origin: String::new(), reason: reason.into(), reaction }
+        Self { origin: String::new(), reason: reason.into(), reaction, is_store_down: false }
     }
 
     /// A failure that only a person can fix.
@@ -225,6 +237,15 @@ impl CredentialsError {
     /// Names the source, unless one that it depends on is named already.
     pub(crate) fn of(self, origin: String) -> Self {
         if self.origin.is_empty() { Self { origin, ..self } } else { self }
+    }
+
+    /// For a store that issues its own tokens: a temporary failure is an outage of the server `store`.
+    pub(crate) fn of_store(self, store: String) -> Self {
+        if self.reaction == Reaction::Retry {
+            Self { origin: store, is_store_down: true, ..self }
+        } else {
+            self
+        }
     }
 
     /// Says what to do if the failure is permanent.

@@ -250,3 +250,23 @@ fn a_token_and_an_address_that_end_during_the_load_are_renewed() -> anyhow::Resu
     ensure!(!log.contains("REGISTRY-TOKEN") && !log.contains("STORAGE-SIGNATURE"), "{log}");
     expect_members(&site, &anonymous(&site)).map(drop)
 }
+
+#[test]
+fn a_registry_that_is_down_is_unreachable_and_refuses_no_keys() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    let expect_outage = |words| {
+        let log = expect_failure(&with_keys(&site), exit::NETWORK, words)?;
+        ensure!(!log.contains("no credentials"), "{log}");
+        Ok(())
+    };
+    // The HEAD is for the manifest, and the first GET for the token.
+    for (method, words) in [("HEAD", "the registry answered 503"), ("GET", "the token service answered 503")]
+    {
+        let outage = Rule::new(Fault::Error { status: 503, code: "ServiceUnavailable".to_owned() });
+        let outage = site.server.faults().add(outage.method(method));
+        expect_outage(words)?;
+        outage.remove();
+    }
+    site.server.set_refusing(true)?;
+    expect_outage("does not answer")
+}

@@ -36,7 +36,9 @@ impl CredentialProvider for Login {
 
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
         let advice = "check the keys with `docker login` or `oras login`; a public model loads with --credentials anonymous";
-        self.log_in(client).await.map_err(|error| error.with_advice(advice))
+        self.log_in(client)
+            .await
+            .map_err(|error| error.with_advice(advice).of_store(self.server.host_header()))
     }
 }
 
@@ -45,12 +47,12 @@ impl Login {
     async fn log_in(&self, client: TokenClient<'_>) -> Fetched {
         let host = self.server.host_header();
         let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
-        let hint = if self.server.tls { " (without TLS, it needs --endpoint http://HOST)" } else { "" };
-        let response = response.map_err(|error| error.of(format!("the registry{hint}")))?;
+        let hint = if self.server.tls { "; a registry without TLS needs --endpoint http://HOST" } else { "" };
+        let response = response.map_err(|error| format!("{}{hint}", error.reason))?;
         let challenge = match response.status {
             401 => response.header("www-authenticate").unwrap_or_default(),
             status @ (429 | 500..) => {
-                return Err(CredentialsError::from(format!("it answered {status}")).of(host));
+                return Err(format!("the registry answered {status}; try again later").into());
             }
             _ => return Ok(None),
         };
