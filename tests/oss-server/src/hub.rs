@@ -40,11 +40,29 @@ pub struct HubConfig {
     pub mirror: bool,
     /// Whether clients with hf_xet get the files of the storage through Xet.
     pub xet: bool,
+    /// Form of the signed addresses.
+    pub storage_address: StorageAddress,
+}
+
+/// Form of the signed address of a file in the storage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StorageAddress {
+    /// Another host, with the file in the path.
+    OtherHost,
+    /// Another host without a path, as Azure's registry has behind a private endpoint.
+    QueryOnly,
 }
 
 impl Default for HubConfig {
     fn default() -> Self {
-        Self { stored_from: 1 << 20, lifetime: 3600, gated: false, mirror: false, xet: false }
+        Self {
+            stored_from: 1 << 20,
+            lifetime: 3600,
+            gated: false,
+            mirror: false,
+            xet: false,
+            storage_address: StorageAddress::OtherHost,
+        }
     }
 }
 
@@ -53,7 +71,7 @@ pub(crate) fn address(request: &Request, repository: &str) -> Result<Address, Os
     let path = decode_path(&request.path).ok_or_else(|| OssError::of("InvalidObjectName"))?;
     // What follows the revision.
     let file = |rest: &str| rest.split_once('/').map_or("", |(_, file)| file).to_owned();
-    let key = if let Some(key) = path.strip_prefix(STORAGE) {
+    let key = if let Some(key) = path.strip_prefix(STORAGE).or(request.param("Blob")) {
         key.to_owned()
     } else if let Some((_, rest)) = path.split_once("/resolve/") {
         file(rest)
@@ -77,7 +95,7 @@ pub(crate) fn answer(
     let hub = &service.config.hub;
     let repository = service.config.bucket.as_str();
     let is_model_scope = dialect == Dialect::ModelScope;
-    if request.path.starts_with(STORAGE) {
+    if request.path.starts_with(STORAGE) || request.path == "/" && request.param("Blob").is_some() {
         let ends = request.param("Expires").and_then(|ends| ends.parse().ok());
         if request.header("authorization").is_some() || request.header("cookie").is_some() {
             return Err(OssError::of("InvalidArgument").with_message("the token is not for the storage"));
@@ -221,7 +239,11 @@ pub(crate) fn signed_address(service: &Service, request: &Request, key: &str, no
     let (host, port) = request.header("host").and_then(|host| host.split_once(':')).unwrap_or_default();
     let host = host.parse::<Ipv4Addr>().map_or_else(|_| host.to_owned(), |ip| u32::from(ip).to_string());
     let (key, ends) = (utf8_percent_encode(key, NON_ALPHANUMERIC), now + service.config.hub.lifetime);
-    format!("http://{host}:{port}{STORAGE}{key}?Expires={ends}&Signature=STORAGE-SIGNATURE")
+    let signature = format!("Expires={ends}&Signature=STORAGE-SIGNATURE");
+    match service.config.hub.storage_address {
+        StorageAddress::OtherHost => format!("http://{host}:{port}{STORAGE}{key}?{signature}"),
+        StorageAddress::QueryOnly => format!("http://{host}:{port}?Blob={key}&{signature}"),
+    }
 }
 
 /// The right address for a request that has the name of the repository in another letter case.

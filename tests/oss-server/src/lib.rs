@@ -64,7 +64,7 @@ pub use config::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, AccessKey, Config, MetadataCo
 pub use dialect::Dialect;
 pub use distance::Distance;
 pub use faults::{Fault, Faults, Rule, RuleHandle};
-pub use hub::HubConfig;
+pub use hub::{HubConfig, StorageAddress};
 pub use log::{Entry, Log, Operation, ReplyState};
 pub use metadata::Metadata;
 pub use oauth::OAUTH_CLIENT;

@@ -46,6 +46,13 @@ pub fn split_address(url: &str) -> (&str, &str) {
     url.split_at(path_at)
 }
 
+/// Splits a URL into `[scheme://]host[:port]` and the target of a request. An empty path is `/` (RFC 9112, 3.2.1).
+pub fn split_target(url: &str) -> (&str, String) {
+    let (before_query, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let (address, path) = split_address(before_query);
+    (address, format!("{}{query}", if path.is_empty() { "/" } else { path }))
+}
+
 /// Decodes a text; None if the result is not UTF-8.
 pub fn decode(encoded: &str) -> Option<Cow<'_, str>> {
     percent_decode_str(encoded).decode_utf8().ok()

@@ -50,20 +50,20 @@ impl Route {
             return Err("no address");
         }
         let (server, target) = if location.starts_with('/') && !location.starts_with("//") {
-            (from.clone(), location)
+            (from.clone(), location.to_owned())
         } else {
-            let (address, target) = uri::split_address(location);
+            let (address, target) = uri::split_target(location);
+            if !address.contains("://") {
+                return Err("it is neither a URL nor an absolute path");
+            }
             (Authority { proxy: hub.proxy.clone(), ..Authority::parse(address)? }, target)
         };
-        if target.is_empty() {
-            return Err("no path");
-        }
         if from.tls && !server.tls {
             return Err("it leads from https to http");
         }
         let is_at_hub = server == *hub;
-        let until = (!is_at_hub).then(|| Instant::now() + lifetime(target, now));
-        Ok(Self { is_at_hub, until, ..Self::at_hub(server, target) })
+        let until = (!is_at_hub).then(|| Instant::now() + lifetime(&target, now));
+        Ok(Self { is_at_hub, until, ..Self::at_hub(server, &target) })
     }
 
     /// Path and query.
@@ -155,6 +155,7 @@ mod tests {
         for (location, is_at_hub, host, target) in [
             ("/api/x?a=b", true, "hub.example", "/api/x?a=b"),
             ("https://HUB.example:443/y", true, "hub.example", "/y"),
+            ("https://data.example?t=a/b", false, "data.example", "/?t=a/b"),
             ("https://hub.example:8443/y", false, "hub.example", "/y"),
             (
                 "https://cdn.example/z?Expires=2000000100&Signature=SIG",
@@ -176,8 +177,6 @@ mod tests {
             "ftp://a/b",
             "http://hub.example/y",
             "https:///a",
-            "https://a",
-            "https://a?b=/",
             "https://a/b c",
             "https://a/b\r\nx: y",
         ] {

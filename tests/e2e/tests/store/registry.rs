@@ -7,6 +7,7 @@ use anyhow::ensure;
 use e2e::agent::{AgentCommand, TIMEOUT, exit};
 use oss_server::{
     ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
+    StorageAddress,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -228,6 +229,14 @@ fn keys_come_from_dockers_file_its_helper_or_a_pull_secret() -> anyhow::Result<(
         expect_failure(&with_helper, exit::REFUSED, "docker-credential-missing has failed")?;
     }
     Ok(())
+}
+
+#[test]
+fn a_redirect_without_a_path_is_followed() -> anyhow::Result<()> {
+    let hub = HubConfig { storage_address: StorageAddress::QueryOnly, ..HubConfig::default() };
+    let site = site(Config { hub, ..Config::default() })?;
+    site.server.put("weights.tar", archive(&MEMBERS)?);
+    expect_members(&site, &with_keys(&site)).map(drop)
 }
 
 #[test]

@@ -65,18 +65,17 @@ impl<'a> TokenClient<'a> {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Result<Response, CredentialsError> {
-        let (server, target) = uri::split_address(url);
+        let (server, target) = uri::split_target(url);
         let server = Authority::parse(server)
             .map_err(|reason| CredentialsError::permanent(format!("its address: {reason}")))?;
         let authority = &if self.is_local { server } else { self.dialer.proxies.apply(server) };
-        let target = if target.is_empty() { "/" } else { target };
         let path = target.split('?').next().unwrap_or_default();
         let info = self.info.unwrap_or(RequestInfo::control(Operation::Credentials, path, 1));
         let request = exchange::Request {
             method,
             authority,
             hub: self.named_by,
-            target,
+            target: &target,
             headers,
             body: body.to_owned().into(),
             info,
