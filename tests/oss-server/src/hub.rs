@@ -51,6 +51,8 @@ pub enum StorageAddress {
     OtherHost,
     /// Another host without a path, as Azure's registry has behind a private endpoint.
     QueryOnly,
+    /// A path on the same host, as Google's registry has. Clients may send their token to it.
+    OwnHost,
 }
 
 impl Default for HubConfig {
@@ -97,7 +99,8 @@ pub(crate) fn answer(
     let is_model_scope = dialect == Dialect::ModelScope;
     if request.path.starts_with(STORAGE) || request.path == "/" && request.param("Blob").is_some() {
         let ends = request.param("Expires").and_then(|ends| ends.parse().ok());
-        if request.header("authorization").is_some() || request.header("cookie").is_some() {
+        let has_token = request.header("authorization").is_some() || request.header("cookie").is_some();
+        if has_token && hub.storage_address != StorageAddress::OwnHost {
             return Err(OssError::of("InvalidArgument").with_message("the token is not for the storage"));
         }
         if ends.is_none_or(|ends: i64| ends < now) || request.param("Signature").is_none() {
@@ -243,6 +246,7 @@ pub(crate) fn signed_address(service: &Service, request: &Request, key: &str, no
     match service.config.hub.storage_address {
         StorageAddress::OtherHost => format!("http://{host}:{port}{STORAGE}{key}?{signature}"),
         StorageAddress::QueryOnly => format!("http://{host}:{port}?Blob={key}&{signature}"),
+        StorageAddress::OwnHost => format!("{STORAGE}{key}?{signature}"),
     }
 }
 

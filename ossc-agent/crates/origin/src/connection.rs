@@ -290,10 +290,12 @@ impl Connection {
                 observed.finish();
                 return Ok(None);
             }
-        } else if let Some(route) = route.filter(|_| is_in_storage) {
-            // The limits of the hub are not those of its storage.
-            error.retry_after = None;
-            if error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
+        } else if let Some(route) = route.filter(|route| route.is_from_redirect) {
+            if is_in_storage {
+                // The limits of the hub are not those of its storage.
+                error.retry_after = None;
+            }
+            if is_in_storage && error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
                 let advice =
                     "the hub may send a file of this size only through Xet: use `hf download` with hf_xet";
                 error.wrong_settings.push(advice.to_owned());
@@ -303,7 +305,8 @@ impl Connection {
                     observed.fail(Error::Service(Box::new(error)));
                     return Ok(None);
                 }
-                error.is_outage = !error.is_from_proxy();
+                // The hub has just granted this address. Only its own 401 is about the token, which is renewed then.
+                error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
             }
         }
         Err(observed.fail(Error::Service(Box::new(error))))

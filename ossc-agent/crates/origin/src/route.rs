@@ -27,7 +27,9 @@ pub(crate) struct Route {
     target: Secret,
     /// The hub sends the bytes itself, and wants the token.
     pub(crate) is_at_hub: bool,
-    /// None = it does not end.
+    /// A redirect has named it, so it may be signed and end, even at the hub.
+    pub(crate) is_from_redirect: bool,
+    /// None = it is used until it is refused.
     until: Option<Instant>,
     /// ETag of the first response. It is not that of the listing.
     pub(crate) pin: Arc<OnceLock<ETag>>,
@@ -36,7 +38,14 @@ pub(crate) struct Route {
 impl Route {
     /// An address at the hub.
     pub(crate) fn at_hub(server: Authority, target: &str) -> Self {
-        Self { server, target: Secret::new(target), is_at_hub: true, until: None, pin: Arc::default() }
+        Self {
+            server,
+            target: Secret::new(target),
+            is_at_hub: true,
+            is_from_redirect: false,
+            until: None,
+            pin: Arc::default(),
+        }
     }
 
     /// The address in a `Location` header of the server `from`. The error does not quote it.
@@ -63,7 +72,7 @@ impl Route {
         }
         let is_at_hub = server == *hub;
         let until = (!is_at_hub).then(|| Instant::now() + lifetime(&target, now));
-        Ok(Self { is_at_hub, until, ..Self::at_hub(server, &target) })
+        Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
     }
 
     /// Path and query.

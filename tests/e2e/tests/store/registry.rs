@@ -241,7 +241,17 @@ fn a_redirect_without_a_path_is_followed() -> anyhow::Result<()> {
 
 #[test]
 fn a_token_and_an_address_that_end_during_the_load_are_renewed() -> anyhow::Result<()> {
-    let site = site(Config { public: true, ..Config::default() })?;
+    expect_renewal(StorageAddress::OtherHost)
+}
+
+#[test]
+fn an_address_on_the_registrys_own_host_is_renewed() -> anyhow::Result<()> {
+    expect_renewal(StorageAddress::OwnHost)
+}
+
+fn expect_renewal(storage_address: StorageAddress) -> anyhow::Result<()> {
+    let hub = HubConfig { storage_address, ..HubConfig::default() };
+    let site = site(Config { public: true, hub, ..Config::default() })?;
     site.server.put("weights.tar", archive(&MEMBERS)?);
     let outage = Rule::new(Fault::Error { status: 500, code: "InternalError".to_owned() });
     let outage = site.server.faults().add(outage.key("weights.tar").at(1_200_000));
