@@ -7,13 +7,13 @@ use anyhow::ensure;
 use e2e::agent::{AgentCommand, TIMEOUT, exit};
 use oss_server::{
     ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
-    StorageAddress,
+    Server, StorageAddress,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::download::MISSING;
-use crate::download::small::{FILE, SmallDownload, document, expect_failure};
+use crate::download::small::{CONTENTS, FILE, SmallDownload, document, expect_failure};
 
 /// The files of a tar layer. The shards are not read with its headers.
 const MEMBERS: [(&str, usize); 4] =
@@ -117,7 +117,8 @@ fn a_changed_bit_in_a_small_tar_or_a_raw_layer_is_fetched_again() -> anyhow::Res
 #[test]
 fn the_layers_of_ollama_get_the_names_of_their_roles() -> anyhow::Result<()> {
     let site = site(Config { public: true, ..Config::default() })?;
-    let layers = [("model", "model.gguf", 2_000_000), ("params", "params.json", 9)];
+    let layers =
+        [("model", "model.gguf", 2_000_000), ("draft", "draft.gguf", 1000), ("params", "params.json", 9)];
     for (role, _, size) in layers {
         site.server.put(&format!("ollama.image.{role}"), Object::bytes(contents(size)));
     }
@@ -126,6 +127,20 @@ fn the_layers_of_ollama_get_the_names_of_their_roles() -> anyhow::Result<()> {
         ensure!(fs::read(site.path("model").join(name))? == contents(size), "{name} differs");
     }
     Ok(())
+}
+
+#[test]
+fn a_name_with_capitals_is_requested_as_it_is_written() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    let name = "User/Name-GGUF";
+    let server = Server::start(Config {
+        dialect: Dialect::Registry,
+        bucket: name.to_owned(),
+        public: true,
+        ..Config::default()
+    })?;
+    server.put(FILE, Object::bytes(CONTENTS));
+    site.expect_loaded(&site.of(&format!("ollama://{}/{name}", server.address()))).map(drop)
 }
 
 #[test]

@@ -34,7 +34,11 @@ static PROVIDER: Provider = Provider {
             Reaction::Refuse,
             "the repository does not exist, or this account may not pull from it",
         ),
-        ("NotFound", Reaction::ByStatus, "check the name and the tag; `oras repo tags` lists the tags"),
+        (
+            "NotFound",
+            Reaction::ByStatus,
+            "check the name, its letter case and the tag; `oras repo tags` lists the tags",
+        ),
         // Those of the storage behind a redirect.
         ("SlowDown", Reaction::SlowDown, ""),
         ("LimitExceeded", Reaction::SlowDown, ""),

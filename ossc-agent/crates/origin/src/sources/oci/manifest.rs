@@ -30,10 +30,11 @@ const REPACK: &str = "push the files, not their folder, with `oras push`, or pac
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
 /// Names for the layers of Ollama and Docker that have none, by the end of their media type.
-const ROLES: [(&str, &str, &str); 11] = [
+const ROLES: [(&str, &str, &str); 12] = [
     ("ollama.image.model", "model", ".gguf"),
     ("ollama.image.projector", "mmproj", ".gguf"),
     ("ollama.image.adapter", "adapter", ".gguf"),
+    ("ollama.image.draft", "draft", ".gguf"),
     ("ollama.image.template", "template", ""),
     ("ollama.image.system", "system", ""),
     ("ollama.image.params", "params", ".json"),

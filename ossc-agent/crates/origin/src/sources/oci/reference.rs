@@ -33,10 +33,9 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
         Err(
             "write oci://HOST[:PORT]/NAME:TAG, and log in with `docker login` instead of a password in the URL",
         )
-    } else if !name.split('/').all(is_word) || name.contains(char::is_uppercase) {
-        Err(
-            "the name of a repository has lower-case letters, digits, '.', '_', '-' and '/': oci://HOST/NAME:TAG",
-        )
+    } else if !name.split('/').all(is_word) {
+        // Docker allows no capitals, but Ollama does (`types/model/name.go`), and Hugging Face's names have them.
+        Err("the name of a repository has letters, digits, '.', '_', '-' and '/': oci://HOST/NAME:TAG")
     } else if !is_word(tag) || digest.is_some_and(|digest| sha256(digest).is_none()) {
         Err("the version must be :TAG, or @sha256: and 64 hexadecimal digits")
     } else {
@@ -81,6 +80,7 @@ mod tests {
                 "",
                 "https://registry.ollama.ai",
             ),
+            ("ollama://hf.co/User/Name-GGUF:Q4_K_M", "hf.co/User/Name-GGUF", "Q4_K_M", "", "https://hf.co"),
             (&pinned, "r.io/m", &digest, "sub/", "https://r.io"),
         ] {
             let found = parse(text).unwrap().unwrap();
@@ -89,7 +89,7 @@ mod tests {
             assert_eq!(found, (bucket, Some(revision), prefix, Some(endpoint)), "{text}");
         }
         for wrong in
-            ["", "r.io/", "r.io/M", "r.io/a/../b", "r.io/m:", "r.io/m:a?b", "r.io/m@md5:1", "u:p@r.io/m"]
+            ["", "r.io/", "r.io/a b", "r.io/a/../b", "r.io/m:", "r.io/m:a?b", "r.io/m@md5:1", "u:p@r.io/m"]
         {
             assert!(parse(&format!("oci://{wrong}")).unwrap().is_err(), "{wrong}");
         }
