@@ -61,7 +61,7 @@ fn oci_documents(bytes: &[u8]) {
         _ = (manifest.in_index(), manifest.created());
         assert!(manifest.layers().unwrap_or_default().iter().all(|layer| layer.size <= Object::MAX_SIZE));
     }
-    if let Ok((_, Some(helper))) = oci::keys::parse(&text, "r.io") {
+    if let Ok(oci::keys::Entry { helper: Some(helper), .. }) = oci::keys::parse(&text, "r.io/org/m") {
         assert!(
             !helper.contains([' ', ';', '$', '/', '\n', '`']),
             "it becomes part of a command: {helper:?}"

@@ -2,9 +2,11 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, TIMEOUT, exit};
+use e2e::scratch::{run, unshare_mount_namespace};
 use oss_server::{
     ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
     Server, StorageAddress,
@@ -244,6 +246,37 @@ fn keys_come_from_dockers_file_its_helper_or_a_pull_secret() -> anyhow::Result<(
         expect_failure(&with_helper, exit::REFUSED, "docker-credential-missing has failed")?;
     }
     Ok(())
+}
+
+#[test]
+fn keys_come_from_the_first_file_with_a_login_for_the_repository() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    unshare_mount_namespace()?;
+    run(Command::new("mount").args(["-t", "tmpfs", "none", "/run"]))?;
+    let host = site.server.address();
+    let entry = |password| json!({"username": ACCESS_KEY_ID, "password": password});
+    let login = format!(
+        r#"{{"auths": {{"{host}": {}, "{host}/org": {}}}}}"#,
+        entry("HUSH"),
+        entry(ACCESS_KEY_SECRET)
+    );
+    site.write(
+        ".docker/config.json",
+        &json!({"auths": {format!("{host}/other"): entry("HUSH")}}).to_string(),
+    )?;
+    let download = anonymous(&site);
+    for (file, download) in [
+        ("run/containers/auth.json", download.clone().env("XDG_RUNTIME_DIR", site.path("run"))),
+        ("/run/containers/0/auth.json", download.clone()),
+        ("xdg/containers/auth.json", download.clone().env("XDG_CONFIG_HOME", site.path("xdg"))),
+        (".config/containers/auth.json", download.clone()),
+    ] {
+        let path = site.write(file, &login)?;
+        let log = site.expect_loaded(&download)?.log_text();
+        ensure!(log.contains(file), "{log}");
+        fs::remove_file(path)?;
+    }
+    site.expect_loaded(&download.env(".dockerconfigjson", &login)).map(drop)
 }
 
 #[test]

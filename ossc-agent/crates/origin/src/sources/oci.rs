@@ -12,11 +12,14 @@ pub(crate) mod tar;
 
 use std::path::PathBuf;
 
+use nix::unistd::getuid;
+
 use crate::config::{Config, Kind};
 use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::provider::{Provider, Reaction};
 use crate::settings::{SettingError, Settings};
+use ossc_http::origin_of;
 use ossc_http::secret::Secret;
 
 /// The text of a `config.json`, as Docker and GitLab's runners take it, and the entry of a pod's pull secret.
@@ -27,7 +30,7 @@ static PROVIDER: Provider = Provider {
         (
             "Unauthorized",
             Reaction::RenewKeys,
-            "check the name of the repository; for a private one, use `docker login` or `oras login`",
+            "check the name of the repository; for a private one, use `docker login`, `podman login` or `oras login`",
         ),
         (
             "Forbidden",
@@ -67,7 +70,7 @@ pub(crate) static OCI: Kind = Kind {
     open: registry::open,
 };
 
-/// Chooses the place of the keys, in the order of Docker, and then that of Podman (containers-auth.json(5)).
+/// Chooses the server and the place of the keys.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     config.proxy_variables = settings.proxy_variables();
@@ -78,19 +81,13 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let of_variable = KEY_VARIABLES
         .iter()
         .find_map(|name| Some(CredentialSource::Token(Secret::new(env.get_raw(name).filter(is_set)?), name)));
-    let within = |variable, name| Some(PathBuf::from(env.get(variable)?).join(name));
-    let usual = [
-        env.get("REGISTRY_AUTH_FILE").map(PathBuf::from),
-        within("DOCKER_CONFIG", "config.json")
-            .or_else(|| Some(settings.engine_home.as_ref()?.join(".docker/config.json"))),
-        within("XDG_RUNTIME_DIR", "containers/auth.json"),
-    ];
-    let found = usual.into_iter().flatten().find(|path| path.exists()).map(CredentialSource::File);
     let named = settings.named_file()?.map(CredentialSource::File);
     config.credentials = match settings.credentials {
         "anonymous" => None,
         "env" => of_variable,
-        "auto" | "file" => named.or(of_variable).or(found),
+        "auto" | "file" => {
+            named.or(of_variable).or_else(|| usual_file(config, settings).map(CredentialSource::File))
+        }
         other => {
             return Err(SettingError::invalid(
                 "credentials",
@@ -101,4 +98,24 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     }
     .unwrap_or(CredentialSource::Anonymous);
     Ok(())
+}
+
+/// The first file of Docker or Podman with a login for the repository. Else the first that exists, whose `credsStore` may have one.
+///
+/// Podman's files: containers-auth.json(5), and `pkg/docker/config` of github.com/containers/image for that in /run/containers.
+fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
+    let path_in = |variable| settings.env.get(variable).map(PathBuf::from);
+    let in_home = |folder| Some(settings.engine_home.as_ref()?.join(folder));
+    let of_podman = |folder: PathBuf| folder.join("containers/auth.json");
+    let of_user = PathBuf::from(format!("/run/containers/{}/auth.json", getuid()));
+    let files = [
+        path_in("REGISTRY_AUTH_FILE"),
+        path_in("DOCKER_CONFIG").or(in_home(".docker")).map(|folder| folder.join("config.json")),
+        Some(path_in("XDG_RUNTIME_DIR").map_or(of_user, of_podman)),
+        path_in("XDG_CONFIG_HOME").or(in_home(".config")).map(of_podman),
+    ];
+    let existing: Vec<_> = files.into_iter().flatten().filter(|path| path.exists()).collect();
+    let (_, name) = config.bucket.split_once('/')?;
+    let repository = format!("{}/{name}", origin_of(&config.endpoint)?);
+    existing.iter().find(|path| keys::has_login(path, &repository)).or(existing.first()).cloned()
 }

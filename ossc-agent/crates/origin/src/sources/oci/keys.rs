@@ -1,6 +1,8 @@
 //! Finds the keys for a registry in Docker's configuration, or asks its credential helper.
 //!
-//! Formats: docker-config-json(5), and the README of github.com/docker/docker-credential-helpers.
+//! Formats: docker-config-json(5), containers-auth.json(5), and the README of github.com/docker/docker-credential-helpers.
+
+use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,6 +21,15 @@ const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 /// The user whose password is a refresh token of OAuth 2.0.
 pub(super) const REFRESH_TOKEN: &str = "<token>";
 
+/// What a configuration has for one repository.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Entry {
+    keys: Option<Credentials>,
+    pub(crate) helper: Option<String>,
+    /// It has keys, or names the registry for its helper. A `credsStore` alone does not tell.
+    has_login: bool,
+}
+
 /// A refresh token, or credentials of the scheme `Basic`.
 fn of_user(user: &str, secret: &str) -> Credentials {
     match user {
@@ -27,20 +38,28 @@ fn of_user(user: &str, secret: &str) -> Credentials {
     }
 }
 
-/// The keys for `HOST[:PORT]`; None if there are none. Only a file can name a helper, because a pod's secret sets the variable.
+/// Whether the file has a login for the repository `HOST[:PORT]/NAME`. A pipe is left for [`find`] to read.
+pub(super) fn has_login(path: &Path, repository: &str) -> bool {
+    path.is_file()
+        && UserFile::read(path)
+            .is_ok_and(|file| parse(&file.text, repository).is_ok_and(|entry| entry.has_login))
+}
+
+/// The keys for `HOST[:PORT]/NAME`; None if there are none. Only a file can name a helper, because a pod's secret sets the variable.
 pub(super) async fn find(
     source: &CredentialSource,
-    host: &str,
+    repository: &str,
     shell: &UserShell,
 ) -> Result<Option<Credentials>, String> {
     let file = match source {
-        CredentialSource::Token(text, _) => return Ok(parse(text.expose(), host)?.0),
+        CredentialSource::Token(text, _) => return Ok(parse(text.expose(), repository)?.keys),
         CredentialSource::File(path) => UserFile::read(path).map_err(|error| error.to_string())?,
         _ => return Ok(None),
     };
-    let (stored, helper) = parse(&file.text, host)?;
+    let Entry { keys: stored, helper, .. } = parse(&file.text, repository)?;
     let Some(helper) = helper else { return Ok(stored) };
-    let server = if host_of(host) == host_of(DOCKER_HUB) { DOCKER_HUB } else { host };
+    let (host, _) = split(repository);
+    let server = if host == split(DOCKER_HUB).0 { DOCKER_HUB } else { host };
     let command = format!("printf %s '{server}' | docker-credential-{helper} get");
     let (output, status) = shell.output(&command, file.user()?).await.map_err(|error| error.to_string())?;
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
@@ -51,39 +70,62 @@ pub(super) async fn find(
     }
 }
 
-/// The keys for a host in the text of a configuration, and its helper.
-pub(crate) fn parse(text: &str, host: &str) -> Result<(Option<Credentials>, Option<String>), String> {
+/// The entry for a repository in the text of a configuration.
+pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     // Docker takes an empty file, too.
     let config = Json::parse(if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') })
         .map_err(|error| format!("it is not valid JSON: {error}"))?;
-    let of_host = |section| match config.get(section)? {
-        Json::Object(entries) => {
-            entries.iter().find(|(key, _)| host_of(key) == host_of(host)).map(|(_, value)| value)
-        }
-        _ => None,
+    let closest = |section| {
+        let Json::Object(entries) = config.get(section)? else { return None };
+        let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
+        // Of equal entries, `max_by_key` takes the last.
+        ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, value)| value)
     };
-    let helper = of_host("credHelpers")
-        .or(config.get("credsStore"))
-        .and_then(Json::as_str)
-        .filter(|name| !name.is_empty());
+    let auth = closest("auths");
+    let own_helper = closest("credHelpers");
+    let helper =
+        own_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
     if helper.is_some_and(|name| !is_host_name(name)) {
         return Err(
             "the name of a credential helper has other characters than letters, digits, '.', '_' and '-'"
                 .to_owned(),
         );
     }
-    let field = |name| of_host("auths")?.get(name)?.as_str().filter(|value| !value.is_empty());
+    let field = |name| auth?.get(name)?.as_str().filter(|value| !value.is_empty());
     let keys = (field("identitytoken").map(|token| of_user(REFRESH_TOKEN, token)))
         .or_else(|| Some(Credentials::new("Basic", field("auth")?)))
         .or_else(|| Some(of_user(field("username")?, field("password")?)));
-    Ok((keys, helper.map(str::to_owned)))
+    let has_login = keys.is_some() || helper.is_some() && auth.or(own_helper).is_some();
+    Ok(Entry { keys, helper: helper.map(str::to_owned), has_login })
 }
 
-/// The host in a key of the configuration, which may be a URL.
-fn host_of(key: &str) -> &str {
-    match key.split_once("://").map_or(key, |(_, rest)| rest).split('/').next().unwrap_or(key) {
-        "index.docker.io" | "registry-1.docker.io" => "docker.io",
-        host => host,
+/// How well a key of the configuration fits a repository; None if it is for another one.
+///
+/// The longest namespace counts, as for Podman. A `*` stands for one label of the host name, as for the kubelet (`matchImages` in
+/// kubernetes.io "Kubelet Configuration"), and counts less than the name itself.
+fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
+    let (pattern, namespace) = split(key);
+    let (host, name) = split(repository);
+    let fits = |(wanted, label): (&str, &str)| wanted == label || wanted == "*" && !label.contains(':');
+    if pattern.split('.').count() != host.split('.').count()
+        || !pattern.split('.').zip(host.split('.')).all(fits)
+    {
+        return None;
+    }
+    let is_exact = pattern == host;
+    if Path::new(name).starts_with(namespace) {
+        return Some((is_exact, namespace.len()));
+    }
+    // Older clients have stored the URL of the API.
+    (key.contains("://") || ["v1", "v2"].contains(&namespace)).then_some((is_exact, 0))
+}
+
+/// The host and the path of a repository or of a key of the configuration. Both may be URLs.
+fn split(text: &str) -> (&str, &str) {
+    let rest = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
+    match rest.split_once('/').unwrap_or((rest, "")) {
+        ("index.docker.io" | "registry-1.docker.io", path) => ("docker.io", path),
+        parts => parts,
     }
 }
 
@@ -105,10 +147,43 @@ mod tests {
             ("ghcr.io", None, "pass"),
             ("gcr.io", None, "gcloud"),
         ] {
-            assert_eq!(parse(text, host), Ok((keys, Some(helper.to_owned()))), "{host}");
+            let wanted = Entry { keys, helper: Some(helper.to_owned()), has_login: host != "r.io" };
+            assert_eq!(parse(text, &format!("{host}/org/m")), Ok(wanted), "{host}");
         }
-        assert_eq!(parse("\n", "r.io"), Ok((None, None)));
+        assert_eq!(parse("\n", "r.io"), Ok(Entry::default()));
         assert!(parse(r#"{"credsStore": "a; b"}"#, "r.io").is_err());
         assert!(!parse(r#"{"auths": {"r.io": {"auth": HUSH}}}"#, "r.io").unwrap_err().contains("HUSH"));
+    }
+
+    #[test]
+    fn the_closest_entry_counts() {
+        let keys = [
+            "*.r.io",
+            "a.r.io/org",
+            "a.r.io",
+            "a.r.io/org/m/",
+            "https://b.r.io/v2/",
+            "s.io/org",
+            "t.io/v1",
+            "u.*",
+        ];
+        let entries = keys.map(|key| format!(r#""{key}": {{"auth": "{key}"}}"#));
+        let text = format!(r#"{{"auths": {{{}}}}}"#, entries.join(","));
+        for (repository, key) in [
+            ("a.r.io/org/m", Some("a.r.io/org/m/")),
+            ("a.r.io/org/m2", Some("a.r.io/org")),
+            ("a.r.io/other/m", Some("a.r.io")),
+            ("b.r.io/org/m", Some("https://b.r.io/v2/")),
+            ("c.r.io/org/m", Some("*.r.io")),
+            ("t.io/org/m", Some("t.io/v1")),
+            ("c.r.io:5000/org/m", None),
+            ("u.io:5000/org/m", None),
+            ("d.c.r.io/org/m", None),
+            ("r.io/org/m", None),
+            ("s.io/organ/m", None),
+        ] {
+            let wanted = key.map(|key| Credentials::new("Basic", key));
+            assert_eq!(parse(&text, repository).unwrap().keys, wanted, "{repository}");
+        }
     }
 }

@@ -56,7 +56,9 @@ impl Login {
             }
             _ => return Ok(None),
         };
-        let keys = keys::find(&self.keys, &host, &self.shell).await.map_err(CredentialsError::permanent)?;
+        let repository = format!("{host}/{}", self.name);
+        let keys =
+            keys::find(&self.keys, &repository, &self.shell).await.map_err(CredentialsError::permanent)?;
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
         let is_bearer = challenge.to_ascii_lowercase().starts_with("bearer");
         let (Some(realm), true) = (parameter("realm"), is_bearer) else {
