@@ -67,6 +67,28 @@ fn each_type_of_key_file_gets_a_token() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_profile_of_the_shell_counts_only_with_an_hmac_key() -> anyhow::Result<()> {
+    let site = start(Dialect::Google, Vec::new(), Config::default())?;
+    let [(_, id), (_, secret)] = KEYS;
+    let profiles = format!(
+        "[work]\naws_access_key_id = AKIAWORK\naws_secret_access_key = HUSH\n\
+         [hmac]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n"
+    );
+    site.write(".aws/credentials", &profiles)?;
+    site.write(".aws/config", "[profile tool]\ncredential_process = false\n")?;
+    let with_key = with_key(&site, &login(&site, "authorized_user", ("token_uri", "/token")))?;
+    for (variable, profile, tokens) in
+        [("AWS_PROFILE", "work", 1), ("AWS_DEFAULT_PROFILE", "tool", 1), ("AWS_PROFILE", "hmac", 0)]
+    {
+        expect_tokens(&site, &with_key.clone().env(variable, profile), tokens)?;
+    }
+    let without_key = download(&site, "").env("AWS_PROFILE", "work");
+    expect_failure(&without_key, exit::REFUSED, "the request was anonymous")?;
+    let given = with_key.env("AWS_PROFILE", "work").option("--profile", "work");
+    expect_failure(&given, exit::REFUSED, "AWS profile work").map(drop)
+}
+
+#[test]
 fn an_external_account_of_aws_or_of_a_program_is_refused() -> anyhow::Result<()> {
     let site = start(Dialect::Google, Vec::new(), Config::default())?;
     for source in [

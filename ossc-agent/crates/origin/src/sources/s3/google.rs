@@ -64,11 +64,24 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
+/// Whether the profile is that of the shell's work with AWS, and so not for this `gs://` URL. `key_id` is that of the profile.
+pub(super) fn is_profile_for_aws(settings: &Settings<'_>, key_id: Option<&str>) -> bool {
+    let of_shell = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
+    let is_given =
+        settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != of_shell;
+    settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT)
+        && !is_given
+        && key_id.is_none_or(is_of_aws)
+}
+
+/// Whether AWS has issued the key with this id (docs.aws.amazon.com "IAM identifiers").
+fn is_of_aws(id: &str) -> bool {
+    id.starts_with("AKIA") || id.starts_with("ASIA")
+}
+
 /// None if there is no key, or if the settings ask for an HMAC key. The login of `gcloud` goes only to Google's servers.
 fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
     let (env, choice) = (settings.env, settings.credentials.to_ascii_lowercase());
-    // The ids of AWS's own keys begin so (docs.aws.amazon.com "IAM identifiers").
-    let is_of_aws = |id: &str| id.starts_with("AKIA") || id.starts_with("ASIA");
     let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_of_aws(id));
     let named = settings.given_file()?;
     let is_auto = choice == "auto" && !has_hmac_key;

@@ -53,6 +53,9 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     }
     let name = profile.name.clone();
     let section = Section { name: &name, files };
+    if google::is_profile_for_aws(settings, section.get("aws_access_key_id").as_deref()) {
+        settings.profile = None;
+    }
     if settings.profile.is_some() && !section.exists() {
         settings.warn(format!(
             "the shared files of AWS's clients have no profile '{}'",
