@@ -73,6 +73,19 @@ fn keys_and_signatures_are_taken_from_each_variable() -> anyhow::Result<()> {
     )
 }
 
+/// The test server is the proxy, and opens no tunnel.
+#[test]
+fn a_sas_goes_to_the_cloud_of_the_endpoint_suffix() -> anyhow::Result<()> {
+    let site = site()?;
+    let download = site.of("az://test-bucket@one/").env("https_proxy", site.server.endpoint()).envs([
+        ("AZURE_STORAGE_SAS_TOKEN", "sig=HUSH"),
+        ("AZURE_STORAGE_ENDPOINT_SUFFIX", "blob.cloud.test"),
+    ]);
+    let log = expect_failure(&download, exit::NETWORK, "one.blob.cloud.test")?;
+    ensure!(!log.contains("windows.net"), "{log}");
+    Ok(())
+}
+
 #[test]
 fn each_identity_gets_a_token() -> anyhow::Result<()> {
     let (pem, public_key) = rsa_key()?;

@@ -42,7 +42,7 @@ pub static AZURE: Kind = Kind {
         "AZURE_CLIENT_ID",
         "AZURE_TENANT_ID",
     ],
-    endpoint_variables: &settings::ACCOUNT,
+    endpoint_variables: &[settings::ACCOUNT[0], settings::ACCOUNT[1], settings::SUFFIX],
     // An identity has roles in many accounts. `settings` keeps the keys of one account from the others.
     has_global_keys: true,
     hub: None,

@@ -71,6 +71,23 @@ fn a_connection_string_names_endpoint_and_keys() {
 }
 
 #[test]
+fn the_suffix_names_the_cloud_unless_the_url_or_a_connection_string_does() {
+    let (china, public) = ("https://one.blob.core.chinacloudapi.cn", "https://one.blob.core.windows.net");
+    let sas = ("AZURE_STORAGE_SAS_TOKEN", "sig=a");
+    let connection = ("AZURE_STORAGE_CONNECTION_STRING", "AccountName=one;AccountKey=a2V5");
+    for (url, suffix, keys, endpoint) in [
+        ("az://models@one/", "blob.core.chinacloudapi.cn", sas, china),
+        ("az://models@one/", "core.chinacloudapi.cn/", sas, china),
+        ("az://models@one/", "dfs.core.windows.net", sas, public),
+        ("az://models@one/", "core.chinacloudapi.cn", connection, public),
+        ("https://one.blob.core.windows.net/models/", "core.chinacloudapi.cn", sas, public),
+    ] {
+        let config = configured(url, &[("AZURE_STORAGE_ENDPOINT_SUFFIX", suffix), keys]).unwrap();
+        assert_eq!(config.endpoint, endpoint, "{url} {suffix}");
+    }
+}
+
+#[test]
 fn incomplete_settings_are_errors_that_show_no_secret() {
     let account = ("AZURE_STORAGE_ACCOUNT", "one");
     for (env, words) in [

@@ -14,6 +14,8 @@ use ossc_http::secret::Secret;
 
 /// Variables with the account: that of vLLM and SGLang, and that of `az` and Triton.
 pub(super) const ACCOUNT: [&str; 2] = ["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"];
+/// Variable with the domain of another cloud than the public one.
+pub(super) const SUFFIX: &str = "AZURE_STORAGE_ENDPOINT_SUFFIX";
 /// Variables with its key: those of `az` and Triton, of object_store, and of KServe.
 const KEY: [&str; 3] = ["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY"];
 const SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
@@ -32,10 +34,13 @@ impl<'a> ConnectionString<'a> {
         self.get("AccountName").or_else(|| account_at(self.get("BlobEndpoint")?))
     }
 
-    /// The endpoint of an account; that in the public cloud if the string is empty.
-    fn endpoint(&self, account: Option<&str>) -> Option<String> {
+    /// The endpoint of an account. An empty string leaves the cloud to `of_variable`, the value of [`SUFFIX`].
+    fn endpoint(&self, account: Option<&str>, of_variable: Option<&str>) -> Option<String> {
         let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
-        let suffix = self.get("EndpointSuffix").unwrap_or("core.windows.net");
+        let suffix = if self.0.is_empty() { of_variable } else { self.get("EndpointSuffix") };
+        // run:ai's streamer wants the suffix with the name of the service, and other programs without it.
+        let suffix =
+            suffix.unwrap_or("core.windows.net").trim_start_matches("blob.").trim_start_matches("dfs.");
         self.get("BlobEndpoint")
             .map(str::to_owned)
             .or_else(|| Some(format!("{scheme}://{}.blob.{suffix}", account?)))
@@ -67,8 +72,9 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         check_bucket(&config.bucket)
             .map_err(|wanted| SettingError::invalid("storage account", "***", wanted))?;
     }
-    let endpoint =
-        Some(endpoint.clone()).filter(|text| !text.is_empty()).or_else(|| connection.endpoint(account));
+    let endpoint = Some(endpoint.clone())
+        .filter(|text| !text.is_empty())
+        .or_else(|| connection.endpoint(account, settings.first_word(SUFFIX)));
     let missing = SettingError::Missing {
         what: "storage account",
         flag: "--from az://CONTAINER@ACCOUNT/PREFIX/",
