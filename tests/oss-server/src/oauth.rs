@@ -17,12 +17,13 @@ use crate::response::Response;
 pub const OAUTH_CLIENT: &str = "test-client";
 const AZURE_RESOURCE: &str = "https://storage.azure.com";
 const AZURE_TOKEN_PATH: &str = "/test-tenant/oauth2/v2.0/token";
-/// Paths of GET requests: the machines of Google and Azure, App Service, and a provider of subject tokens.
-const PATHS: [&str; 4] = [
+/// Paths of GET requests: the machines of Google and Azure, App Service, a provider of subject tokens, and Azure Machine Learning.
+const PATHS: [&str; 5] = [
     "/computeMetadata/v1/instance/service-accounts/default/token",
     "/metadata/identity/oauth2/token",
     "/msi/token",
     "/subject",
+    "/MSI/auth",
 ];
 
 /// The services at one moment.
@@ -77,6 +78,12 @@ impl TokenService<'_> {
             Some(1) => request.header("metadata") == Some("true") && is_for_storage("2018-02-01"),
             Some(2) => {
                 request.header("x-identity-header") == Some(self.secret) && is_for_storage("2019-08-01")
+            }
+            // A workspace has several identities here, and this version spells the parameter without `_`.
+            Some(4) => {
+                request.header("secret") == Some(self.secret)
+                    && request.param("clientid") == Some(OAUTH_CLIENT)
+                    && is_for_storage("2017-09-01")
             }
             Some(_) => request.header("metadata") == Some("true"),
             None if request.path.ends_with(":generateAccessToken") => {

@@ -106,6 +106,32 @@ fn each_identity_gets_a_token() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A download from a name in Azure's domain, because only those get the identity of a machine unasked. The test server is its proxy.
+fn in_azure(site: &SmallDownload) -> AgentCommand {
+    let download = download(site).env("http_proxy", site.server.endpoint());
+    download.env("OSSC_ENDPOINT", format!("http://{AZURE_ACCOUNT}.blob.core.windows.net"))
+}
+
+#[test]
+fn azure_machine_learning_issues_the_token_of_its_identity() -> anyhow::Result<()> {
+    let site = site()?;
+    let download = in_azure(&site).env("MSI_ENDPOINT", site.server.endpoint() + "/MSI/auth");
+    expect_tokens(&site, &download.envs([("MSI_SECRET", SECRET), ("AZURE_CLIENT_ID", OAUTH_CLIENT)]), 1)?;
+    ensure!(site.server.log().count(|entry| entry.key == "/MSI/auth") == 1, "another service was asked");
+    Ok(())
+}
+
+#[test]
+fn a_machine_with_several_identities_is_told_to_name_one() -> anyhow::Result<()> {
+    let site = site()?;
+    let text =
+        r#"{"error": "invalid_request", "error_description": "There are several identities"}"#.to_owned();
+    site.server.faults().add(Rule::new(Fault::Document { status: 400, text }).operation(Operation::Sts));
+    let log = expect_failure(&in_azure(&site), exit::REFUSED, "There are several identities")?;
+    ensure!(log.contains("set AZURE_CLIENT_ID"), "{log}");
+    Ok(())
+}
+
 #[test]
 fn a_token_that_the_store_refuses_is_renewed() -> anyhow::Result<()> {
     let site = site()?;
@@ -114,12 +140,10 @@ fn a_token_that_the_store_refuses_is_renewed() -> anyhow::Result<()> {
     expect_tokens(&site, &principal(&site).env("AZURE_CLIENT_SECRET", SECRET), 2)
 }
 
-/// The test server is the proxy for a name in Azure's domain, because only those get the identity of a machine unasked.
 #[test]
 fn a_machine_without_an_identity_uses_the_login_of_az() -> anyhow::Result<()> {
     let site = site()?;
-    let download = download(&site).env("http_proxy", site.server.endpoint());
-    let download = download.env("OSSC_ENDPOINT", format!("http://{AZURE_ACCOUNT}.blob.core.windows.net"));
+    let download = in_azure(&site);
     expect_tokens(&site, &download, 1)?;
     let no_identity = Fault::Document { status: 400, text: r#"{"error": "invalid_request"}"#.to_owned() };
     site.server.faults().add(Rule::new(no_identity).operation(Operation::Sts));

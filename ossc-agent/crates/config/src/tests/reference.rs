@@ -30,7 +30,7 @@ const READERS: [&str; 12] = [
     include_str!("../peers.rs"),
 ];
 /// Beginnings of the variables that these files read.
-const PREFIXES: &str = "OSS_ OSSC_ ALIBABA_ AWS_ AZURE_ CLOUDSDK_ DOCKER_ GCE_ GOOGLE_ IDENTITY_ REGISTRY_ XDG_CONFIG XDG_RUNTIME HTTP_SOURCE MODEL_";
+const PREFIXES: &str = "OSS_ OSSC_ ALIBABA_ AWS_ AZURE_ CLOUDSDK_ DOCKER_ GCE_ GOOGLE_ IDENTITY_ MSI_ REGISTRY_ XDG_CONFIG XDG_RUNTIME HTTP_SOURCE MODEL_";
 /// Variables of the shell, and of the OSS Connector, which only cause warnings.
 const NOT_SETTINGS: [&str; 3] = ["HOME", "LD_PRELOAD", "ENABLE_CONNECTOR"];
 

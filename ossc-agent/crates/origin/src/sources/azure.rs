@@ -29,6 +29,7 @@ pub static AZURE: Kind = Kind {
         c"AZURE_STORAGE_CONNECTION_STRING",
         c"AZURE_CLIENT_SECRET",
         c"IDENTITY_HEADER",
+        c"MSI_SECRET",
         // Has the URLs with a SAS that were on the command line.
         c"OSSC_SIGNED_URLS",
     ],

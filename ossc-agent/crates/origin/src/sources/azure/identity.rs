@@ -18,7 +18,7 @@ use crate::credentials::token_client::{TokenClient, parse_token};
 use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
 use crate::error::CredentialsError;
-use crate::settings::{SettingError, Settings, has_firmware_entry};
+use crate::settings::{SettingError, Settings, Variables, has_firmware_entry};
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
@@ -43,13 +43,21 @@ struct Principal {
     proof: Secret,
 }
 
+/// The service that issues the tokens of managed identities.
+#[derive(Debug)]
+struct IdentityService {
+    /// With its query.
+    url: String,
+    /// Name and value of the header that it asks for.
+    header: (&'static str, Secret),
+    /// `AZURE_CLIENT_ID` names the identity.
+    has_client_id: bool,
+}
+
 /// The managed identity of the machine, or without one the login of `az`.
 #[derive(Debug)]
 struct Machine {
-    /// Address of the service for managed identities, with its query.
-    url: Option<String>,
-    /// The secret that App Service and Container Apps ask for.
-    secret: Option<Secret>,
+    service: Option<IdentityService>,
     /// The user who has logged in.
     login: Option<Uid>,
     shell: UserShell,
@@ -71,37 +79,45 @@ pub(super) fn principal(
     }))
 }
 
-/// The identity that the machine or its user has, if any. `is_named`: a setting says that the machine is in Azure.
+/// The service of App Service and Container Apps, of Azure Machine Learning, or of a virtual machine. `is_named`: a setting says that
+/// the machine is in Azure.
+fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityService> {
+    let pair = |url, secret| env.get(url).zip(env.get(secret));
+    let (url, version, header, secret, id_parameter) =
+        if let Some((url, secret)) = pair("IDENTITY_ENDPOINT", "IDENTITY_HEADER") {
+            (url.to_owned(), "2019-08-01", "x-identity-header", secret, "client_id")
+        } else if let Some((url, secret)) = pair("MSI_ENDPOINT", "MSI_SECRET") {
+            (url.to_owned(), "2017-09-01", "secret", secret, "clientid")
+        } else {
+            let is_in_azure = is_named || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
+            let host = env.get(METADATA_HOST).or(is_in_azure.then_some("http://169.254.169.254"))?;
+            let url = format!("{}/metadata/identity/oauth2/token", host.trim_end_matches('/'));
+            (url, "2018-02-01", "metadata", "true", "client_id")
+        };
+    let client = env.get(CLIENT_ID).map(|id| format!("&{id_parameter}={}", uri::component(id)));
+    Some(IdentityService {
+        has_client_id: client.is_some(),
+        url: format!("{url}?api-version={version}&resource={RESOURCE}{}", client.unwrap_or_default()),
+        header: (header, Secret::new(secret)),
+    })
+}
+
+/// The identity that the machine or its user has, if any. `is_named`: a setting asks for the managed identity.
 pub(super) fn of_machine(settings: &Settings<'_>, is_named: bool) -> CredentialSource {
     let env = settings.env;
-    let (of_app, secret) = env.get("IDENTITY_ENDPOINT").zip(env.get("IDENTITY_HEADER")).unzip();
-    let is_in_azure = is_named || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
-    let host = env.get(METADATA_HOST).or(is_in_azure.then_some("http://169.254.169.254"));
-    let of_host = host.map(|host| {
-        format!("{}/metadata/identity/oauth2/token?api-version=2018-02-01", host.trim_end_matches('/'))
-    });
-    let url = of_app.map(|url| format!("{url}?api-version=2019-08-01")).or(of_host);
-    let client =
-        env.get(CLIENT_ID).map(|id| format!("&client_id={}", uri::component(id))).unwrap_or_default();
-    let url = url.map(|url| format!("{url}&resource={RESOURCE}{client}"));
+    let service = identity_service(env, is_named);
     let folder = env
         .get("AZURE_CONFIG_DIR")
         .map(PathBuf::from)
         .or(settings.home.as_ref().map(|home| home.join(".azure")));
     let profile = folder.and_then(|folder| UserFile::read(&folder.join("azureProfile.json")).ok());
     // `az logout` leaves the file with an empty list of subscriptions.
-    match (
-        url,
-        profile.filter(|file| !is_named && file.text.contains("tenantId")).and_then(|file| file.user().ok()),
-    ) {
-        (None, None) => CredentialSource::Anonymous,
-        (url, login) => CredentialSource::provider(Machine {
-            url,
-            secret: secret.map(Secret::new),
-            login,
-            shell: UserShell::default(),
-        }),
+    let login =
+        profile.filter(|file| !is_named && file.text.contains("tenantId")).and_then(|file| file.user().ok());
+    if service.is_none() && login.is_none() {
+        return CredentialSource::Anonymous;
     }
+    CredentialSource::provider(Machine { service, login, shell: UserShell::default() })
 }
 
 #[async_trait]
@@ -138,20 +154,21 @@ impl CredentialProvider for Principal {
 impl CredentialProvider for Machine {
     fn name(&self) -> String {
         let names =
-            [self.url.as_ref().map(|_| "the managed identity"), self.login.map(|_| "the login of `az`")];
+            [self.service.as_ref().map(|_| "the managed identity"), self.login.map(|_| "the login of `az`")];
         names.into_iter().flatten().collect::<Vec<_>>().join(" or ")
     }
 
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
-        if let Some(url) = &self.url {
-            let header = self
-                .secret
-                .as_ref()
-                .map_or(("metadata", "true"), |secret| ("x-identity-header", secret.expose()));
-            let response = client.local().get(url, &[header]).await?;
-            // Status 400 says that the machine has no such identity, which is an error only if one was named.
-            if response.status != 400 || url.contains("client_id=") {
-                return client.token(&response).map(Some);
+        if let Some(IdentityService { url, header: (name, value), has_client_id }) = &self.service {
+            let response = client.local().get(url, &[(name, value.expose())]).await?;
+            match client.token(&response) {
+                // The machine has no identity, or several. It can still read public containers.
+                Err(error) if response.status == 400 && !has_client_id => tracing::warn!(
+                    event = "managed_identity_unavailable",
+                    error = error.reason,
+                    "no managed identity is used; if this machine has several, set AZURE_CLIENT_ID to one of them"
+                ),
+                token => return token.map(Some),
             }
         }
         let Some(user) = self.login else { return Ok(None) };
