@@ -133,6 +133,35 @@ fn a_machine_with_several_identities_is_told_to_name_one() -> anyhow::Result<()>
 }
 
 #[test]
+fn a_variable_limits_the_identities() -> anyhow::Result<()> {
+    let site = site()?;
+    site.write(".azure/azureProfile.json", r#"{"subscriptions": [{"tenantId": "test-tenant"}]}"#)?;
+    site.server.keys().add_temporary("HUSH", "", "", None);
+    let az = program(&site, "az", r#"echo '{"accessToken": "HUSH"}'"#)?;
+    let download =
+        in_azure(&site).env("PATH", az).env("AZURE_FEDERATED_TOKEN_FILE", site.write("token", SECRET)?);
+    let principal = [
+        ("AZURE_TENANT_ID", "test-tenant"),
+        ("AZURE_CLIENT_ID", OAUTH_CLIENT),
+        ("AZURE_CLIENT_SECRET", SECRET),
+    ];
+    let limited = |value| download.clone().envs(principal).env("AZURE_TOKEN_CREDENTIALS", value);
+    for (value, source) in [
+        ("prod", "AZURE_CLIENT_ID and AZURE_CLIENT_SECRET"),
+        ("EnvironmentCredential", "AZURE_CLIENT_ID and AZURE_CLIENT_SECRET"),
+        ("WorkloadIdentityCredential", "AZURE_CLIENT_ID and AZURE_FEDERATED_TOKEN_FILE"),
+        ("managedidentitycredential", "the managed identity"),
+        ("AzureCliCredential", "the login of `az`"),
+        ("dev", "the login of `az`"),
+    ] {
+        let log = site.expect_loaded(&limited(value))?.log_text();
+        ensure!(log.contains(&format!(r#""source":"{source}""#)), "{value}: {log}");
+    }
+    expect_failure(&limited("AzurePowerShellCredential"), exit::REFUSED, "names none that is supported")
+        .map(drop)
+}
+
+#[test]
 fn a_token_that_the_store_refuses_is_renewed() -> anyhow::Result<()> {
     let site = site()?;
     let refusal = Fault::Error { status: 401, code: "InvalidAuthenticationInfo".to_owned() };

@@ -33,6 +33,47 @@ pub(super) const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
 const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
 /// The firmware of each virtual machine of Azure has this tag (cloud-init, `DataSourceAzure.py`).
 const ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
+/// Variable that limits the identities to one kind or one group.
+const SELECTION: &str = "AZURE_TOKEN_CREDENTIALS";
+
+/// The kinds of identities that may be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    All,
+    /// All but the login of `az`.
+    Production,
+    /// A secret or a certificate.
+    Principal,
+    Workload,
+    Managed,
+    Login,
+    /// Only one that this program does not have.
+    Unsupported,
+}
+
+impl Selection {
+    pub(super) fn of(settings: &mut Settings<'_>) -> Self {
+        match settings.first_word(SELECTION).map(str::to_ascii_lowercase).as_deref() {
+            None => Self::All,
+            Some("prod") => Self::Production,
+            Some("environmentcredential") => Self::Principal,
+            Some("workloadidentitycredential") => Self::Workload,
+            Some("managedidentitycredential") => Self::Managed,
+            Some("dev" | "azureclicredential") => Self::Login,
+            Some(_) => {
+                settings.warn(format!(
+                    "no identity of Azure is used, because {SELECTION} names none that is supported: write prod, dev, \
+                     EnvironmentCredential, WorkloadIdentityCredential, ManagedIdentityCredential or AzureCliCredential"
+                ));
+                Self::Unsupported
+            }
+        }
+    }
+
+    pub(super) fn allows(self, kind: Self) -> bool {
+        self == kind || self == Self::All || self == Self::Production && kind != Self::Login
+    }
+}
 
 #[derive(Debug)]
 struct Principal {
@@ -102,18 +143,20 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
     })
 }
 
-/// The identity that the machine or its user has, if any. `is_named`: a setting asks for the managed identity.
-pub(super) fn of_machine(settings: &Settings<'_>, is_named: bool) -> CredentialSource {
+/// The identity that the machine or its user has, if any.
+pub(super) fn of_machine(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
     let env = settings.env;
-    let service = identity_service(env, is_named);
+    let is_named = selection == Selection::Managed;
+    let service = if selection.allows(Selection::Managed) { identity_service(env, is_named) } else { None };
     let folder = env
         .get("AZURE_CONFIG_DIR")
         .map(PathBuf::from)
         .or(settings.home.as_ref().map(|home| home.join(".azure")));
     let profile = folder.and_then(|folder| UserFile::read(&folder.join("azureProfile.json")).ok());
     // `az logout` leaves the file with an empty list of subscriptions.
-    let login =
-        profile.filter(|file| !is_named && file.text.contains("tenantId")).and_then(|file| file.user().ok());
+    let login = profile
+        .filter(|file| selection.allows(Selection::Login) && file.text.contains("tenantId"))
+        .and_then(|file| file.user().ok());
     if service.is_none() && login.is_none() {
         return CredentialSource::Anonymous;
     }

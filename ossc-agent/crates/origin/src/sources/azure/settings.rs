@@ -3,7 +3,7 @@
 //! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the SDKs'
 //! `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
 
-use super::identity::{CERTIFICATE, SECRET, TOKEN_FILE, of_machine, principal};
+use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, of_machine, principal};
 use super::url::{account_at, check_bucket, is_of_azure, is_sas};
 use crate::config::Config;
 use crate::credentials::Credentials;
@@ -95,16 +95,25 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     } else {
         None
     };
-    let proof = [SECRET, CERTIFICATE, TOKEN_FILE].into_iter().find(|name| settings.env.get(name).is_some());
+    let selection = if choice == "auto" { Selection::of(settings) } else { Selection::All };
+    let proof = [
+        (SECRET, Selection::Principal),
+        (CERTIFICATE, Selection::Principal),
+        (TOKEN_FILE, Selection::Workload),
+    ]
+    .into_iter()
+    .find(|(name, kind)| selection.allows(*kind) && settings.env.get(name).is_some());
     config.credentials = match (&*choice, keys, proof) {
         (_, Some(keys), _) => keys,
         // The secret of a pod sets the variables of `env`, so they must not lead to a file.
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
-        ("instance", ..) => of_machine(settings, true),
+        ("instance", ..) => of_machine(settings, Selection::Managed),
         // A token opens all accounts of its identity, so a URL cannot send it to another server.
-        ("auto", _, Some(proof)) if is_azure || !settings.has_endpoint_in_url => principal(settings, proof)?,
-        ("auto", ..) if is_azure => of_machine(settings, false),
+        ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
+            principal(settings, proof)?
+        }
+        ("auto", ..) if is_azure => of_machine(settings, selection),
         ("auto" | "anonymous", ..) => CredentialSource::Anonymous,
         _ => {
             return Err(SettingError::invalid(
