@@ -324,7 +324,7 @@ impl<'a> Start<'a> {
         } else if has_draft_url && format.is_none_or(|format| format == "auto") {
             // The draft model gets the loader of the main one.
             return Err(format!(
-                "beside a folder, {program} reads no draft model from a URL; with --load-format runai_streamer it does"
+                "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
         }
         self.other_place().map_or(Ok(()), Err)?;
