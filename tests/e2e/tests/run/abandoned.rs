@@ -55,9 +55,8 @@ fn root_without_a_gate_hides_the_files_of_an_abandoned_load() -> anyhow::Result<
     refused.expect_status(exit::LOCAL)?;
     ensure!(refused.output.is_empty(), "the program has started on files that cannot be hidden");
     let start = machine.run_as_root().wrapped_by(WITHOUT_CAPABILITIES).arg("--offline");
-    let ended = start.command(["sh", "-c", r#"ls "$MODEL_DIR""#]).run()?;
-    ended.expect_status(exit::OK)?;
-    ensure!(!ended.output.contains(".bin"), "{}", ended.output);
+    start.command(READ_BUCKET).run()?.expect_status(exit::LOCAL)?;
+    ensure!(machine.site.targets().iter().all(|it| !it.path().exists()), "an incomplete file is visible");
     Ok(())
 }
 
