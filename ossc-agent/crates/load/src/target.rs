@@ -1,6 +1,6 @@
 //! Interprets the target of `download`: a directory, a file name, or none.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::Destination;
 use ossc_base::Object;
@@ -27,7 +27,8 @@ pub(super) fn resolve(config: &Config, kind: Target, objects: &mut [Object]) -> 
         _ => None,
     };
     if kind == Target::Unnamed && !source.is_hub() {
-        return Destination::Directory(default_dir(&source.bucket, &source.prefix, single.is_some()));
+        let folder = default_dir(&source.bucket, &source.prefix, source.revision.as_deref());
+        return Destination::Directory(if single.is_some() { ".".into() } else { folder.into() });
     }
     if let Some(object) = single.filter(|_| kind == Target::Path)
         && let Some(name) = file_name(target, &object.name)
@@ -47,14 +48,14 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     target.file_name()?.to_str().filter(|_| is_file)
 }
 
-/// The directory of a download that names none, as `git clone` and `wget` choose it.
-fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
+/// The directory of a download that names none, as `git clone` chooses it. Each tag or digest of a registry has its own.
+fn default_dir(bucket: &str, prefix: &str, revision: Option<&str>) -> String {
     // Without a name, if the path ends in `..`.
-    let name = Path::new(prefix).file_name().filter(|_| !is_object);
-    name.map_or_else(
-        || if is_object { "." } else { bucket.rsplit('/').next().unwrap_or(bucket) }.into(),
-        PathBuf::from,
-    )
+    let name = Path::new(prefix).file_name().or(Path::new(bucket).file_name()).unwrap_or_default().display();
+    match revision {
+        None | Some("latest") => name.to_string(),
+        Some(revision) => format!("{name}-{}", revision.replace(':', "-")),
+    }
 }
 
 #[cfg(test)]
@@ -63,18 +64,16 @@ mod tests {
 
     #[test]
     fn the_default_directory_has_the_name_of_the_model() {
-        for (prefix, is_object, expected) in [
-            ("m/qwen/", false, "qwen"),
-            ("m/qwen", false, "qwen"),
-            ("m/qwen/a.bin", true, "."),
-            ("", false, "bucket"),
-            ("m/..", false, "bucket"),
+        for (prefix, revision, expected) in [
+            ("m/qwen/", None, "qwen"),
+            ("m/qwen", None, "qwen"),
+            ("", None, "bucket"),
+            ("m/..", None, "bucket"),
+            ("", Some("latest"), "bucket"),
+            ("", Some("0.5b"), "bucket-0.5b"),
+            ("m/", Some("sha256:12"), "m-sha256-12"),
         ] {
-            assert_eq!(
-                default_dir("registry.example/bucket", prefix, is_object),
-                Path::new(expected),
-                "{prefix}"
-            );
+            assert_eq!(default_dir("registry.example/bucket", prefix, revision), expected, "{prefix}");
         }
     }
 }
