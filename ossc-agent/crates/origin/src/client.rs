@@ -90,27 +90,40 @@ impl Client {
         self.read_start(object, object.size).await
     }
 
-    async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>> {
-        let (mut connection, mut retry) = (self.connection(None), RetryState::default());
+    /// The first bytes of a listed object, at most `length`, with the retries of a listing.
+    pub async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        while (bytes.len() as u64) < length {
+        self.read_pieces(object, length.min(object.size), |piece| bytes.extend_from_slice(piece)).await?;
+        Ok(bytes)
+    }
+
+    /// Passes the first `length` bytes of a listed object to `consume`, in order, with the retries of a listing.
+    pub async fn read_pieces(
+        &self,
+        object: &Object,
+        length: u64,
+        mut consume: impl FnMut(&[u8]),
+    ) -> Result<()> {
+        let (mut connection, mut retry) = (self.connection(None), RetryState::default());
+        let mut received = 0;
+        while received < length {
             let rest = async {
-                let mut body = connection.get(object, ByteRange::new(0, length)).await?;
+                let mut body = connection.get(object, ByteRange::new(received, length)).await?;
                 while let Some(piece) = body.next(READ_BYTES).await? {
-                    bytes.extend_from_slice(piece);
+                    received += piece.len() as u64;
+                    consume(piece);
                 }
                 Ok(())
             };
             let Err(error) = rest.await else { break };
-            bytes.clear();
             tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
         }
-        Ok(bytes)
+        Ok(())
     }
 
     /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
     pub async fn check_readable(&self, object: &Object) -> Result<()> {
-        self.read_start(object, object.size.min(1)).await.map(drop)
+        self.read_start(object, 1).await.map(drop)
     }
 
     /// Whether the object is a file of a directory that its owner may execute, as a listing of this client has seen it.

@@ -1,17 +1,19 @@
 //! Gets the checksums of objects whose files exist already.
 //!
-//! With them, `ModelFiles` can take a matching file over. A bucket names the checksum in its answer to HEAD.
+//! With them, `ModelFiles` can take a matching file over. A bucket names the checksum in its answer to HEAD. If the source has
+//! none, and another tool has made the file, the checksum is computed from the bytes of the source.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::path::Path;
 
-use tokio::task::JoinSet;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::error::Result;
 use ossc_base::Object;
+use ossc_sys::crc64::Crc64;
 
-/// Most concurrent requests for checksums.
-const MAX_PARALLEL: usize = 32;
+/// Most concurrent requests before a load.
+pub(crate) const MAX_PARALLEL_REQUESTS: usize = 32;
 
 /// Adds the checksums of the objects whose file exists already. An object that has changed since the listing gets none.
 pub async fn add_checksums(
@@ -19,19 +21,39 @@ pub async fn add_checksums(
     model_dir: &Path,
     objects: &mut [Object],
 ) -> Result<()> {
-    let indices = ossc_modeldir::objects_needing_checksum(model_dir, objects)?;
-    if !indices.is_empty() {
-        tracing::info!(
-            event = "checksums_requested",
-            files = indices.len(),
-            "files exist already; asking the source for their checksums"
-        );
+    let indices: HashSet<_> =
+        ossc_modeldir::objects_needing_checksum(model_dir, objects)?.into_iter().collect();
+    if indices.is_empty() {
+        return Ok(());
     }
-    let current = head_objects(client, indices.iter().map(|index| &objects[*index])).await?;
-    for (index, current) in indices.into_iter().zip(current) {
-        objects[index].digest = current.digest.filter(|_| current.etag == objects[index].etag);
-    }
-    Ok(())
+    tracing::info!(
+        event = "checksums_requested",
+        files = indices.len(),
+        "files exist already; asking the source for their checksums, or for their bytes if it has none"
+    );
+    let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+    let recorded: HashSet<_> = recorded.iter().map(|object| &object.name).collect();
+    let add = async |object: &mut Object| {
+        let current = client.head(object).await?;
+        if current.etag != object.etag {
+            return Ok(());
+        }
+        object.digest = current.digest;
+        // A file of an earlier load is replaced if nothing identifies it, which costs no more than this comparison.
+        let is_foreign = !recorded.contains(&object.name) && model_dir.join(&object.name).exists();
+        if object.digest.is_none() && is_foreign {
+            let mut crc64 = Crc64::new(object.polynomial);
+            client.read_pieces(object, object.size, |piece| crc64.update(piece)).await?;
+            object.digest = Some(object.digest_of(crc64.value()));
+        }
+        Ok(())
+    };
+    let needing = objects.iter_mut().enumerate().filter(|(index, _)| indices.contains(index));
+    stream::iter(needing)
+        .map(|(_, object)| add(object))
+        .buffer_unordered(MAX_PARALLEL_REQUESTS)
+        .try_collect()
+        .await
 }
 
 /// These objects as the store describes them, in the same order.
@@ -39,15 +61,6 @@ pub async fn head_objects(
     client: &ossc_origin::Client,
     objects: impl Iterator<Item = &Object>,
 ) -> Result<Vec<Object>> {
-    let (mut objects, mut requests, mut responses) = (objects.enumerate(), JoinSet::new(), BTreeMap::new());
-    loop {
-        for (index, object) in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
-            let (client, object) = (client.clone(), object.clone());
-            requests.spawn(async move { client.head(&object).await.map(|current| (index, current)) });
-        }
-        let Some(response) = requests.join_next().await else { return Ok(responses.into_values().collect()) };
-        let (index, current) =
-            response.map_err(ossc_sys::Error::context("get the checksum of an object"))??;
-        responses.insert(index, current);
-    }
+    let requests = stream::iter(objects).map(|object| client.head(object));
+    Ok(requests.buffered(MAX_PARALLEL_REQUESTS).try_collect().await?)
 }
