@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use ossc_base::{ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::{CopyError, File, FinalizeOutcome, ModelFiles};
+use ossc_modeldir::{CopyError, File, FinalizeOutcome, Location, ModelFiles, StartOptions};
 use ossc_sys::file::{AlignedBuffer, FileSystem};
 use ossc_sys::privileges;
 
@@ -56,8 +56,9 @@ impl DiskCopy {
         }
         let state = Arc::new(CopyState::default());
         let (thread_state, model, filled) = (Arc::clone(&state), Arc::clone(model), fetcher.clone());
+        let locations = ossc_load::listing::locations(config);
         let copy = move || {
-            if let Err(error) = run_copy(&thread_state, &directory, &model, &filled) {
+            if let Err(error) = run_copy(&thread_state, &directory, locations, &model, &filled) {
                 filled.resume();
                 tracing::error!(
                     event = "disk_copy_failed",
@@ -115,10 +116,11 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 fn run_copy(
     state: &CopyState,
     directory: &Path,
+    locations: Vec<Location>,
     model: &ModelFiles,
     fetcher: &Fetcher,
 ) -> Result<(), BoxError> {
-    let copy = open_copy(directory, model)?;
+    let copy = open_copy(directory, locations, model)?;
     privileges::retain_capabilities(privileges::AGENT);
     let copied: u64 = copy.files().iter().map(|file| file.ready().bytes()).sum();
     if copied > 0 && model.files().iter().any(|file| !file.is_complete()) {
@@ -168,7 +170,7 @@ fn run_copy(
 }
 
 /// Creates the copy, or opens the existing one.
-fn open_copy(directory: &Path, model: &ModelFiles) -> Result<ModelFiles, BoxError> {
+fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> Result<ModelFiles, BoxError> {
     let objects: Vec<_> = model.files().iter().map(|file| file.object().clone()).collect();
     let block_size = model.files().first().map(|file| file.layout().block_size());
     ossc_sys::file::create_public_dirs(directory, |_| ())?;
@@ -178,7 +180,7 @@ fn open_copy(directory: &Path, model: &ModelFiles) -> Result<ModelFiles, BoxErro
         return Err(why.into());
     }
     let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
-    Ok(ModelFiles::open(&config, objects)?)
+    Ok(ModelFiles::open_with(&config, objects, StartOptions { locations, ..StartOptions::default() })?)
 }
 
 /// Writes the blocks that the copy lacks. Returns the number of bytes written.

@@ -266,7 +266,9 @@ async fn unverified_if_complete(
     else {
         return Ok(None);
     };
-    if loaded.iter().any(is_gone) || other_users::has_own_leftovers(model_dir) {
+    // Equal files of another URL need ready files that name this one.
+    let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
+    if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
     let recorded = unverified_if_recorded(config, model_dir, listing);

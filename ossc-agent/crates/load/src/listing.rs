@@ -4,6 +4,7 @@
 
 mod checksums;
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -70,11 +71,20 @@ pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Opti
     Ok(complete_listing(config, destination)?.filter(|listing| listing.hub.is_some()))
 }
 
-/// The model of an earlier load, if it is complete.
+/// The model of an earlier load of the same URL, if it is complete.
 pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>> {
     let Ok(listing) = recorded_listing(config, destination) else { return Ok(None) };
     if listing.objects.is_empty() {
         return Ok(Some(listing));
+    }
+    if destination.cache().is_none() {
+        // An unfinished update has recorded files of this URL, while programs still find the version of another one.
+        let loaded =
+            ossc_modeldir::loaded_files(destination.model_dir(), &locations(config), &listing.objects);
+        let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
+        if sources.len() < config.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
+            return Ok(None);
+        }
     }
     let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
     Ok(is_copied(config, destination, missing)?.then_some(listing))
@@ -103,11 +113,18 @@ pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Li
     }
 }
 
-/// The objects that an earlier load has recorded, in the model directory or else in its copy on a disk.
-pub fn recorded_objects(config: &Config, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
+/// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
+pub(super) fn recorded_objects(
+    config: &Config,
+    model_dir: &Path,
+    copy_dir: Option<&Path>,
+) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
-        let mut objects = ossc_modeldir::recorded_objects(directory)?;
-        // The directory may contain another model, too.
+        let mut objects = match config.hub_cache {
+            // All revisions of a repository share its files, and the cache tells which ones a revision has.
+            Some(_) => ossc_modeldir::recorded_objects(directory)?,
+            None => ossc_modeldir::objects_loaded_from(directory, &locations(config))?,
+        };
         objects.retain(|object| object.key.starts_with(config.key_prefix()));
         if !objects.is_empty() {
             return Ok(objects);
@@ -226,8 +243,14 @@ pub fn connect(config: &Config, observers: Observers) -> Result<Client> {
 }
 
 /// The places of all sources of the model.
-pub(super) fn locations(config: &Config) -> Vec<Location> {
-    let of =
-        |source: &ossc_origin::Config| Location { bucket: source.bucket_id(), prefix: source.prefix.clone() };
+#[must_use]
+pub fn locations(config: &Config) -> Vec<Location> {
+    let of = |source: &ossc_origin::Config| Location {
+        bucket: source.bucket_id(),
+        prefix: source.prefix.clone(),
+        url: source.url().trim_end_matches('/').to_owned(),
+        // `--offline` also opens what a release has loaded that records no URL.
+        needs_url: source.revision.is_some() && !config.offline,
+    };
     config.sources.iter().map(of).collect()
 }

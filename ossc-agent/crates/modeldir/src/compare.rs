@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use super::error::Result;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
-use super::ready_file::{Completion, Identity, ReadyRecord, combine_crcs};
+use super::ready_file::{Completion, Identity, LoadedFrom, ReadyRecord, combine_crcs};
 use super::recover::{InheritedFds, UnprovenFile, Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
 use super::state_dir::{self, StateDir};
@@ -207,7 +207,7 @@ impl FileChecksums {
         let completion = Completion { modified: stat.modified.into(), verified, durable: false };
         ReadyRecord {
             object,
-            bucket: None,
+            loaded_from: LoadedFrom::default(),
             name: name.clone(),
             layout: self.layout,
             cache_epoch: cache_epoch.to_owned(),

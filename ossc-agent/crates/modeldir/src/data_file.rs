@@ -28,7 +28,7 @@ use self::verification::{PendingComparison, Verification};
 use self::write::WriteClock;
 use super::error::{Context, Result};
 use super::object_path::ObjectPath;
-use super::ready_file::Completion;
+use super::ready_file::{Completion, LoadedFrom};
 use super::ready_map::ReadyMap;
 use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Object, lock};
@@ -63,7 +63,7 @@ pub enum ExternalChange {
 pub struct File {
     id: FileId,
     object: Object,
-    pub(super) bucket: Option<String>,
+    pub(super) loaded_from: LoadedFrom,
     pub(super) name: ObjectPath,
     path: PathBuf,
     layout: Layout,
@@ -104,7 +104,7 @@ struct DiskState {
 pub(super) struct Parts {
     pub(super) id: FileId,
     pub(super) object: Object,
-    pub(super) bucket: Option<String>,
+    pub(super) loaded_from: LoadedFrom,
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
     pub(super) descriptor: Descriptor,
@@ -120,14 +120,23 @@ impl File {
     /// A file without ready blocks.
     pub(super) fn new(parts: Parts) -> Self {
         let Parts {
-            id, object, bucket, name, layout, descriptor, is_unchangeable, stat, directories, ..
+            id,
+            object,
+            loaded_from,
+            name,
+            layout,
+            descriptor,
+            is_unchangeable,
+            stat,
+            directories,
+            ..
         } = parts;
         let file = Self {
             id,
             path: directories.model.path_of(&name),
             verification: Verification::default(),
             object,
-            bucket,
+            loaded_from,
             name,
             layout,
             descriptor,

@@ -6,8 +6,6 @@
 //! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for `model.safetensors`. Of two
 //! such forms in one folder, transformers reads the single file and vLLM the shards of the index.
 
-use std::collections::{BTreeSet, HashMap};
-
 /// Names with which transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` begin.
 const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
 
@@ -35,7 +33,7 @@ impl FileRole {
 }
 
 /// Extensions of files with weights.
-const WEIGHTS: [&str; 12] = [
+const WEIGHTS: [&str; 16] = [
     "safetensors",
     "gguf",
     "onnx",
@@ -48,6 +46,10 @@ const WEIGHTS: [&str; 12] = [
     "h5",
     "msgpack",
     "npz",
+    "pb",
+    "pdparams",
+    "tflite",
+    "engine",
 ];
 /// Parts of the names under which trainers save their own state beside the weights.
 const TRAINING_STATE: [&str; 3] = ["optimizer", "rng_state", "training_args"];
@@ -76,7 +78,13 @@ pub fn is_weights(name: &str, size: u64) -> bool {
 /// The name of the unsharded file that a shard or an index stands for. Any other name stands for itself.
 #[must_use]
 pub fn unsharded_name(name: &str) -> String {
-    form_of(name).0
+    match (name.strip_suffix(".index.json"), series_of(name)) {
+        (None, Some(((stem, rest), _))) => {
+            let extension = rest.trim_start_matches(|letter: char| letter.is_ascii_digit());
+            format!("{}{extension}", stem.trim_end_matches('-'))
+        }
+        (single, _) => single.unwrap_or(name).to_owned(),
+    }
 }
 
 /// What the names of all shards have in common, and their number, for a name such as `model-00001-of-00003.safetensors`.
@@ -88,81 +96,14 @@ pub fn series_of(name: &str) -> Option<((&str, &str), usize)> {
     Some(((stem, rest), count))
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Form {
-    Single,
-    Index,
-    /// One of this number.
-    Shard(usize),
-}
-
-/// The name of the unsharded file that a name stands for.
-fn form_of(name: &str) -> (String, Form) {
-    match (name.strip_suffix(".index.json"), series_of(name)) {
-        (Some(single), _) => (single.to_owned(), Form::Index),
-        (None, Some(((stem, rest), count))) => {
-            let extension = rest.trim_start_matches(|letter: char| letter.is_ascii_digit());
-            (format!("{}{extension}", stem.trim_end_matches('-')), Form::Shard(count))
-        }
-        (None, None) => (name.to_owned(), Form::Single),
-    }
-}
-
-/// The forms in which a listing has its files.
-#[derive(Debug, Default)]
-pub(super) struct Shardings(HashMap<String, BTreeSet<Form>>);
-
-impl Shardings {
-    /// Those of these names.
-    pub(super) fn of<'a>(names: impl Iterator<Item = &'a str>) -> Self {
-        let mut forms = HashMap::<_, BTreeSet<_>>::new();
-        for (single, form) in names.map(form_of) {
-            forms.entry(single).or_default().insert(form);
-        }
-        Self(forms)
-    }
-
-    /// Whether the listing has this file in any form.
-    pub(super) fn contain(&self, name: &str) -> bool {
-        self.0.contains_key(&unsharded_name(name))
-    }
-
-    /// Whether the listing has the weights of this file in another form: as a single file, or as an index with shards.
-    pub(super) fn supersede(&self, name: &str) -> bool {
-        let (single, form) = form_of(name);
-        self.0.get(&single).is_some_and(|forms| {
-            let has_shards = forms.iter().any(|form| matches!(form, Form::Shard(_)));
-            let is_whole =
-                if has_shards { forms.contains(&Form::Index) } else { forms.contains(&Form::Single) };
-            is_whole && !forms.contains(&form)
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_weights_of_the_same_name_supersede_a_file() {
-        let (single, index, first) = ("m.bin", "m.bin.index.json", "m-00001-of-00002.bin");
-        for (listed, name, is_superseded) in [
-            (&[index, first][..], single, true),
-            (&[index, first], "m-00001-of-00003.bin", true),
-            (&[index, first], "m-00002-of-00002.bin", false),
-            (&[index, first], "m.safetensors", false),
-            (&[index, first], "d/m.bin", false),
-            (&[single], index, true),
-            (&[single], first, true),
-            (&[index], first, false),
-            (&[first], index, false),
-            (&[first], single, false),
-        ] {
-            assert_eq!(
-                Shardings::of(listed.iter().copied()).supersede(name),
-                is_superseded,
-                "{listed:?} {name}"
-            );
+    fn a_shard_and_an_index_stand_for_the_single_file() {
+        for name in ["d/m.bin", "d/m.bin.index.json", "d/m-00001-of-00002.bin"] {
+            assert_eq!(unsharded_name(name), "d/m.bin");
         }
     }
 }

@@ -60,13 +60,14 @@ pub use error::Error;
 pub use file_role::{FileRole, extension_of, is_weights, series_of, split_folder, unsharded_name};
 pub use hard_links::link_equal_files;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
-pub use loaded::{LoadedFile, Location, compare_read_only, loaded_files};
+pub use loaded::{
+    LoadedFile, Location, compare_read_only, complete_etags, loaded_files, objects_loaded_from,
+    recorded_objects,
+};
 pub use model_dir::check_mount;
 pub use model_files::{FileCount, ModelFiles, OpenReport};
 pub use object_path::STATE_DIR;
-pub use open::{
-    Config, StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects,
-};
+pub use open::{Config, StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with};
 pub use placeholder::enable_placeholders;
 pub use previous_version::{NewFiles, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;

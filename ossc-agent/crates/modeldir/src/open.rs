@@ -22,7 +22,7 @@ use super::loaded::{self, Location};
 use super::model_dir::ModelDir;
 use super::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
 use super::object_path::{self, ObjectPath, STATE_DIR};
-use super::ready_file::ReadyRecord;
+use super::ready_file::{LoadedFrom, ReadyRecord};
 use super::reclaim::{self, SpaceNeeded};
 use super::recover::{self, FileLocation, FilePlan, InheritedFds, VersionRecords};
 use super::rename::Directories;
@@ -315,20 +315,6 @@ pub fn hide_incomplete_with(
     directories.state.share()
 }
 
-/// The objects that the ready files of a model directory describe, in name order, without those that the last listing
-/// lacked. For a start without its store; the caller then requires each file to be complete. Fails if a ready file is
-/// damaged, because a model that lacks a file is worse than none.
-pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
-    let records = state_dir::read_unlocked(&ModelDir::open_existing(model_dir)?)?;
-    if let Some((path, _)) = records.damaged.into_iter().next() {
-        return Err(Error::DamagedReadyFile { path });
-    }
-    let current = records.by_hash.into_values().filter(|record| !record.is_unlisted);
-    let mut objects: Vec<Object> = current.map(|record| record.object).collect();
-    objects.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(objects)
-}
-
 /// The space and the inodes that the plans need.
 fn space_needed(start_plan: &StartPlan, directory_names: &[ObjectPath]) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
@@ -392,10 +378,10 @@ fn apply_plan(
     let layout = Layout::new(object.size, block_size)
         .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })?;
     let location = options.locations.get(usize::from(object.source.0)).filter(|_| !options.is_offline);
-    let bucket = match (location, &plan) {
-        (Some(location), _) => Some(location.bucket.clone()),
-        (None, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => record.bucket.clone(),
-        (None, _) => None,
+    let loaded_from = match (location, &plan) {
+        (Some(it), _) => LoadedFrom { bucket: Some(it.bucket.clone()), url: Some(it.url.clone()) },
+        (None, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => record.loaded_from.clone(),
+        (None, _) => LoadedFrom::default(),
     };
     if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
         let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
@@ -446,7 +432,7 @@ fn apply_plan(
     let file = File::new(Parts {
         id,
         object,
-        bucket,
+        loaded_from,
         name: name.clone(),
         layout,
         descriptor: if keeps_descriptor {
@@ -463,9 +449,10 @@ fn apply_plan(
     });
     match plan {
         FilePlan::Keep { record, .. } => {
-            // An equal file from another prefix belongs to both versions until the update is complete. A full disk is reported later.
+            // An equal file from another URL belongs to both versions until the update is complete. A full disk is reported later.
             let earlier = earlier_name(&name.hash());
-            if record.object.key != file.object().key && state_dir::read_note(model, &earlier).is_none() {
+            let has_moved = record.object.key != file.object().key || record.loaded_from != file.loaded_from;
+            if has_moved && !options.is_staging && state_dir::read_note(model, &earlier).is_none() {
                 // A power loss must not tear this record while the new one stays, or the next update would not ask for the file.
                 let sync = id.index() < MAX_SINGLE_SYNCS || is_weights(name.as_str(), layout.size());
                 directories.state.write_record_as(&earlier, &record, sync, true).unwrap_or_default();

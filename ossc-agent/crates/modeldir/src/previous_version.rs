@@ -206,9 +206,9 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
                 state.write_record(earlier, false)?;
                 state.remove_temporaries(hash)?;
             }
-            // The update has kept this file, and may have given it the key of another prefix.
+            // The update has kept this file, and may have given it another key and URL.
             (_, Some(earlier)) if earlier.identity == record.identity => {
-                let mut record = ReadyRecord { bucket: earlier.bucket.clone(), ..record.clone() };
+                let mut record = ReadyRecord { loaded_from: earlier.loaded_from.clone(), ..record.clone() };
                 record.object.key.clone_from(&earlier.object.key);
                 state.write_record(&record, false)?;
             }

@@ -56,8 +56,7 @@ const ALGORITHMS: [(&str, Algorithm); 8] = [
 pub(super) struct ReadyRecord {
     /// The object at the version that the data file is filled from.
     pub(super) object: Object,
-    /// See [`Location::bucket`](crate::Location::bucket). The ready files of some releases have none.
-    pub(super) bucket: Option<String>,
+    pub(super) loaded_from: LoadedFrom,
     /// Its checked name.
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
@@ -67,7 +66,7 @@ pub(super) struct ReadyRecord {
     pub(super) identity: Identity,
     /// Set once the file is complete and its checksum did not differ.
     pub(super) completion: Option<Completion>,
-    /// The listing does not have the object; the complete file was kept.
+    /// The listing does not have the object; the file was kept. For an earlier version: it is kept aside.
     pub(super) is_unlisted: bool,
     /// `verify` has found wrong bytes in the file.
     pub(super) is_wrong: bool,
@@ -77,6 +76,15 @@ pub(super) struct ReadyRecord {
     pub(super) bits: Vec<u64>,
     /// One CRC-64 for each block.
     pub(super) crcs: Vec<u64>,
+}
+
+/// The [`Location`](crate::Location) of the load that has last listed a file. The ready files of some releases lack these fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LoadedFrom {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) bucket: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) url: Option<String>,
 }
 
 /// Identifies an inode even if its number is reused: the birth time differs then, and no program can set it. The device
@@ -175,8 +183,8 @@ struct Header {
     wrong: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
     no_md5: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    bucket: Option<String>,
+    #[serde(flatten)]
+    loaded_from: LoadedFrom,
 }
 
 /// A digest that cannot be combined from the checksums of the blocks.
@@ -248,7 +256,7 @@ impl ReadyRecord {
             digest: self.object.digest_in_order().and_then(StoredDigest::of),
             wrong: self.is_wrong,
             no_md5: self.ignores_md5,
-            bucket: self.bucket.clone(),
+            loaded_from: self.loaded_from.clone(),
         })?;
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
@@ -371,7 +379,7 @@ impl ReadyRecord {
                 source: SourceId::default(),
             },
             layout,
-            bucket: header.bucket,
+            loaded_from: header.loaded_from,
             cache_epoch: header.era,
             identity: header.identity,
             completion: header.sealed,

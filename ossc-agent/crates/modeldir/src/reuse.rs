@@ -68,7 +68,7 @@ impl LocalFiles {
                 // The plan has examined the file of the same name.
                 None if record.name == file.name => false,
                 None => {
-                    record.bucket == file.bucket && is_same_version(record, object)
+                    record.loaded_from.bucket == file.loaded_from.bucket && is_same_version(record, object)
                         || has_same_digest(record, object)
                 }
             };

@@ -86,7 +86,7 @@ impl File {
         }
         let now = self.to_record(disk.completion);
         let is_known = now.object == record.object
-            && now.bucket == record.bucket
+            && now.loaded_from == record.loaded_from
             && now.completion == record.completion
             && !record.is_unlisted;
         // As a last write, which a power loss does not tear on ext4. The next checkpoint reports a failure.
@@ -331,7 +331,7 @@ impl File {
                 source: SourceId::default(),
                 ..self.object.clone()
             },
-            bucket: self.bucket.clone(),
+            loaded_from: self.loaded_from.clone(),
             name: self.name.clone(),
             layout: self.layout,
             cache_epoch: self.cache_epoch.to_string(),

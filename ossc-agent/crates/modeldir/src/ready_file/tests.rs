@@ -16,7 +16,7 @@ fn record() -> ReadyRecord {
         source: ossc_base::SourceId::default(),
     };
     ReadyRecord {
-        bucket: None,
+        loaded_from: LoadedFrom::default(),
         name: ObjectPath::new(&object.name, 0).unwrap(),
         layout: Layout::new(object.size, BlockSize::MIN_AUTOMATIC).unwrap(),
         object,

@@ -4,12 +4,17 @@ use std::fs;
 
 use nix::mount::{MsFlags, mount};
 
-use super::super::{Location, ModelFiles, StartOptions};
+use super::super::{Location, ModelFiles, StartOptions, objects_loaded_from};
 use super::scratch::{B, Kind, Mount, Scratch, blocks, fill_block, loaded, ready_blocks_are_right};
 use ossc_base::Object;
 
+fn location(bucket: &str, prefix: &str) -> Location {
+    let url = format!("oss://{bucket}/{}", prefix.trim_end_matches('/'));
+    Location { bucket: bucket.to_owned(), prefix: prefix.to_owned(), url, needs_url: false }
+}
+
 fn download(scratch: &Scratch, bucket: &str, prefix: &str, objects: &[Object]) -> ModelFiles {
-    let locations = vec![Location { bucket: bucket.to_owned(), prefix: prefix.to_owned() }];
+    let locations = vec![location(bucket, prefix)];
     let start = StartOptions { is_ungated: true, locations, ..StartOptions::default() };
     ModelFiles::open_with(&scratch.config, objects.to_vec(), start).unwrap()
 }
@@ -34,6 +39,21 @@ fn a_ready_file_without_a_bucket_belongs_to_its_folder_and_gets_the_bucket() {
         unlisted("one", folder, &objects);
         assert!(unlisted("other", folder, &[]).is_empty(), "{prefix}");
         assert_eq!(unlisted("one", folder, &objects[..1]), ["b"], "{prefix}");
+    }
+}
+
+#[test]
+fn a_ready_file_without_a_url_belongs_to_its_folder_but_to_no_tag() {
+    let scratch = loaded(Kind::Disk, &[Object { key: "models/v10/a".to_owned(), ..blocks("a", 1) }]);
+    for (location, count) in [
+        (location("one", "models/v10/"), 1),
+        (location("one", "models/v10/a"), 1),
+        (location("one", "models/v1"), 0),
+        (location("one", "models/"), 0),
+        (Location { needs_url: true, ..location("one", "models/v10/") }, 0),
+    ] {
+        let found = objects_loaded_from(&scratch.config.model_dir, std::slice::from_ref(&location));
+        assert_eq!(found.unwrap().len(), count, "{location:?}");
     }
 }
 
