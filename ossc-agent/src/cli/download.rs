@@ -38,7 +38,7 @@ pub(super) struct Download {
     source: String,
 
     /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in
-    /// SOURCE]. One object also takes a file name with its extension
+    /// SOURCE, with its tag]. One object also takes a file name with its extension
     #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
 
@@ -126,11 +126,11 @@ fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
     own.or_else(|| Some((agent_options(flags).next()?, agent)))
 }
 
-fn print_preview(Preview { fetched, removed }: Preview) -> Exit {
+fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
     fetched.iter().for_each(|(name, size)| print_result(format_args!("fetch {name} ({})", ByteSize(*size))));
     removed.iter().for_each(|name| print_result(format_args!("remove {name}")));
     print_result(format_args!("dry run: {} to fetch, {} to remove", fetched.len(), removed.len()));
-    Exit::SUCCESS
+    refusal.map_or(Exit::SUCCESS, |refusal| exit::report(&refusal.into(), true))
 }
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {

@@ -30,6 +30,8 @@ use crate::recovery::keeper::wait_keeper_exit;
 const INDEX: &str = "model.safetensors.index.json";
 const CONFIG: &str = "config.json";
 const SINGLE: &str = "model.safetensors";
+/// Skips the checks of an update, whose request for the header of resized weights a test would stall instead of their bytes.
+const UNCHECKED: &str = "--force-update";
 
 /// Names and contents of files.
 type Files = BTreeMap<String, String>;
@@ -61,13 +63,18 @@ fn with(files: &Files, name: &str, text: &str) -> Files {
     files.clone().into_iter().chain([(name.to_owned(), text.to_owned())]).collect()
 }
 
-/// The visible files of a directory.
+/// The visible files of a directory and of its folders.
 fn files_in(dir: &Path) -> anyhow::Result<Files> {
     let mut files = Files::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
         if !entry.file_type()?.is_dir() {
-            files.insert(entry.file_name().to_string_lossy().into_owned(), fs::read_to_string(entry.path())?);
+            files.insert(name, fs::read_to_string(entry.path())?);
+        } else if !name.starts_with(".ossc") {
+            files.extend(
+                files_in(&entry.path())?.into_iter().map(|(below, text)| (format!("{name}/{below}"), text)),
+            );
         }
     }
     Ok(files)
@@ -166,7 +173,7 @@ impl Site {
         let server = self.node.origin().server();
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let held = server.faults().add(stall.key(&format!("*{stalled}")));
-        let running = download.spawn()?;
+        let running = download.clone().arg(UNCHECKED).spawn()?;
         for name in self.uploaded.keys().filter(|name| *name != stalled) {
             running.log().wait_for(name, TIMEOUT, |line| {
                 line.name() == FILE_COMPLETE && line.str_field("file") == name
@@ -195,7 +202,7 @@ fn files_that_the_source_has_lost_are_removed_and_others_stay() -> anyhow::Resul
     fs::write(site.node.model_dir().join("notes"), "mine")?;
     let others =
         [("adapter.bin", "of another URL"), ("notes", "mine")].map(|(a, b)| (a.to_owned(), b.to_owned()));
-    let (three, one) = (checkpoint("v3", 3), checkpoint("v4", 0));
+    let (three, one) = (checkpoint("v3", 3), with(&checkpoint("v4", 0), SINGLE, &"v4".repeat(500)));
     for (version, start) in [
         (checkpoint("v2", 2), site.download()),
         (three, site.run_as_user()),
@@ -412,7 +419,6 @@ fn a_half_uploaded_checkpoint_replaces_no_whole_one() -> anyhow::Result<()> {
         (index_first, &second),
         (without(&old, &[&shard(1, 2)]), &shard(1, 2)),
         (only(&new, &[CONFIG]), "no weights"),
-        (without(&new, &[INDEX]), "no index"),
         (with(&new, &third, ""), &third),
         (with(&without(&new, &[&third]), INDEX, "{"), "one of 3 shards"),
         (old.clone().into_iter().chain(only(&new, &[CONFIG, &second])).collect(), "one of 3 shards"),

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use super::model::{Model, ModelId};
-use super::model_header::{HeaderError, header_len};
+use super::model_header::{HeaderError, header_len, min_file_len};
 use super::plan_file::RecordedRuns;
 use super::{default_plan, initial_plan, merge};
 use ossc_base::{BlockSize, FileId, Layout};
@@ -67,6 +67,9 @@ fn add_shared(bytes: &[u8], shared: &RecordedRuns) {
 /// Parses the first bytes of a model file.
 fn model_header(bytes: &[u8]) {
     for name in ["m.gguf", "m.safetensors", "m.bin"] {
+        if let Err(HeaderError::NeedMore(more)) = min_file_len(name, bytes) {
+            assert!(more > bytes.len() as u64 && more <= MAX_HEADER, "{name}: {more}");
+        }
         match header_len(name, bytes) {
             Ok(len) => {
                 assert!(len <= MAX_HEADER);

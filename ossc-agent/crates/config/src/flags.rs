@@ -228,7 +228,7 @@ pub struct Flags {
     #[arg(long)]
     pub keep_edited: bool,
 
-    /// Replace the loaded model also if the source does not look like a whole new version
+    /// Replace the loaded model even if the source is provably not a whole model
     #[arg(long)]
     pub force_update: bool,
 

@@ -141,11 +141,10 @@ pub async fn download(
 /// Tells what [`download`] would change, without a write.
 ///
 /// # Errors
-/// Those of the listing, and the refusal of an update.
+/// Those of the listing.
 pub async fn dry_run(config: &Config, target: Target) -> Result<update::Preview> {
     let (client, destination, listing) = list(config, target, Instant::now()).await?;
-    update::check(config, &destination, &client, &listing, Loader::Download).await?;
-    Ok(update::preview(config, &destination, &listing))
+    Ok(update::preview(config, &destination, &client, &listing).await)
 }
 
 /// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.

@@ -30,9 +30,9 @@ pub enum Error {
          files loaded so far are kept)"
     )]
     MissingShards { url: String, missing: String },
-    /// There is no evidence that the source has a whole model, so it must not replace the loaded one. No other way to load may be tried.
+    /// The source is provably not a whole model, so it must not replace the loaded one. No other way to load may be tried.
     #[error(
-        "{url} may not be a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or add \
+        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or add \
          --force-update to replace them in any case", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },

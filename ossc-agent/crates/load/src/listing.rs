@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit};
 
+pub(crate) use self::checksums::MAX_PARALLEL_REQUESTS;
 pub use self::checksums::{add_checksums, head_objects};
 use super::{Destination, outage};
 use crate::error::{Error, Result};

@@ -1,4 +1,4 @@
-//! Finds the shards that an index names and the source lacks.
+//! Finds the shards that an index or a numbered series has and the source lacks.
 //!
 //! A first load has nothing to lose, so it does not wait for the indexes: [`ShardCheck`] reads them when they are loaded. `update` reads
 //! them from the source. Neither applies to a program whose own client asks Hugging Face for the newest commit.
@@ -14,11 +14,11 @@ use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::{Config, Hub};
-use ossc_modeldir::{FileRole, ModelFiles, is_weights, split_folder};
+use ossc_modeldir::{FileRole, ModelFiles, is_weights, series_of, split_folder};
 use ossc_origin::summarize_names;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
-const MAX_INDEX_BYTES: u64 = 40 << 20;
+pub(super) const MAX_INDEX_BYTES: u64 = 40 << 20;
 
 /// Paths of files.
 pub(super) type Names = BTreeSet<String>;
@@ -44,6 +44,9 @@ pub struct ShardCheck {
     url: String,
     model_dir: PathBuf,
     indexes: Vec<String>,
+    /// The files of the load.
+    listed: Names,
+    /// All files of the source.
     names: Names,
     /// The client of a hub takes such a commit, too.
     only_warns: bool,
@@ -51,33 +54,22 @@ pub struct ShardCheck {
 
 impl ShardCheck {
     pub(super) fn of(config: &Config, destination: &Destination, listing: &Listing) -> Self {
-        let indexes: Vec<_> = listing
-            .objects
-            .iter()
-            .chain(listing.hub.iter().flat_map(|hub| &hub.downloaded))
-            .filter(|object| is_index(object))
-            .map(|index| index.name.clone())
-            .collect();
-        if indexes.is_empty() || !applies(config, listing) || names_objects(config, listing) {
+        if !applies(config, listing) || names_objects(config, listing) {
             return Self::default();
         }
+        let name = |object: &Object| object.name.clone();
         Self {
             url: config.urls(),
             model_dir: destination.visible_dir(listing.hub.as_ref()),
             only_warns: listing.hub.is_some(),
-            indexes,
-            names: listing
-                .objects
-                .iter()
-                .chain(&listing.excluded)
-                .filter(is_uploaded)
-                .map(|it| it.name.clone())
-                .collect(),
+            indexes: listing.all_objects().filter(|object| is_index(object)).map(name).collect(),
+            listed: listing.all_objects().filter(is_uploaded).map(name).collect(),
+            names: listing.all_objects().chain(&listing.excluded).filter(is_uploaded).map(name).collect(),
         }
     }
 
-    /// Fails if an index of the complete load names a shard that neither the source nor the directory has. With a `model`, reads through
-    /// its descriptors, which no gate holds.
+    /// Fails if an index of the complete load names a shard that neither the source nor the directory has, and warns of a gap in
+    /// other numbered shards. With a `model`, reads through its descriptors, which no gate holds.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let read = |name: &str| {
             let Some(file) = model.and_then(|model| model.find(name)) else {
@@ -86,11 +78,14 @@ impl ShardCheck {
             let mut bytes = vec![0; usize::try_from(file.size()).ok()?];
             file.read_at(0, &mut bytes).ok().map(|_| bytes)
         };
+        let mut indexed = Names::new();
         for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {
             let mut names = self.names.clone();
             let is_there =
-                |shard: &String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
-            names.extend(shards_of(index, &bytes).into_iter().filter(is_there));
+                |shard: &&String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
+            let shards = shards_of(index, &bytes);
+            names.extend(shards.iter().filter(is_there).cloned());
+            indexed.extend(shards);
             let single = index.strip_suffix(".index.json").filter(|single| !self.names.contains(*single));
             if let Some(single) = single.filter(|single| self.model_dir.join(single).exists()) {
                 tracing::warn!(
@@ -113,6 +108,13 @@ impl ShardCheck {
                 }
                 None => {}
             }
+        }
+        if let Some(missing) = find_numbering_gap(self.listed.iter(), &self.names, &indexed) {
+            tracing::warn!(
+                event = "shards_missing",
+                "{}",
+                Error::MissingShards { url: self.url.clone(), missing }
+            );
         }
         Ok(())
     }
@@ -162,6 +164,24 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     Some(Gap {
         description: escape_control(&description),
         has_other_weights: missing.len() == shards.len() && has_weights,
+    })
+}
+
+/// Describes `listed` weights whose name, such as `model-00001-of-00003.gguf`, counts more shards than `names` has. For the `indexed`
+/// ones, their index decides.
+pub(super) fn find_numbering_gap<'a>(
+    listed: impl Iterator<Item = &'a String>,
+    names: &Names,
+    indexed: &Names,
+) -> Option<String> {
+    let mut sizes = HashMap::<_, usize>::new();
+    for series in names.iter().filter_map(|name| series_of(name)) {
+        *sizes.entry(series).or_default() += 1;
+    }
+    listed.filter(|name| is_weights(name, 0) && !indexed.contains(*name)).find_map(|name| {
+        let series @ (_, count) = series_of(name)?;
+        let found = sizes.get(&series).filter(|found| **found < count)?;
+        Some(escape_control(&format!("{name} is one of {count} shards, and only {found} of them exist")))
     })
 }
 

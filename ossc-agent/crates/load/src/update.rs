@@ -4,13 +4,14 @@
 //! `rules` decides.
 
 mod rules;
+mod truncated;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use self::rules::Update;
+use self::rules::{PIPELINE_INDEX, Update};
 use super::{Destination, Listing, listing, shards};
 use crate::error::{Error, Result};
 use ossc_base::Object;
@@ -49,7 +50,8 @@ pub(super) struct Comparison {
     pub(super) mixed: Vec<String>,
 }
 
-/// Fails with [`Error::IncompleteUpdate`] if the load would cost loaded weights, and nothing shows that the source has a whole model.
+/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A truncated file of a
+/// share also ends a first load.
 pub async fn check(
     config: &Config,
     destination: &Destination,
@@ -57,6 +59,14 @@ pub async fn check(
     listing: &Listing,
     loader: Loader,
 ) -> Result<()> {
+    // A share lists a file while it is written, and its headers are near.
+    let is_share = config.sources.iter().any(|source| source.path().is_some());
+    if is_share
+        && !config.force_update
+        && let Some(fault) = truncated::find(client, destination.model_dir(), listing.objects.iter()).await
+    {
+        return Err(refusal(config, &fault, destination.model_dir()));
+    }
     if !shards::applies(config, listing) || listing.hub.is_some() && !replaces_commit(config, listing) {
         return Ok(());
     }
@@ -67,12 +77,14 @@ pub async fn check(
     else {
         return Ok(());
     };
-    let (is_replacement, has_all_shards) = (update.is_replacement(), !shards::names_objects(config, listing));
+    let is_replacement = update.is_replacement();
     for object in listing.all_objects() {
         let is_fetched = update.fetched.contains(&object.name);
-        let is_index = shards::is_index(object) && has_all_shards && (is_fetched || is_replacement);
+        let is_pipeline = object.name.ends_with(PIPELINE_INDEX) && object.size <= shards::MAX_INDEX_BYTES;
+        let is_index = shards::is_index(object) || is_pipeline;
+        let may_name_files = is_index && !update.names_objects && (is_fetched || is_replacement);
         let may_be_pointer = POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0);
-        if is_index || may_be_pointer && is_fetched && is_replacement {
+        if may_name_files || may_be_pointer && is_fetched && is_replacement {
             let bytes = match intact.get(&object.name).map(fs::read) {
                 Some(Ok(bytes)) => bytes,
                 _ => client.read(object).await?,
@@ -80,8 +92,16 @@ pub async fn check(
             update.contents.insert(object.name.clone(), bytes);
         }
     }
-    if let Some(missing) = update.find_fault().filter(|_| !config.force_update) {
-        return Err(refusal(config, &missing, &directory));
+    if !config.force_update {
+        let mut fault = update.find_fault();
+        if fault.is_none() && is_replacement && !is_share {
+            // Retrained weights have the size of the loaded ones, and need no request.
+            let resized = listing.objects.iter().filter(|it| update.loaded.get(&it.name) != Some(&it.size));
+            fault = truncated::find(client, destination.model_dir(), resized).await;
+        }
+        if let Some(fault) = fault {
+            return Err(refusal(config, &fault, &directory));
+        }
     }
     if !is_replacement || listing.hub.is_some() {
         return Ok(());
@@ -152,22 +172,23 @@ pub(super) fn replaces_commit(config: &Config, listing: &Listing) -> bool {
 /// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
 pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
     let name = |object: &Object| object.name.clone();
+    let sized = |object: &Object| (name(object), object.size);
     let mut update = Update {
-        listed: listing.all_objects().filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
-        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name).collect(),
+        listed: listing.all_objects().filter(shards::is_uploaded).map(sized).collect(),
+        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(sized).collect(),
         fetched: listing.all_objects().map(name).collect(),
-        may_be_truncated: config.sources.iter().any(|source| source.path().is_some()),
+        names_objects: shards::names_objects(config, listing),
         ..Update::default()
     };
     let (mut intact, mut outdated) = (HashMap::new(), Vec::new());
     if let Some(hub) = &listing.hub {
         let commit = ossc_hub_cache::cached_commit(&hub.cache).filter(|_| loader != Loader::Takeover);
         if let Some(snapshot) = commit.map(|commit| ossc_hub_cache::snapshot_dir(&hub.cache, &commit)) {
-            let sized = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
+            let with_size = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
             let names = ossc_hub_cache::replaceable_files(&hub.cache, &snapshot);
-            update.loaded = names.into_iter().filter_map(sized).collect();
+            update.loaded = names.into_iter().filter_map(with_size).collect();
         }
-        update.kept.clone_from(&update.excluded);
+        update.kept.extend(update.excluded.keys().cloned());
         intact.extend(
             hub.downloaded.iter().map(|it| (name(it), ossc_hub_cache::path(&hub.cache, &hub.commit, it))),
         );
@@ -188,7 +209,7 @@ pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, load
     for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
         let successor = listed.get(&object.name);
         let is_excluded =
-            update.excluded.contains(&object.name) && successor.is_some_and(|it| it.key == object.key);
+            update.excluded.contains_key(&object.name) && successor.is_some_and(|it| it.key == object.key);
         let is_of_other_url = loader == Loader::Download && !is_in_scope;
         if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
             update.kept.insert(name(&object));
@@ -212,7 +233,7 @@ pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, load
     Comparison { update, directory: model_dir.to_owned(), intact, outdated, mixed }
 }
 
-/// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.
+/// The complete copy of the same URL, for a program that starts although [`check`] has failed with `refusal`.
 pub fn keep_loaded_version(config: &Config, destination: &Destination, refusal: Error) -> Result<Listing> {
     destination.roll_back_abandoned(config);
     let Some(complete) = listing::complete_listing(config, destination)? else { return Err(refusal) };
@@ -230,13 +251,21 @@ pub struct Preview {
     pub fetched: Vec<(String, u64)>,
     /// The loaded files that programs would no longer find.
     pub removed: Vec<String>,
+    /// Why the download would not begin.
+    pub refusal: Option<Error>,
 }
 
 /// Compares a listing with the destination of a download.
-pub(super) fn preview(config: &Config, destination: &Destination, listing: &Listing) -> Preview {
+pub(super) async fn preview(
+    config: &Config,
+    destination: &Destination,
+    client: &Client,
+    listing: &Listing,
+) -> Preview {
+    let refusal = check(config, destination, client, listing, Loader::Download).await.err();
     let update = compare(config, destination.model_dir(), listing, Loader::Download).update;
     let removes = listing.hub.is_none() || replaces_commit(config, listing);
     let removed = update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect();
     let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
-    Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed }
+    Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed, refusal }
 }

@@ -15,7 +15,7 @@ mod default_plan;
 pub mod fuzzing;
 mod merge;
 mod model;
-mod model_header;
+pub mod model_header;
 mod plan_file;
 mod plan_store;
 mod readahead;

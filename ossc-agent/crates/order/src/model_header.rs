@@ -5,9 +5,11 @@
 //! Formats: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>,
 //! <https://github.com/huggingface/safetensors#format>.
 
+use std::collections::HashMap;
+
 /// Why the first bytes do not tell the length of the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HeaderError {
+pub enum HeaderError {
     /// The header is longer than the given bytes; call again with at least this many.
     NeedMore(u64),
     /// The format is unknown, or the header is invalid.
@@ -29,17 +31,45 @@ const MAX_DEPTH: u32 = 4;
 const MAX_DIMENSIONS: u32 = 16;
 
 /// Whether the name is that of a file in one of these formats.
-pub(super) fn is_model_file(name: &str) -> bool {
+#[must_use]
+pub fn is_model_file(name: &str) -> bool {
     [SAFETENSORS, GGUF].iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// The length in bytes of the header of file `name`, whose first bytes are `prefix`.
 pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
-    let mut cursor = Cursor { bytes: prefix, at: 0 };
+    parse(name, &mut Cursor::new(prefix))
+}
+
+/// The fewest bytes that file `name` has according to its header: up to the end of the last tensor for safetensors, and up to its
+/// start for GGUF, whose header has no lengths.
+///
+/// # Errors
+/// If `prefix` does not have a whole and valid header.
+pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
+    #[derive(serde::Deserialize)]
+    struct Tensor {
+        /// From the end of the header. The entry `__metadata__` has none.
+        data_offsets: Option<(u64, u64)>,
+    }
+    let mut cursor = Cursor::new(prefix);
+    let header = parse(name, &mut cursor)?;
+    if !name.ends_with(SAFETENSORS) {
+        // A file without tensors may lack the padding.
+        return Ok(cursor.last_tensor.map_or(0, |offset| header.saturating_add(offset)));
+    }
+    let json = Cursor::new(prefix).string()?;
+    let tensors: HashMap<String, Tensor> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
+    let end = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
+    Ok(header.saturating_add(end.unwrap_or(0)))
+}
+
+/// Returns the length of the header, and leaves the cursor at the end of what it has read.
+fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let len = if name.ends_with(SAFETENSORS) {
-        safetensors(&mut cursor)
-    } else if prefix.starts_with(b"GGUF") || (prefix.len() < 4 && name.ends_with(GGUF)) {
-        gguf(&mut cursor)
+        safetensors(cursor)
+    } else if cursor.bytes.starts_with(b"GGUF") || (cursor.bytes.len() < 4 && name.ends_with(GGUF)) {
+        gguf(cursor)
     } else {
         Err(HeaderError::Unknown)
     };
@@ -54,9 +84,15 @@ struct Cursor<'a> {
     /// The bytes from `at` on.
     bytes: &'a [u8],
     at: u64,
+    /// The largest offset of a GGUF tensor so far, from the end of the header.
+    last_tensor: Option<u64>,
 }
 
 impl<'a> Cursor<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, at: 0, last_tensor: None }
+    }
+
     fn take(&mut self, len: u64) -> Result<&'a [u8], HeaderError> {
         self.require(1, len)?;
         self.at += len;
@@ -74,7 +110,7 @@ impl<'a> Cursor<'a> {
         Ok(bytes.try_into().map_or(0, u64::from_le_bytes))
     }
 
-    /// Reads a GGUF string: length in bytes, then the bytes.
+    /// Reads a GGUF string, or the JSON of safetensors: length in bytes, then the bytes.
     fn string(&mut self) -> Result<&'a [u8], HeaderError> {
         let len = self.u64()?;
         self.take(len)
@@ -127,7 +163,9 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
         if dimensions > MAX_DIMENSIONS {
             return Err(HeaderError::Unknown);
         }
-        cursor.take(u64::from(dimensions) * 8 + 4 + 8)?;
+        cursor.take(u64::from(dimensions) * 8 + 4)?;
+        let offset = cursor.u64()?;
+        cursor.last_tensor = cursor.last_tensor.max(Some(offset));
     }
     cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
 }
@@ -268,6 +306,18 @@ mod tests {
         assert_eq!(header_len("m.safetensors", &bytes), Ok(208));
         assert_eq!(header_len("m.safetensors", &bytes[..8]), Err(HeaderError::NeedMore(9)));
         assert_eq!(header_len("m.safetensors", &[]), Err(HeaderError::NeedMore(8)));
+    }
+
+    #[test]
+    fn a_header_tells_the_least_length_of_its_file() {
+        let json = string(r#"{"__metadata__": {"format": "pt"}, "w": {"data_offsets": [0, 40]}}"#);
+        let len = json.len() as u64;
+        assert_eq!(min_file_len("m.safetensors", &json), Ok(len + 40));
+        assert_eq!(min_file_len("m.safetensors", &json[..20]), Err(HeaderError::NeedMore(len)));
+        assert_eq!(min_file_len("m.safetensors", &string("{no JSON")), Err(HeaderError::Unknown));
+        let tensor = |offset: u64| [&string("t")[..], &[0; 8], &offset.to_le_bytes()].concat();
+        assert_eq!(min_file_len("m.gguf", &gguf_file(3, &[], &[tensor(640), tensor(0)])), Ok(96 + 640));
+        assert_eq!(min_file_len("m.gguf", &gguf_file(3, &[], &[])), Ok(0));
     }
 
     proptest! {

@@ -97,7 +97,7 @@ fn files_that_patterns_leave_out_stay_as_they_are() -> anyhow::Result<()> {
     // An object that is gone from the bucket loses its file, whatever the patterns are.
     let gone = &site.origin().files()[3];
     site.origin().server().delete(&gone.key());
-    download(&site, &["--include", "*.bin", "--force-update"])?;
+    download(&site, &["--include", "*.bin"])?;
     ensure!(!site.model_dir().join(&gone.name).exists(), "{} is still there", gone.name);
     ensure!(fs::metadata(site.model_dir().join("config.json"))?.len() == 700);
     Ok(())

@@ -12,7 +12,7 @@ use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
-use super::{CONFIG, Files, INDEX, SINGLE, Site, checkpoint, expect_in, shard, with, without};
+use super::{CONFIG, Files, INDEX, SINGLE, Site, UNCHECKED, checkpoint, expect_in, shard, with, without};
 use crate::download::MISSING;
 
 /// The group of a team.
@@ -61,9 +61,10 @@ impl Site {
     /// Starts `second` while `first` waits for the store. Both must succeed, and nothing may be fetched twice.
     fn download_twice(&self, first: &AgentCommand, second: &AgentCommand) -> anyhow::Result<()> {
         let held = self.node.origin().server().faults().add(stall());
-        let first = first.spawn()?;
+        let first = first.clone().arg(UNCHECKED).spawn()?;
         ensure!(held.wait_held(1, TIMEOUT), "no request");
-        let (second, third) = (second.spawn()?, second.spawn()?);
+        let unchecked = second.clone().arg(UNCHECKED);
+        let (second, third) = (unchecked.spawn()?, unchecked.spawn()?);
         second.wait_for(AWAITED)?;
         third.wait_for(AWAITED)?;
         third.terminate()?.expect_status(143)?;
@@ -109,10 +110,10 @@ fn a_switch_that_fails_on_a_share_is_undone() -> anyhow::Result<()> {
     let _mount = site.mount(r#"mkdir -m 777 share; bindfs share "$1""#)?;
     let (old, folder) = (checkpoint("v1", 2), site.node.model_dir().join("tokenizer"));
     site.update(&old, &site.download())?;
-    let new = checkpoint("v2", 3);
-    site.upload(&with(&new, "tokenizer/vocab.txt", "gets its name after the shards"));
+    let new = with(&checkpoint("v2", 3), "tokenizer/vocab.txt", "gets its name after the shards");
+    site.upload(&new);
     let held = site.node.origin().server().faults().add(stall());
-    let running = site.download().spawn()?;
+    let running = site.download().arg(UNCHECKED).spawn()?;
     ensure!(held.wait_held(1, TIMEOUT), "no request");
     fs::set_permissions(&folder, Permissions::from_mode(0o555))?;
     held.remove();
@@ -265,7 +266,7 @@ fn each_member_of_a_team_updates_its_directory() -> anyhow::Result<()> {
 
     site.upload(&checkpoint("v3", 0));
     let held = site.node.origin().server().faults().add(stall());
-    let mut killed = second.spawn()?;
+    let mut killed = second.clone().arg(UNCHECKED).spawn()?;
     ensure!(held.wait_held(1, TIMEOUT), "no request");
     killed.process().signal(Signal::SIGKILL)?;
     killed.wait()?;

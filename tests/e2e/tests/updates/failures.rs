@@ -235,7 +235,7 @@ fn a_member_continues_after_the_kill_of_another() -> anyhow::Result<()> {
         of(1).run()?.expect_status(exit::OK)?;
         let model = dir.join("models--org--name");
         let commit = fs::read_to_string(model.join("refs/main"));
-        expect_in(&commit.map_or(dir, |commit| model.join("snapshots").join(commit)), &checkpoint("v2", 2))?;
+        expect_in(&commit.map_or(dir, |commit| model.join("snapshots").join(commit)), &site.uploaded)?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
 use super::failures::denial;
-use super::{CONFIG, Files, INDEX, Site, checkpoint, expect_in, files_in, shard, with, without};
+use super::{CONFIG, Files, INDEX, Site, UNCHECKED, checkpoint, expect_in, files_in, shard, with, without};
 use crate::download::MISSING;
 use crate::recovery::keeper::wait_keeper_exit_of;
 
@@ -74,7 +74,7 @@ impl Update {
     fn kill_only(&self, start: &AgentCommand) -> anyhow::Result<e2e::agent::Agent> {
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let held = self.site.node.origin().server().faults().add(stall.key(&format!("*{}", shard(3, 3))));
-        let mut running = start.spawn()?;
+        let mut running = start.clone().arg(UNCHECKED).spawn()?;
         for name in [CONFIG, INDEX, &shard(1, 3), &shard(2, 3)] {
             running.log().wait_for(name, TIMEOUT, |line| {
                 line.name() == FILE_COMPLETE && line.str_field("file") == name

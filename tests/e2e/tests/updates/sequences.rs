@@ -1,7 +1,8 @@
 //! Tests random sequences of uploads, loads, kills and power losses, while an engine reads.
 //!
-//! The oracle knows which versions were uploaded, and no rule of the agent. `OSSC_TEST_CASES` is the number of sequences, and
-//! `OSSC_TEST_SEED` the seed of the first.
+//! The oracle knows which versions were uploaded, and no rule of the agent. An unfinished upload must replace nothing. A finished one must
+//! never be refused, and is what the program of `run` reads. `OSSC_TEST_CASES` is the number of sequences, and `OSSC_TEST_SEED`
+//! the seed of the first.
 
 mod engine;
 
@@ -14,14 +15,14 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, TIMEOUT, exit};
 use e2e::origin::PREFIX;
 use e2e::scratch::{FileSystem, run, unmount};
 use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
-use self::engine::{Engine, Layout, MAX_PARTS, TEMPLATE, describe};
+use self::engine::{Engine, Layout, MAX_PARTS, SIDE_FOLDERS, TEMPLATE, describe, is_in_side_folder};
 use super::directories::{give_to_team, member};
 use super::failures::denial;
 use super::{Files, Site, without};
@@ -38,6 +39,13 @@ const SHARD_BYTES: usize = 270_000;
 const MAX_DELAY_MS: usize = 60;
 const README: &str = "README.md";
 const LISTED: &str = "objects_listed";
+/// The program of `run`. It has no client that could fetch a file. It reads all files of the folder, or of the snapshot of `main`, and
+/// prints the first [`PRINTED_BYTES`] of each.
+const PROGRAM: &str = r#"exec 2>/dev/null; cd "$0" || exit 0
+    if [ -d snapshots ]; then cd "snapshots/$(cat refs/main || echo master)" || exit 0; fi
+    each() { find . -name '*ossc*' -prune -o ! -type d -exec "$@" {} +; }
+    each cat >/dev/null; each head -v -c 15; true"#;
+const PRINTED_BYTES: usize = 15;
 
 /// Where the model goes, and who loads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +91,10 @@ enum Way {
 }
 
 impl Way {
+    fn is_run(self) -> bool {
+        matches!(self, Self::Run | Self::Preload | Self::RunAsRoot)
+    }
+
     fn has_gate(self) -> bool {
         matches!(self, Self::RunAsRoot | Self::Agent)
     }
@@ -95,9 +107,9 @@ enum Event {
     Stop(Signal),
     SecondLoad,
     FullDisk,
-    /// The source lacks the last shard.
+    /// The source lacks the last file with weights, which an index or the name of another one tells.
     HalfUpload,
-    /// The source was empty, and has got some files of the next version, in any order.
+    /// The source was empty, and has got some files of the next version, but no weights.
     BegunUpload,
     /// The files of the source are overwritten in any order: some before the load, and the others during it.
     Overwrite,
@@ -107,6 +119,13 @@ enum Event {
     Denial,
     PowerLossDuring,
     PowerLossAfter,
+}
+
+impl Event {
+    /// Whether the source has a whole version for as long as the load runs.
+    fn has_finished_upload(self) -> bool {
+        !matches!(self, Self::HalfUpload | Self::BegunUpload | Self::Overwrite)
+    }
 }
 
 /// A linear congruential generator, with the constants of Knuth's MMIX.
@@ -130,6 +149,10 @@ struct Sequence<'a> {
     /// The model is on an image of ext4, which can lose power, and not on a tmpfs, which can be filled.
     is_on_disk: bool,
     random: Random,
+    layout: Layout,
+    /// The weights are this many times smaller than they can be.
+    shrinkage: usize,
+    side_folder: Option<&'static str>,
     /// Numbers that stand for the bytes of each shard.
     weights: Vec<usize>,
     engine: &'a Engine,
@@ -148,9 +171,17 @@ fn move_link(folder: &Path) -> std::io::Result<()> {
 }
 
 impl Sequence<'_> {
-    /// A version with equal, changed, reordered, more or fewer shards.
+    /// A version with equal, changed, reordered, more or fewer shards, or one with another format, size or side folder.
     fn next_version(&mut self, step: usize, event: Event) -> Files {
-        let (layout, count) = (self.engine.layout, self.weights.len());
+        if event.has_finished_upload() && self.random.below(3) == 0 {
+            if self.layout != Layout::Kernels && self.random.below(2) == 0 {
+                self.layout = self.random.pick(&Layout::MODELS);
+            }
+            self.shrinkage = self.random.pick(&[1, 1, 5]);
+            self.side_folder = SIDE_FOLDERS.get(self.random.below(SIDE_FOLDERS.len() + 2)).copied();
+            self.weights = vec![100 + 10 * step, 101 + 10 * step];
+        }
+        let (layout, count) = (self.layout, self.weights.len());
         let (at, new) = (self.random.below(count), 10 * (step + 1));
         match self.random.below(6) {
             _ if matches!(event, Event::Overwrite | Event::MovingLink) => {
@@ -168,8 +199,14 @@ impl Sequence<'_> {
             self.weights[0] = new + 9;
         }
         let repeats = if self.is_on_disk { 100 } else { SHARD_BYTES / 4 };
-        let weights = self.weights.iter().map(|weights| format!("{weights:03} ").repeat(repeats)).collect();
-        let mut files = layout.files(weights, format!("config {}", self.random.below(2)));
+        let text = |weights: &usize| format!("{weights:03} ").repeat(repeats / self.shrinkage);
+        let configuration = format!("config {}", self.random.below(2));
+        let mut files = layout.files(self.weights.iter().map(text).collect(), configuration);
+        files.extend(self.side_folder.map(|folder| (format!("{folder}model.pth"), "side".repeat(repeats))));
+        if layout == Layout::Kernels {
+            // One entry goes, and another comes.
+            files.insert(format!("step-{step}/kernel.bin"), text(&step));
+        }
         files
             .extend(self.random.pick(&[None, Some(TEMPLATE)]).map(|name| (name.into(), format!("t {step}"))));
         self.engine.versions().push(files.clone());
@@ -182,9 +219,6 @@ impl Sequence<'_> {
             self.site.prefix = PREFIXES[step];
             self.site.uploaded.clear();
             self.site.share.iter_mut().for_each(|share| share.set_file_name(format!("v{step}")));
-        }
-        for (share, name) in self.site.share.iter().flat_map(|it| files.keys().map(move |name| (it, name))) {
-            fs::create_dir_all(share.join(name).parent().context("a folder")?)?;
         }
         self.site.publish(files)?;
         Ok(self.site.share.as_deref().filter(|_| self.naming == Naming::Link).map_or(Ok(()), move_link)?)
@@ -205,10 +239,9 @@ impl Sequence<'_> {
             Some((variable, _)) => agent.env_remove("MODEL_DIR").env(variable, &dir),
             None => agent,
         };
-        // It has no client that could fetch a file, and reads all that it finds.
-        let read_all = r#"find "$0" -name '*ossc*' -prune -o -name '*.*' ! -type d -exec cat {} + >/dev/null 2>&1; true"#;
+        let folder = self.place.cache().map_or(dir.clone(), |(_, model)| dir.join(model));
         let program =
-            ["env", "HF_HUB_OFFLINE=1", "sh", "-c", read_all, &dir.to_string_lossy()].map(str::to_owned);
+            ["env", "HF_HUB_OFFLINE=1", "sh", "-c", PROGRAM, &folder.to_string_lossy()].map(str::to_owned);
         let user = if self.place == Place::OfTeam { self.random.pick(&[1, 2]) } else { 0 };
         let start = match way {
             Way::Download if self.place.cache().is_some() => agent.subcommand("download").arg(url),
@@ -236,7 +269,13 @@ impl Sequence<'_> {
     /// `is_current`: the source has the files that programs find.
     fn next_event(&mut self, way: Way, was_whole: bool, is_current: bool) -> Event {
         let (is_share, is_cache) = (self.site.share.is_some(), self.place.cache().is_some());
-        let has_shards = self.engine.layout == Layout::Transformers && self.weights.len() > 2;
+        let has_shards = match self.layout {
+            Layout::Transformers => self.weights.len() > 2,
+            // A first load takes these as they are.
+            Layout::Gguf | Layout::Diffusers => was_whole && self.weights.len() > 1,
+            Layout::Distcp | Layout::Onnx | Layout::Kernels => false,
+        };
+        let is_model = self.layout != Layout::Kernels;
         let is_overwritable = !is_share && !is_cache && self.naming == Naming::OnePrefix;
         // A first load has nothing to lose: it takes what is there, and does not wait for the disk.
         let may_lose_power = self.is_on_disk && was_whole;
@@ -249,9 +288,8 @@ impl Sequence<'_> {
             (Event::SecondLoad, !way.has_gate()),
             (Event::FullDisk, !self.is_on_disk),
             (Event::HalfUpload, has_shards),
-            (Event::BegunUpload, was_whole),
-            (Event::BegunUpload, was_whole),
-            (Event::Overwrite, is_current && is_overwritable && self.weights.len() > 1),
+            (Event::BegunUpload, was_whole && is_model),
+            (Event::Overwrite, is_model && is_current && is_overwritable && self.weights.len() > 1),
             (Event::MovingLink, is_current && self.naming == Naming::Link),
             (Event::Denial, !is_share),
             // Behind a gate, the files of a cache may be damaged until the next load.
@@ -264,14 +302,14 @@ impl Sequence<'_> {
 
     /// The files that the source has when the load of a version begins.
     fn first_files(&mut self, version: &Files, event: Event) -> Files {
-        let (parts, random) = (self.engine.layout.parts(self.weights.len()), &mut self.random);
+        let (parts, random) = (self.layout.parts(self.weights.len()), &mut self.random);
         let mut files = version.clone();
         match event {
             Event::HalfUpload if parts.len() > 1 => files = without(version, &[&parts[parts.len() - 1]]),
             Event::BegunUpload => {
-                let needed: Vec<_> = version.keys().filter(|name| *name != TEMPLATE).collect();
-                let absent = random.pick(&needed);
-                files.retain(|name, _| name != absent && random.below(4) > 0);
+                files.retain(|name, _| {
+                    !parts.contains(name) && !is_in_side_folder(name) && random.below(4) > 0
+                });
                 files.insert(README.to_owned(), "comes first".to_owned());
             }
             Event::Overwrite => {
@@ -314,7 +352,9 @@ impl Sequence<'_> {
         if loses_power {
             nix::unistd::syncfs(File::open(self.site.node.disk().path())?)?;
         }
-        let statuses = self.load(way, event, &version, last_share)?;
+        let ended = self.load(way, event, &version, last_share)?;
+        ended.iter().try_for_each(|ended| expect_finished_upload_taken(ended, way, event, &version))?;
+        let statuses: Vec<_> = ended.iter().map(|ended| (ended.status.code(), ended.log_text())).collect();
         let has_failed = matches!(event, Event::Denial | Event::Overwrite);
         if loses_power {
             self.site.lose_power()?;
@@ -345,15 +385,14 @@ impl Sequence<'_> {
             after.extend(version.get_key_value(TEMPLATE).map(|(name, text)| (name.clone(), text.clone())));
         }
         let is_whole = engine.versions().contains(&after);
-        let (is_run, is_kept) =
-            (matches!(way, Way::Run | Way::Preload | Way::RunAsRoot), !was_whole || after == before);
+        let (is_run, is_kept) = (way.is_run(), !was_whole || after == before);
         // A gate shows an update of ModelScope at once, and has no rollback.
         let is_switched = self.place == Place::ModelScope && way.has_gate();
         // Such a prefix could be that of an adapter, and its upload goes on in the next step.
         let is_addition = event == Event::BegunUpload
             && self.naming == Naming::OwnPrefixes
             && !way.has_gate()
-            && first.keys().all(|name| name == README || name == TEMPLATE)
+            && first.keys().all(|name| name == README || name == TEMPLATE || !before.contains_key(name))
             && after == before.clone().into_iter().chain(first).collect();
         self.has_additions = is_addition || self.has_additions && after != version;
         for (status, log) in statuses {
@@ -417,14 +456,14 @@ impl Sequence<'_> {
         engine.check()
     }
 
-    /// Returns the status and the log of each process.
+    /// Returns how each process has ended.
     fn load(
         &mut self,
         way: Way,
         event: Event,
         version: &Files,
         last_share: Option<PathBuf>,
-    ) -> anyhow::Result<Vec<(Option<i32>, String)>> {
+    ) -> anyhow::Result<Vec<AgentOutput>> {
         let ballast = self.site.node.model_dir().join("ballast");
         if event == Event::FullDisk {
             let file = File::create(&ballast)?;
@@ -435,7 +474,7 @@ impl Sequence<'_> {
         }
         let (url, delay) = (self.url(), self.random.below(MAX_DELAY_MS) as u64);
         let starts = [self.command(way, &url), self.command(way, &url)];
-        let parts = self.engine.layout.parts(self.weights.len());
+        let parts = self.layout.parts(self.weights.len());
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let faults = self.site.node.origin().server().faults();
         let fault = match event {
@@ -485,16 +524,41 @@ impl Sequence<'_> {
             Event::Overwrite => self.site.upload(version),
             _ => {}
         }
-        Ok(ended.iter().map(|ended| (ended.status.code(), ended.log_text())).collect())
+        Ok(ended)
     }
+}
+
+/// A finished upload is not refused, and a program that nothing has disturbed has read it.
+fn expect_finished_upload_taken(
+    ended: &AgentOutput,
+    way: Way,
+    event: Event,
+    version: &Files,
+) -> anyhow::Result<()> {
+    let log = ended.log_text();
+    ensure!(
+        !event.has_finished_upload() || !log.contains("a whole model"),
+        "a finished upload is refused:\n{log}"
+    );
+    let is_undisturbed = matches!(event, Event::Nothing | Event::SecondLoad | Event::PowerLossAfter);
+    // The offline program of `run` reads what a hub's cache has, as it does without ossc.
+    let is_left_to_program =
+        log.contains("cached_version_kept") || log.contains("starting the program without ossc");
+    if way.is_run() && is_undisturbed && ended.status.success() && !is_left_to_program {
+        let printed = ended.output.split("==> ./").filter_map(|file| file.split_once(" <=="));
+        let read: Files = printed.map(|(name, text)| (name.to_owned(), text.trim().to_owned())).collect();
+        let beginning = |text: &str| text.get(..PRINTED_BYTES).unwrap_or(text).trim().to_owned();
+        let expected: Files = version.iter().map(|(name, text)| (name.clone(), beginning(text))).collect();
+        ensure!(read == expected, "the program has read {read:?} instead of {expected:?}\n{log}");
+    }
+    Ok(())
 }
 
 /// Returns its steps.
 fn run_sequence(seed: u64) -> anyhow::Result<Vec<String>> {
     let (place, mut random) = (PLACES[usize::try_from(seed)? % PLACES.len()], Random(seed));
     let is_share = place.cache().is_none() && seed / PLACES.len() as u64 % 2 == 1;
-    let layouts =
-        [Layout::Transformers, Layout::Transformers, Layout::Gguf, Layout::Diffusers, Layout::Distcp];
+    let layouts = [&Layout::MODELS[..], &[Layout::Transformers, Layout::Kernels]].concat();
     let (layout, is_on_disk) = (random.pick(&layouts), random.pick(&[false, true]));
     let (store, naming) = match place {
         Place::HuggingFace => (Dialect::HuggingFace, Naming::OnePrefix),
@@ -511,7 +575,7 @@ fn run_sequence(seed: u64) -> anyhow::Result<Vec<String>> {
     if place == Place::OfTeam {
         give_to_team(&dir)?;
     }
-    let engine = &Engine::new(layout, place.cache().map_or(dir.clone(), |(_, model)| dir.join(model)));
+    let engine = &Engine::new(place.cache().map_or(dir.clone(), |(_, model)| dir.join(model)));
     let (weights, loaded_url, history) = (vec![1, 2], String::new(), Vec::new());
     let mut sequence = Sequence {
         site,
@@ -519,6 +583,9 @@ fn run_sequence(seed: u64) -> anyhow::Result<Vec<String>> {
         naming,
         is_on_disk,
         random,
+        layout,
+        shrinkage: 1,
+        side_folder: None,
         weights,
         engine,
         loaded_url,

@@ -45,6 +45,7 @@ impl Site {
                 fs::remove_file(share.join(name))?;
             }
             for (name, text) in files.iter().filter(|(name, text)| self.uploaded.get(*name) != Some(text)) {
+                fs::create_dir_all(share.join(name).parent().context("no parent")?)?;
                 fs::write(share.join(name), text)?;
             }
         }
@@ -145,7 +146,7 @@ fn the_cache_of_a_hub_gives_its_branch_and_its_hashes() -> anyhow::Result<()> {
     fs::write(cache.join("refs/main"), "new\n")?;
     download("").run()?.expect_status(exit::OK)?;
     site.expect(&checkpoint("new", 0))?;
-    fs::write(cache.join("snapshots/old").join(SINGLE), "damaged")?;
+    fs::write(cache.join("snapshots/old").join(SINGLE), "damaged bytes")?;
     run(Command::new("find").arg(site.node.model_dir()).args(["-mindepth", "1", "-delete"]))?;
     let ended = download("snapshots/old").run()?;
     ensure!(!ended.status.success() && !site.node.model_dir().join(SINGLE).exists(), "{}", ended.log_text());
@@ -233,7 +234,7 @@ fn a_shard_that_is_still_written_replaces_no_copy() -> anyhow::Result<()> {
     let whole = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), b"1234"].concat();
     for length in [0, 20, whole.len() - 1] {
         fs::write(share.join(shard(2, 2)), &whole[..length])?;
-        expect_error(&site.download(), exit::REFUSED, &[&shard(2, 2), "shorter than its header"])?;
+        expect_error(&site.download(), MISSING, &[&shard(2, 2), "shorter than its header"])?;
         site.expect(&files)?;
     }
     fs::write(share.join(shard(2, 2)), &whole)?;

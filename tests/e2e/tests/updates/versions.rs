@@ -16,7 +16,7 @@ use crate::download::MISSING;
 use crate::recovery::keeper::{keepers, wait_keeper_exit, wait_keeper_exit_of};
 
 /// Files with these names. The word `large` in a name stands for weights of a real size.
-fn named(version: &str, names: &str) -> Files {
+pub(super) fn named(version: &str, names: &str) -> Files {
     let text =
         |name: &str| format!("{name} of {version}").repeat(if name.contains("large") { 1000 } else { 1 });
     names.split(' ').map(|name| (name.to_owned(), text(name))).collect()
@@ -33,8 +33,8 @@ impl Site {
     }
 
     /// Each way to load a URL into the model directory: two of the user, and two of root.
-    fn ways(&self, url: &str) -> [AgentCommand; 4] {
-        let read_all = r#"cat "$0"/* >/dev/null"#;
+    pub(super) fn ways(&self, url: &str) -> [AgentCommand; 4] {
+        let read_all = r#"find "$0" -name .ossc -prune -o -type f -exec cat {} + >/dev/null"#;
         let program = ["sh", "-c", read_all, &self.node.model_dir().to_string_lossy()].map(str::to_owned);
         let agent = self.node.agent().option("--from", url);
         let run = agent.clone().subcommand("run").command(program);
@@ -58,13 +58,8 @@ fn the_beginning_of_an_upload_costs_no_weights() -> anyhow::Result<()> {
         (flat, "README.md"),
         (flat, "config.json rng_state.pth"),
         (flat, "adapter_config.json"),
-        ("config.json large.safetensors tokenizer.json", flat),
         (flat, "large-00001-of-00003.gguf large-00002-of-00003.gguf"),
-        (".metadata large_0.distcp", "large_0.distcp"),
-        (
-            "model_index.json unet/large.safetensors vae/large.safetensors",
-            "model_index.json unet/large.safetensors",
-        ),
+        (".metadata large_0.distcp", ".metadata"),
     ] {
         let (old, new) = (named("v1", loaded), named("v2", begun));
         let mut site = Site::with_download(&old)?;
@@ -329,24 +324,14 @@ fn pointers_of_git_lfs_replace_no_weights() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_interrupted_copy_to_a_share_replaces_no_weights() -> anyhow::Result<()> {
-    let (mut site, old) = (Site::with_share()?, named("v1", "large.gguf"));
-    site.publish(&old)?;
-    site.download().run()?.expect_status(exit::OK)?;
-    site.publish(&with(&old, "large.gguf", "the first bytes"))?;
-    super::shares::expect_error(&site.download(), MISSING, &["large.gguf has shrunk", "--force-update"])?;
-    site.expect(&old)
-}
-
-#[test]
 fn a_dry_run_names_the_changes_of_an_update_and_makes_none() -> anyhow::Result<()> {
     let old = with(&checkpoint("v1", 0), "notes.md", "old");
     let mut site = Site::with_download(&old)?;
-    let new = with(&without(&old, &["notes.md"]), SINGLE, "1234");
+    let new = with(&without(&old, &["notes.md"]), SINGLE, "of a new version");
     site.upload(&new);
     let ended = site.download().arg("--dry-run").run()?;
     ended.expect_status(exit::OK)?;
-    let expected = "fetch model.safetensors (4 B)\nremove notes.md\ndry run: 1 to fetch, 1 to remove";
+    let expected = "fetch model.safetensors (16 B)\nremove notes.md\ndry run: 1 to fetch, 1 to remove";
     ensure!(ended.output.trim() == expected, "{}", ended.output);
     site.expect(&old)?;
     let ended = site.download().run()?;
@@ -354,8 +339,20 @@ fn a_dry_run_names_the_changes_of_an_update_and_makes_none() -> anyhow::Result<(
     ended.expect_event("file_unlisted", &["notes.md"])?;
     ended.expect_event("file_replaced", &[])?;
     ensure!(ended.log_text().matches("WARN").count() == 1, "{}", ended.log_text());
-    site.upload(&without(&new, &[SINGLE]));
-    site.download().arg("--dry-run").run()?.expect_status(MISSING)
+    Ok(())
+}
+
+#[test]
+fn a_refused_dry_run_names_the_changes_and_the_reason() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 0);
+    let mut site = Site::with_download(&old)?;
+    site.upload(&with(&Files::new(), CONFIG, "new"));
+    let ended = site.download().arg("--dry-run").run()?;
+    ended.expect_status(MISSING)?;
+    let expected = "fetch config.json (3 B)\nremove model.safetensors\ndry run: 1 to fetch, 1 to remove";
+    ensure!(ended.output.trim() == expected, "{}", ended.output);
+    ensure!(ended.log_text().contains("no weights"), "{}", ended.log_text());
+    site.expect(&old)
 }
 
 /// Empties the current ready files, as a power loss does before the kernel has written them.
@@ -365,15 +362,15 @@ fn tear_ready_files(model_dir: &Path) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_configuration_stays_with_its_weights_through_failed_updates_and_torn_records() -> anyhow::Result<()> {
+fn a_configuration_goes_with_its_weights_after_failed_updates_and_torn_records() -> anyhow::Result<()> {
     let old = checkpoint("v1", 0);
     let site = Site::with_download(&old)?;
     fail_update(&site, "v2", &with(&old, SINGLE, "other weights"))?;
     fail_update(&site, "v3", &checkpoint("v3", 0))?;
     tear_ready_files(&site.node.model_dir())?;
-    let ended = site.download_from(&site.upload_to("v4", &named("v4", SINGLE))).run()?;
-    site.expect(&old)?;
-    ended.expect_status(MISSING)
+    let new = named("v4", SINGLE);
+    site.download_from(&site.upload_to("v4", &new)).run()?.expect_status(exit::OK)?;
+    site.expect(&new)
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::updates::{CONFIG, Files, INDEX, SINGLE, shard};
+use crate::updates::{CONFIG, Files, INDEX, SINGLE, files_in, shard};
 
 /// A file that only some versions have. The engine works without it.
 pub(super) const TEMPLATE: &str = "chat_template.jinja";
+/// Folders with weights that trainers and publishers leave beside a model. The engine does not read them.
+pub(super) const SIDE_FOLDERS: [&str; 3] = ["checkpoint-500/", "checkpoint-1000/", "original/"];
 /// The engine reads so many bytes of a file: all of an index, and enough to tell the version of any other.
 const READ_BYTES: usize = 1000;
 pub(super) const MAX_PARTS: usize = 4;
@@ -27,9 +29,16 @@ pub(super) enum Layout {
     Diffusers,
     /// That of `torch.distributed.checkpoint`.
     Distcp,
+    Onnx,
+    /// Compiled kernels, which are no model. No engine reads them.
+    Kernels,
 }
 
 impl Layout {
+    /// Those of models. An update may change from one to another.
+    pub(super) const MODELS: [Self; 5] =
+        [Self::Transformers, Self::Gguf, Self::Diffusers, Self::Distcp, Self::Onnx];
+
     /// Whether a version says how many files with weights it has.
     pub(super) fn counts_parts(self) -> bool {
         matches!(self, Self::Transformers | Self::Gguf)
@@ -37,8 +46,8 @@ impl Layout {
 
     fn configuration(self) -> Option<&'static str> {
         match self {
-            Self::Transformers => Some(CONFIG),
-            Self::Gguf => None,
+            Self::Transformers | Self::Onnx => Some(CONFIG),
+            Self::Gguf | Self::Kernels => None,
             Self::Diffusers => Some("model_index.json"),
             Self::Distcp => Some(".metadata"),
         }
@@ -53,6 +62,8 @@ impl Layout {
             Self::Gguf => shard(at + 1, count).replace("safetensors", "gguf"),
             Self::Diffusers => format!("{}/{SINGLE}", ["unet", "vae"][at]),
             Self::Distcp => format!("__{at}_0.distcp"),
+            Self::Onnx => format!("{}.onnx", ["encoder", "decoder"][at]),
+            Self::Kernels => format!("{at}/kernel.bin"),
         };
         (0..count).map(name).collect()
     }
@@ -64,6 +75,12 @@ impl Layout {
             let map: BTreeMap<_, _> = files.keys().map(|name| (name, name)).collect();
             files.insert(INDEX.to_owned(), serde_json::json!({"weight_map": map}).to_string());
         }
+        let configuration = match self {
+            Self::Diffusers => {
+                format!(r#"{{"_": "{configuration}", "unet": ["a", "B"], "vae": ["a", "C"]}}"#)
+            }
+            _ => configuration,
+        };
         files.extend(self.configuration().map(|name| (name.to_owned(), configuration)));
         files
     }
@@ -71,7 +88,6 @@ impl Layout {
 
 /// A program that knows all versions that were uploaded.
 pub(super) struct Engine {
-    pub(super) layout: Layout,
     /// The model directory, or the folder of the model in a cache.
     dir: PathBuf,
     versions: Mutex<Vec<Files>>,
@@ -79,8 +95,8 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(layout: Layout, dir: PathBuf) -> Self {
-        Self { layout, dir, versions: Mutex::default(), running: Mutex::default() }
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, versions: Mutex::default(), running: Mutex::default() }
     }
 
     pub(super) fn versions(&self) -> MutexGuard<'_, Vec<Files>> {
@@ -101,13 +117,11 @@ impl Engine {
 
     /// All files that programs find.
     pub(super) fn files(&self) -> Files {
-        let mut files = Files::new();
-        let found = self.folder().and_then(|folder| add_files(&folder, "", &mut files));
-        found.map(|()| files).unwrap_or_default()
+        self.folder().ok().and_then(|folder| files_in(&folder).ok()).unwrap_or_default()
     }
 
     /// Fails if a name changes meanwhile, because no directory lets a program open several files in one step.
-    fn read(&self) -> anyhow::Result<Files> {
+    fn read(&self, layout: Layout) -> anyhow::Result<Files> {
         let folder = self.folder()?;
         let (mut files, mut opened) = (Files::new(), Vec::new());
         let mut read = |name: &str| {
@@ -117,8 +131,8 @@ impl Engine {
             files.insert(name.to_owned(), text.clone());
             io::Result::Ok(text)
         };
-        self.layout.configuration().map(&mut read).transpose()?;
-        let parts = match self.layout {
+        layout.configuration().map(&mut read).transpose()?;
+        let parts = match layout {
             // transformers prefers the single file to the index.
             Layout::Transformers if read(SINGLE).is_ok() => Vec::new(),
             Layout::Transformers => {
@@ -129,7 +143,7 @@ impl Engine {
                 let has_first = |count: &usize| folder.join(&Layout::Gguf.parts(*count)[0]).exists();
                 Layout::Gguf.parts((1..=MAX_PARTS).find(has_first).unwrap_or(1))
             }
-            Layout::Diffusers | Layout::Distcp => self.layout.parts(2),
+            Layout::Diffusers | Layout::Distcp | Layout::Onnx | Layout::Kernels => layout.parts(2),
         };
         for name in parts {
             read(&name)?;
@@ -140,15 +154,16 @@ impl Engine {
         Ok(files)
     }
 
-    /// Reads the model once, and gets an error or a whole version.
+    /// Reads the model once in each layout, and gets an error or a whole version.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let Ok(found) = self.read() else { return Ok(()) };
-        let is_found = |version: &Files| {
-            let needed = version.iter().filter(|(name, _)| *name != TEMPLATE);
-            let beginnings = needed.map(|(name, text)| (name, text.get(..READ_BYTES).unwrap_or(text)));
-            beginnings.eq(found.iter().map(|(name, text)| (name, text.as_str())))
-        };
-        ensure!(self.versions().iter().any(is_found), "an engine has read {}", describe(&found));
+        for found in Layout::MODELS.into_iter().filter_map(|layout| self.read(layout).ok()) {
+            let is_found = |version: &Files| {
+                let needed = version.iter().filter(|(name, _)| *name != TEMPLATE && !is_in_side_folder(name));
+                let beginnings = needed.map(|(name, text)| (name, text.get(..READ_BYTES).unwrap_or(text)));
+                beginnings.eq(found.iter().map(|(name, text)| (name, text.as_str())))
+            };
+            ensure!(self.versions().iter().any(is_found), "an engine has read {}", describe(&found));
+        }
         Ok(())
     }
 
@@ -163,17 +178,8 @@ impl Engine {
     }
 }
 
-fn add_files(folder: &Path, above: &str, files: &mut Files) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        let name = format!("{above}{}", entry.file_name().to_string_lossy());
-        if !entry.file_type()?.is_dir() {
-            files.insert(name, fs::read_to_string(entry.path())?);
-        } else if !name.starts_with(".ossc") {
-            add_files(&entry.path(), &format!("{name}/"), files)?;
-        }
-    }
-    Ok(())
+pub(super) fn is_in_side_folder(name: &str) -> bool {
+    SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder))
 }
 
 pub(super) fn describe(files: &Files) -> String {

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
@@ -35,8 +34,6 @@ const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
 /// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of Nix.
 const EARLIEST_WRITE: i64 = 1_420_070_400;
-/// Longest header that safetensors accepts.
-const MAX_HEADER_BYTES: u64 = 100_000_000;
 
 pub(super) static PROVIDER: Provider = Provider {
     name: "the file system",
@@ -201,14 +198,6 @@ impl Directory {
         let blob =
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
-        let is_checked = digest.is_none() && key.ends_with(".safetensors");
-        let is_short = || match self.access.open(path).and_then(safetensors_bytes) {
-            Ok(bytes) => bytes > about.len(),
-            Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
-        };
-        if is_checked && is_short() {
-            return refuse("it is shorter than its header says; start again when it is completely written");
-        }
         if about.mode() & 0o100 != 0 {
             lock(&self.executables).insert(key.clone());
         }
@@ -220,24 +209,6 @@ impl Directory {
             ..empty_object(key)
         })
     }
-}
-
-/// The size of a whole file, by its header (github.com/huggingface/safetensors, "Format").
-fn safetensors_bytes(mut file: fs::File) -> io::Result<u64> {
-    #[derive(serde::Deserialize)]
-    struct Tensor {
-        data_offsets: Option<(u64, u64)>,
-    }
-    let mut length = [0; 8];
-    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM)?;
-    file.read_exact(&mut length)?;
-    let length = Some(u64::from_le_bytes(length))
-        .filter(|length| *length <= MAX_HEADER_BYTES)
-        .ok_or(io::ErrorKind::InvalidData)?;
-    let tensors: HashMap<String, Tensor> =
-        serde_json::from_reader(io::BufReader::with_capacity(1 << 16, file.take(length)))?;
-    let data = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
-    Ok(data.unwrap_or(0).saturating_add(8 + length))
 }
 
 /// Whether a file that has this size now is a log that still begins with the listed bytes.

@@ -1,0 +1,50 @@
+//! Finds weights that are shorter than their own headers say.
+//!
+//! `update` chooses the files. A header that cannot be read or parsed proves nothing, and the load reports the errors of its source.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::time::timeout;
+
+use crate::listing::MAX_PARALLEL_REQUESTS;
+use ossc_base::Object;
+use ossc_order::model_header::{HeaderError, is_model_file, min_file_len};
+use ossc_origin::Client;
+
+/// Bytes of the first request, which are enough for most headers of safetensors. Those of GGUF have several MiB.
+const FIRST_BYTES: u64 = 64 << 10;
+/// Each further request is at least this many times as large.
+const GROWTH: u64 = 4;
+/// How long a start waits for one header. The load has its own ways around a stalled request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Describes the first such file among these objects, except for those of which `model_dir` has had all bytes.
+pub(super) async fn find(
+    client: &Client,
+    model_dir: &Path,
+    objects: impl Iterator<Item = &Object>,
+) -> Option<String> {
+    let known = ossc_modeldir::complete_etags(model_dir).unwrap_or_default();
+    let new = objects.filter(|object| is_model_file(&object.name) && !known.contains(object.etag.as_str()));
+    let checks = stream::iter(new).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));
+    let faults: Vec<_> = checks.buffered(MAX_PARALLEL_REQUESTS).collect().await;
+    faults.into_iter().find_map(|fault| fault.ok()?)
+}
+
+async fn check(client: &Client, object: &Object) -> Option<String> {
+    let Object { name, size, .. } = object;
+    let mut length = FIRST_BYTES;
+    loop {
+        match min_file_len(name, &client.read_start(object, length).await.ok()?) {
+            Ok(needed) | Err(HeaderError::NeedMore(needed)) if needed > *size => {
+                return Some(format!(
+                    "{name} is shorter than its header says: {size} of at least {needed} bytes"
+                ));
+            }
+            Err(HeaderError::NeedMore(needed)) => length = needed.max(length.saturating_mul(GROWTH)),
+            Ok(_) | Err(HeaderError::Unknown) => return None,
+        }
+    }
+}
