@@ -11,7 +11,7 @@
 //! Invariants: a ready bit is set only after the bytes are in the file. A visible file is complete, or was published
 //! behind a gate that has held its readers ever since. The agent changes files only inside the model directory, and
 //! only those that an agent made or that have the bytes of the object. A complete file is removed only when the new
-//! version of the model is complete and on the disk, or needs the space.
+//! version of the model is complete and on the disk, or needs the space. After a much smaller version it stays until the next update.
 //!
 //! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).

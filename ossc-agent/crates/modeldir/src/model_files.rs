@@ -40,6 +40,8 @@ pub struct ModelFiles {
     pub(super) has_earlier: AtomicBool,
     /// Hashes of names outside of the load whose earlier version is still the visible one.
     pub(super) kept_earlier: HashSet<String>,
+    /// Hashes of names whose earlier version stays hidden after this load.
+    pub(super) aside: Vec<String>,
     pub(super) is_sync_cancelled: AtomicBool,
     /// See [`Self::require_sync`].
     pub(super) needs_sync: AtomicBool,
@@ -99,7 +101,7 @@ impl ModelFiles {
         self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
     }
 
-    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions, and lets other users walk through the whole
+    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions that are not kept aside, and lets other users walk through the whole
     /// model directory.
     pub fn persist(&self) -> Result<()> {
         self.sync()?;
@@ -109,7 +111,9 @@ impl ModelFiles {
         if self.has_earlier.load(Ordering::Acquire) {
             self.sync_update()?;
             self.has_earlier.store(false, Ordering::Release);
-            let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
+            let state = &self.directories.state;
+            let aside = self.aside.iter().filter(|hash| state.keep_aside(hash));
+            let files = state.remove_all_earlier(&aside.chain(&self.kept_earlier).cloned().collect())?;
             if files > 0 {
                 tracing::info!(
                     event = "earlier_versions_removed",

@@ -177,7 +177,7 @@ pub(super) fn open(
         excluded_keys: &excluded,
         scope: scope.as_ref(),
     };
-    let has_earlier = !records.earlier.is_empty();
+    let has_earlier = records.earlier.values().any(|record| !record.is_unlisted);
     let mut start_plan = start_plan::plan_start(&directories, tree.files, records, &inherited, options)?;
     if is_staging {
         let names = excluded.keys().filter_map(|name| directories.model.parse_name(name));
@@ -197,6 +197,10 @@ pub(super) fn open(
     unlisted.sort();
     let excluded = start_plan.excluded.iter().map(|name| name.as_str().to_owned()).collect();
     reclaim::free_space(&directories, &mut start_plan, &mut unused, needed, &inherited)?;
+    let aside = match is_staging {
+        true => Vec::new(),
+        false => reclaim::files_to_keep_aside(&directories, &start_plan, &unused, total),
+    };
     let mut report = OpenReport { unlisted, excluded, ..OpenReport::default() };
     let StartPlan { plans, unlisted, excluded, mut stale_records, of_other_urls, kept_earlier } = start_plan;
     if is_ungated && !is_staging {
@@ -257,6 +261,7 @@ pub(super) fn open(
         pending,
         has_earlier: AtomicBool::new(!is_offline),
         kept_earlier,
+        aside,
         is_sync_cancelled: AtomicBool::new(false),
         needs_sync: AtomicBool::new(false),
         owner: start.owner,

@@ -1,7 +1,8 @@
 //! Frees the space and the names that the new files of a start need.
 //!
 //! `open` calls this before it creates any file. Nothing is removed if the space is sufficient. Edited files, and files
-//! that no agent made, are never removed. The old version goes as a whole, and only if that frees enough.
+//! that no agent made, are never removed. The old version goes as a whole, and only if that frees enough. If the new version is much
+//! smaller, the old one stays among the hidden files after the update, and is the first to go when a later start needs space.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -21,6 +22,7 @@ use super::rename::{Directories, VisibleFile};
 use super::rollback::Rollback;
 use super::start_plan::StartPlan;
 use super::state_dir::{self, Records, earlier_name};
+use ossc_base::ByteSize;
 use ossc_sys::file::{self, FreeSpace};
 use ossc_sys::lease;
 
@@ -133,6 +135,34 @@ pub(super) fn free_space(
         }
     }
     Ok(())
+}
+
+/// Hashes of the names whose earlier versions stay after this load of `new_bytes`. An update to less than half the bytes may be an
+/// upload that has only begun, so its old files stay until the next update. Memory is too scarce for that.
+pub(super) fn files_to_keep_aside(
+    Directories { model, state }: &Directories,
+    start_plan: &StartPlan,
+    unused: &UnusedFiles,
+    new_bytes: u64,
+) -> Vec<String> {
+    let replaced = replaced_files(start_plan);
+    if replaced.is_empty() {
+        let aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
+        return aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
+    }
+    let names = start_plan.plans.iter().map(|it| &it.0).chain(start_plan.unlisted.iter().map(|it| &it.name));
+    let old_bytes: u64 = names.filter_map(|name| model.find(name).ok()?).map(|entry| entry.stat.size).sum();
+    if new_bytes.saturating_mul(2) >= old_bytes || !model.is_on_disk() {
+        return Vec::new();
+    }
+    tracing::warn!(
+        event = "earlier_version_kept",
+        "the new version has only {} instead of {}; the old files stay as {} until the next update, or until a load needs their space",
+        ByteSize(new_bytes),
+        ByteSize(old_bytes),
+        state.data_path(&earlier_name("*")).display()
+    );
+    replaced.iter().map(|(name, _)| name.hash()).collect()
 }
 
 /// Visible files that are replaced or hidden when the model is published, in the order in which they lose their names.

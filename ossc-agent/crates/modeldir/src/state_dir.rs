@@ -319,17 +319,28 @@ impl StateDir {
         self.remove_ready(&earlier_name(hash))
     }
 
+    /// Marks the earlier version of a name as kept aside, so that it is no sign of an unfinished update. Returns whether it has that mark.
+    pub(super) fn keep_aside(&self, hash: &str) -> bool {
+        read_record(&self.ready, &earlier_name(hash), 0).is_ok_and(|record| {
+            record.is_unlisted || self.write_earlier(&ReadyRecord { is_unlisted: true, ..record }).is_ok()
+        })
+    }
+
+    /// Whether a hidden data file has that mark.
+    pub(super) fn is_aside(&self, data_name: &str) -> bool {
+        is_aside(&self.ready, data_name)
+    }
+
     /// Removes all earlier versions but those with these hashes, and returns the number of their data files.
     pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize> {
-        let list = |dir| file_names(dir).context("list", &self.path);
-        let data = list(&self.incoming)?.into_iter().filter(|name| is_earlier(name)).count();
-        for name in list(&self.ready)?.into_iter().chain(list(&self.incoming)?) {
-            if let Some(hash) = name.strip_suffix(EARLIER_SUFFIX).filter(|hash| !kept.contains(*hash)) {
-                self.remove_data(&name)?;
-                self.remove_earlier_record(hash)?;
-            }
-        }
-        Ok(data)
+        let list = |dir| {
+            let names = file_names(dir).context("list", &self.path)?.into_iter();
+            Ok(Vec::from_iter(names.filter(|name| is_earlier(name) && !kept.contains(hash_of(name)))))
+        };
+        let data = list(&self.incoming)?;
+        data.iter().try_for_each(|name| self.remove_data(name))?;
+        list(&self.ready)?.iter().try_for_each(|name| self.remove_ready(name))?;
+        Ok(data.len())
     }
 
     /// Opens the hidden data file of a name for reading and writing.
@@ -503,6 +514,11 @@ pub(super) fn earlier_name(hash: &str) -> String {
 /// Whether a file belongs to an earlier version.
 pub(super) fn is_earlier(name: &str) -> bool {
     name.ends_with(EARLIER_SUFFIX)
+}
+
+/// Whether a hidden data file is an earlier version that an update has kept aside.
+fn is_aside(ready: &File, data_name: &str) -> bool {
+    is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
 }
 
 /// Finds the hidden data file of a name without the lock.

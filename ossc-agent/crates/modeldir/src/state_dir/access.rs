@@ -15,6 +15,7 @@ use nix::fcntl::AtFlags;
 use nix::sys::stat::{FchmodatFlags, Mode, fchmod, fchmodat};
 use nix::unistd::{Gid, Uid, fchownat};
 
+use super::is_aside;
 use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_FILE_MODE};
 use crate::dir::{file_names, open_for_reading, unless_dictated};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
@@ -70,10 +71,10 @@ impl Access {
         *lock(&self.is_shared)
     }
 
-    /// Lets other users read everything, unless a file is hidden here.
+    /// Lets other users read everything, unless a file is hidden here. Those that are kept aside are complete, and were visible.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
-        if *is_shared || !file_names(&self.incoming)?.is_empty() {
+        if *is_shared || !file_names(&self.incoming)?.iter().all(|name| is_aside(&self.ready, name)) {
             return Ok(());
         }
         for name in file_names(&self.ready)? {
