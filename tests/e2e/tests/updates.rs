@@ -2,12 +2,14 @@
 
 mod directories;
 mod failures;
+mod mirror;
 mod nfs;
 mod releases;
 mod reuse;
 mod rollback;
 mod sequences;
 mod shares;
+mod urls;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -127,7 +127,9 @@ fn manifest(service: &Service, request: &Request, reference: &str) -> Result<Res
     let object = Object::bytes(document.to_string());
     let is_accepted =
         request.headers.iter().any(|(name, value)| name == "accept" && value.contains(MANIFEST));
-    if !is_accepted || reference != "latest" && reference != digest(&object) {
+    // `latest`, `v1`, `v2` and so on all name the one manifest.
+    let is_tag = reference == "latest" || reference.starts_with('v');
+    if !is_accepted || !is_tag && reference != digest(&object) {
         return Ok(error(request, 404, "MANIFEST_UNKNOWN"));
     }
     let mut response = get::answer(request, &object, ResponseFault::default(), service.config.dialect)?;
