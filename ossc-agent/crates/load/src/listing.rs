@@ -88,7 +88,12 @@ pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Op
         }
     }
     let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
-    Ok(is_copied(config, destination, missing)?.then_some(listing))
+    // After a reboot, only their checksums prove files that were not flushed.
+    let are_intact = || {
+        destination.cache().is_none()
+            && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
+    };
+    Ok((is_copied(config, destination, missing.clone())? || are_intact()).then_some(listing))
 }
 
 /// The model as an earlier load has recorded it.
@@ -115,11 +120,7 @@ pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Li
 }
 
 /// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
-pub(super) fn recorded_objects(
-    config: &Config,
-    model_dir: &Path,
-    copy_dir: Option<&Path>,
-) -> Result<Vec<Object>> {
+pub fn recorded_objects(config: &Config, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = match config.hub_cache {
             // All revisions of a repository share its files, and the cache tells which ones a revision has.
@@ -177,7 +178,8 @@ fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
 
 /// The objects to load: those of the source, unless the program of `run` has another version, or needs its earlier copy.
 pub async fn list(config: &Config, client: &Client, connections: RangeInclusive<u32>) -> Result<Listing> {
-    let list = async { keep_version(config, list_source(config, client, connections).await?) };
+    // On the heap, because the futures of a download would nest deeper than the compiler allows.
+    let list = Box::pin(async { keep_version(config, list_source(config, client, connections).await?) });
     if !config.waiter.policy().accepts_earlier_version {
         return list.await;
     }

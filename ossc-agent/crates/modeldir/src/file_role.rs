@@ -76,7 +76,8 @@ pub fn is_weights(name: &str, size: u64) -> bool {
 }
 
 /// The name of the unsharded file that a shard or an index stands for. Any other name stands for itself.
-pub(super) fn unsharded_name(name: &str) -> String {
+#[must_use]
+pub fn unsharded_name(name: &str) -> String {
     match (name.strip_suffix(".index.json"), series_of(name)) {
         (None, Some(((stem, rest), _))) => {
             let extension = rest.trim_start_matches(|letter: char| letter.is_ascii_digit());
