@@ -200,7 +200,8 @@ struct Listed<'a> {
 impl Listed<'_> {
     fn is_visible(&self, model_dir: &Path) -> bool {
         let has_file = |object: &Object| {
-            fs::metadata(model_dir.join(&object.name)).is_ok_and(|file| file.len() == object.size)
+            fs::metadata(model_dir.join(&object.name))
+                .is_ok_and(|file| file.is_dir() || file.len() == object.size)
         };
         !self.objects.is_empty() && self.objects.iter().all(has_file)
     }

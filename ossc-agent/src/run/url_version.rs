@@ -16,7 +16,7 @@ use ossc_config::{ChosenVersion, Config, UrlCache};
 use ossc_load::download::DownloadObserver as _;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, listing, outage};
-use ossc_modeldir::{compare_read_only, link_equal_files, recorded_objects};
+use ossc_modeldir::{compare_read_only, link_equal_files};
 use ossc_origin::Observers;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
@@ -38,17 +38,15 @@ struct Version {
 /// Gives the version a model directory, and executes `run` again for it.
 pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<Infallible, Error> {
     let failed = |source| Error::Cache { path: cache.folder.clone(), source };
-    // The lock is not held during the listing, which may be slow.
-    let is_writable = VersionDirs::lock(cache, &config.url()).map(drop);
     let version = if config.offline {
         find_copy(config, cache).ok_or(LoadError::NothingRecorded { model_dir: cache.folder.clone() })?
     } else {
         list_unless_stopped(config, cache)?
     };
-    let model_dir = match is_writable.and_then(|()| VersionDirs::lock(cache, &config.url())) {
-        Ok(dirs) => reserve(config, cache, &dirs, &version)?.0,
+    let model_dir = match VersionDirs::lock(cache, &config.url()) {
+        Ok(dirs) => reserve(config, cache, &dirs, &version)?.path,
         // An image may have the model in a read-only cache.
-        Err(error) => candidates(cache)
+        Err(error) => (all_dirs(cache).into_iter().chain(cache.legacy_dirs.clone()))
             .find(|dir| compare_read_only(dir, &version.objects).is_some())
             .ok_or_else(|| failed(error))?,
     };
@@ -59,16 +57,15 @@ pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<In
         .map_err(ossc_sys::Error::context("start ossc-agent again"))?)
 }
 
-/// The model directories that may have a version of the URL, the newest first.
-fn candidates(cache: &UrlCache) -> impl Iterator<Item = PathBuf> {
-    let legacy = cache.legacy_dirs.iter().filter(|path| !path.is_symlink()).cloned();
-    version_dirs::list(&cache.folder).into_iter().map(|dir| dir.0).chain(legacy)
+fn all_dirs(cache: &UrlCache) -> Vec<PathBuf> {
+    version_dirs::list_all(cache).into_iter().map(|dir| dir.path).collect()
 }
 
 /// The newest version whose files are all complete.
 fn find_copy(config: &Config, cache: &UrlCache) -> Option<Version> {
-    let own = version_dirs::list(&cache.folder).into_iter().filter_map(|dir| Some((dir.objects()?, dir.0)));
-    let others = cache.legacy_dirs.iter().filter(|path| !path.is_symlink()).chain(&config.copy_dir);
+    let own = version_dirs::list(cache).into_iter().filter_map(|dir| Some((dir.objects()?, dir.path)));
+    // The directory of an image may belong to another user.
+    let others = cache.legacy_dirs.iter().chain(&config.copy_dir);
     let others =
         others.filter_map(|dir| Some((listing::recorded_objects(config, dir, None).ok()?, dir.clone())));
     let (objects, _) = own.chain(others).find(|(objects, dir)| compare_read_only(dir, objects).is_some())?;
@@ -93,9 +90,12 @@ fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
 async fn list(config: &Config, cache: &UrlCache) -> Result<Version, LoadError> {
     let client = ossc_load::connect(config, Observers::default())?;
     let list = async {
-        let listing = listing::list_source(config, &client, 0..=0).await?;
-        for earlier in candidates(cache).filter(|dir| recorded_objects(dir).is_ok()) {
-            update::check(config, &Destination::Directory(earlier), &client, &listing, Loader::Agent).await?;
+        let mut listing = listing::list_source(config, &client, 0..=0).await?;
+        // The weights of a side folder, such as `original`, are no model for the engine.
+        listing.excluded.retain(|object| !object.name.contains('/'));
+        for earlier in version_dirs::list(cache) {
+            update::check(config, &Destination::Directory(earlier.path), &client, &listing, Loader::Agent)
+                .await?;
         }
         Ok(Version { objects: listing.objects, is_offline: false })
     };
@@ -113,13 +113,12 @@ fn reserve(
     let (name, mut missing_bytes) = (version_of(&version.objects), 0);
     // A directory whose load has never laid out the files may lack links and space.
     let fits = |dir: &VersionDir| dir.has_version(&name) && (dir.is_in_use() || dir.objects().is_some());
-    let found = version_dirs::list(&cache.folder).into_iter().find(fits);
+    let found = version_dirs::list(cache).into_iter().find(fits);
     let is_new = found.is_none();
     let dir = found.map_or_else(|| dirs.create(), Ok).map_err(failed)?;
     // The tmpfs of a model in memory needs an empty directory.
     if is_new && !config.in_memory {
-        let others: Vec<_> = candidates(cache).filter(|other| *other != dir.0).collect();
-        missing_bytes = link_equal_files(&dir.0, &version.objects, &others)?;
+        missing_bytes = link_equal_files(&dir.path, &version.objects, &all_dirs(cache))?;
     }
     if is_new {
         dir.set_version(&name).map_err(failed)?;
@@ -130,9 +129,9 @@ fn reserve(
     dir.reserve_for_program().map_err(failed)?;
     dirs.prune();
     if needs_their_space(cache, missing_bytes) {
-        dirs.remove_unused(&[]);
+        dirs.remove_unused();
     }
-    if version_dirs::list(&cache.folder).len() > 1 {
+    if version_dirs::list(cache).len() > 1 {
         // Without that process, the next start removes them.
         role::spawn_beside(Role::Cleaner(std::process::id()), None).ok();
     }
@@ -141,7 +140,7 @@ fn reserve(
 
 /// Whether these bytes fit only without the unused versions. Otherwise those stay for an outage.
 fn needs_their_space(cache: &UrlCache, bytes: u64) -> bool {
-    let unused = version_dirs::list(&cache.folder).into_iter().filter(|dir| !dir.is_in_use());
+    let unused = version_dirs::list_all(cache).into_iter().filter(|dir| !dir.is_in_use());
     let freed: u64 = unused.map(|dir| dir.unshared_bytes()).sum();
     let needed = bytes.saturating_add(bytes / RESERVE_DIVISOR + RESERVE_BYTES);
     bytes > 0 && FreeSpace::bytes_in(&cache.folder).is_some_and(|free| free < needed && free + freed >= bytes)
@@ -155,7 +154,7 @@ pub(crate) fn remove_earlier_versions(config: &Config, program: u32) {
     // Otherwise its file system could not be unmounted.
     std::env::set_current_dir("/").ok();
     let mut is_alive = true;
-    while is_alive && version_dirs::list(&cache.folder).len() > 1 {
+    while is_alive && version_dirs::list(cache).len() > 1 {
         std::thread::sleep(CLEAN_INTERVAL);
         is_alive = procfs::is_alive(program);
         if cache.folder.exists() {

@@ -3,15 +3,19 @@
 //! A directory never changes its version. `NAME_1.version` has the version of the directory `NAME_1`, and each program that uses the
 //! directory inherits a shared flock(2) of that file. Its modification time tells when the source last had the version.
 //!
+//! Programs that choose other files of the URL have directories of their own, which are no versions of each other. A directory of release
+//! 0.4 counts as the oldest version of each choice.
+//!
 //! A new version gets the lowest number that no program uses, because vLLM compiles its model again for each new path.
 
 use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FcntlArg, fcntl};
+use nix::unistd::geteuid;
 
 use super::downloader::FIRST_DESCRIPTOR;
 use ossc_base::{Object, version_of};
@@ -20,6 +24,7 @@ use ossc_load::other_users::is_unfinished;
 use ossc_modeldir::{UsageLock, recorded_objects};
 use ossc_sys::file::{create_public_dirs, ignore_missing};
 use ossc_sys::file_tree::FileTree;
+use ossc_sys::procfs;
 
 /// The mode of each folder.
 const PRIVATE: u32 = 0o700;
@@ -31,16 +36,20 @@ const URL_FILE: &str = "url";
 /// The folder of a URL, while this process has its lock.
 #[derive(Debug)]
 pub(super) struct VersionDirs<'a> {
-    folder: &'a Path,
+    cache: &'a UrlCache,
     _lock: File,
 }
 
 /// The model directory of one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct VersionDir(pub(super) PathBuf);
+pub(super) struct VersionDir {
+    pub(super) path: PathBuf,
+    /// Release 0.4 has made it, so it has no version file.
+    is_legacy: bool,
+}
 
 impl<'a> VersionDirs<'a> {
-    /// Creates the folder if it is missing, and takes over the model directories of release 0.4.
+    /// Creates the folder if it is missing.
     pub(super) fn lock(cache: &'a UrlCache, url: &str) -> io::Result<Self> {
         let folder = &cache.folder;
         create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
@@ -52,29 +61,16 @@ impl<'a> VersionDirs<'a> {
         if lock.metadata()?.len() == 0 {
             (&lock).write_all(format!("{url}\n").as_bytes())?;
         }
-        let dirs = Self { folder, _lock: lock };
-        cache.legacy_dirs.iter().try_for_each(|legacy| dirs.adopt(legacy)).map(|()| dirs)
-    }
-
-    /// Leaves a link at the old path, for the programs that run on it.
-    fn adopt(&self, legacy: &Path) -> io::Result<()> {
-        let is_own = |about: fs::Metadata| about.is_dir() && about.uid() == nix::unistd::geteuid().as_raw();
-        if !legacy.symlink_metadata().is_ok_and(is_own) || UsageLock::is_held(legacy) {
-            return Ok(());
-        }
-        let dir = self.first(|dir| !dir.0.exists());
-        dir.set_version(&version_of(&recorded_objects(legacy).unwrap_or_default()))?;
-        fs::rename(legacy, &dir.0)?;
-        symlink(&dir.0, legacy)
+        Ok(Self { cache, _lock: lock })
     }
 
     /// The directory with the lowest number that fits.
     fn first(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
-        let name = self.folder.file_name().unwrap_or_default().display();
+        let UrlCache { folder, dir_prefix, .. } = self.cache;
         let mut number = 0;
         loop {
             number += 1;
-            let dir = VersionDir(self.folder.join(format!("{name}_{number}")));
+            let dir = VersionDir { path: folder.join(format!("{dir_prefix}{number}")), is_legacy: false };
             if fits(&dir) {
                 return dir;
             }
@@ -84,46 +80,61 @@ impl<'a> VersionDirs<'a> {
     /// Makes an empty directory without a version. The unused directory that has its number gets a higher one.
     pub(super) fn create(&self) -> io::Result<VersionDir> {
         let move_away = |dir: &VersionDir| {
-            let free = self.first(|other| !other.0.exists());
+            let free = self.first(|other| !other.path.exists());
             // This fails for the mount of a model in memory.
-            let is_moved = fs::rename(&dir.0, &free.0).is_ok();
+            let is_moved = fs::rename(&dir.path, &free.path).is_ok();
             if is_moved {
                 fs::rename(dir.version_file(), free.version_file()).ok();
             }
             is_moved
         };
-        let dir = self.first(|dir| !dir.0.exists() || !dir.is_in_use() && move_away(dir));
+        let dir = self.first(|dir| !dir.path.exists() || !dir.is_in_use() && move_away(dir));
         ignore_missing(fs::remove_file(dir.version_file()))?;
-        DirBuilder::new().mode(PRIVATE).create(&dir.0).map(|()| dir)
+        DirBuilder::new().mode(PRIVATE).create(&dir.path).map(|()| dir)
     }
 
-    /// Removes the directories that no program uses, except for these.
-    pub(super) fn remove_unused(&self, kept: &[VersionDir]) {
-        for dir in list(self.folder).iter().filter(|dir| !kept.contains(dir) && !dir.is_in_use()) {
-            // The version goes first, so that the rest of an interrupted removal has none.
-            ignore_missing(fs::remove_file(dir.version_file()))
-                .and_then(|()| fs::remove_dir_all(&dir.0))
-                .ok();
-        }
+    /// Removes the unused directories of all choices.
+    pub(super) fn remove_unused(&self) {
+        list_all(self.cache).iter().for_each(VersionDir::remove_if_unused);
     }
 
-    /// Removes the unused directories but the newest one. Until that is complete, the newest complete one stays for an outage.
+    /// Removes the unused versions but the newest one. Until that is complete, the newest complete one stays for an outage.
     pub(super) fn prune(&self) {
-        let all = list(self.folder);
-        if all.iter().skip(1).all(VersionDir::is_in_use) {
+        let versions = list(self.cache);
+        if versions.iter().skip(1).all(VersionDir::is_in_use) {
             return;
         }
-        let complete = all.iter().find(|dir| !is_unfinished(&dir.0) && dir.objects().is_some());
-        self.remove_unused(&Vec::from_iter(all.first().into_iter().chain(complete).cloned()));
+        let complete = versions.iter().find(|dir| !is_unfinished(&dir.path) && dir.objects().is_some());
+        versions.iter().skip(1).filter(|dir| Some(*dir) != complete).for_each(VersionDir::remove_if_unused);
     }
 }
 
-/// The directories in the folder of a URL, the newest version first. Needs no lock.
-pub(super) fn list(folder: &Path) -> Vec<VersionDir> {
-    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut dirs: Vec<_> = paths.filter(|path| path.is_dir()).map(VersionDir).collect();
+/// This user's directories of a URL, the newest version first. Needs no lock.
+pub(super) fn list_all(cache: &UrlCache) -> Vec<VersionDir> {
+    let is_own = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
+    let legacy =
+        cache.legacy_dirs.iter().cloned().filter(is_own).map(|path| VersionDir { path, is_legacy: true });
+    let paths = fs::read_dir(&cache.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut dirs: Vec<_> =
+        paths.filter(|path| path.is_dir()).map(|path| VersionDir { path, is_legacy: false }).collect();
     dirs.sort_by_cached_key(|dir| Reverse(dir.version_file().metadata().and_then(|it| it.modified()).ok()));
-    dirs
+    dirs.into_iter().chain(legacy).collect()
+}
+
+/// The directories of [`list_all`] that have the program's choice of files.
+pub(super) fn list(cache: &UrlCache) -> Vec<VersionDir> {
+    let has_prefix =
+        |path: &Path| path.file_name().is_some_and(|it| it.to_string_lossy().starts_with(&cache.dir_prefix));
+    list_all(cache).into_iter().filter(|dir| dir.is_legacy || has_prefix(&dir.path)).collect()
+}
+
+/// Whether a process has this path in its command line.
+fn is_named_by_process(path: &Path) -> bool {
+    let names = |pid| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|it| it.contains(&*path.to_string_lossy()))
+    };
+    procfs::process_ids().into_iter().flatten().any(names)
 }
 
 /// NFS locks only a file that is open for writing (flock(2)).
@@ -133,7 +144,7 @@ fn open(path: &Path) -> io::Result<File> {
 
 impl VersionDir {
     fn version_file(&self) -> PathBuf {
-        self.0.with_extension("version")
+        self.path.with_extension("version")
     }
 
     pub(super) fn has_version(&self, version: &str) -> bool {
@@ -149,19 +160,32 @@ impl VersionDir {
 
     /// The objects of its version, if a load has laid out all of them.
     pub(super) fn objects(&self) -> Option<Vec<Object>> {
-        recorded_objects(&self.0).ok().filter(|objects| self.has_version(&version_of(objects)))
+        recorded_objects(&self.path)
+            .ok()
+            .filter(|objects| self.is_legacy || self.has_version(&version_of(objects)))
     }
 
     pub(super) fn is_in_use(&self) -> bool {
         let file = File::options().write(true).open(self.version_file());
-        UsageLock::is_held(&self.0) || file.is_ok_and(|file| file.try_lock().is_err())
+        UsageLock::is_held(&self.path)
+            || file.is_ok_and(|file| file.try_lock().is_err())
+            || self.is_legacy && is_named_by_process(&self.path)
+    }
+
+    fn remove_if_unused(&self) {
+        if !self.is_in_use() {
+            // The version goes first, so that the rest of an interrupted removal has none.
+            ignore_missing(fs::remove_file(self.version_file()))
+                .and_then(|()| fs::remove_dir_all(&self.path))
+                .ok();
+        }
     }
 
     /// The space that its removal would free.
     pub(super) fn unshared_bytes(&self) -> u64 {
         let mut tree = FileTree::default();
         // The files that were found before an error are listed.
-        tree.add(&self.0, |_| false).ok();
+        tree.add(&self.path, |_| false).ok();
         let files = tree.files.iter().map(|(_, file)| file);
         files.filter(|file| file.nlink() == 1).map(|file| file.blocks() * BLOCK_BYTES).sum()
     }

@@ -138,7 +138,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     } else if let (Some(_), [source], None) = (&program.local_copy, &sources[..], &flags.model_dir) {
         // Many images set MODEL_DIR for a purpose of their own.
         chosen = ChosenVersion::of(env);
-        url_cache = UrlCache::of(source, of_engine).filter(|_| chosen.is_none());
+        url_cache = UrlCache::of(source, &program.weights, of_engine).filter(|_| chosen.is_none());
         chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
     } else {
         settings.model_dir.clone()

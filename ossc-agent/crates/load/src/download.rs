@@ -331,7 +331,7 @@ impl RunningDownload {
         config: &Config,
     ) -> Result<Download> {
         self.fetch_next(demanded);
-        let mut publisher = Publisher::new(&self.load);
+        let mut publisher = Publisher::new(&self.load, config);
         observer.started(&self.load, publisher.is_update);
         on_progress(Some(&self.progress()));
         let result = self.fetch(&mut publisher, observer, on_progress, config).await.map_err(|error| {
@@ -429,7 +429,9 @@ impl RunningDownload {
                 }
             }
         }
-        publisher.finish(&self.load, config, &self.client).await?;
+        for file in publisher.finish(&self.load, config, &self.client).await? {
+            observer.completed(file.object());
+        }
         Ok(true)
     }
 

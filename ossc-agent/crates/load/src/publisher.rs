@@ -17,11 +17,13 @@ pub(super) struct Publisher {
     first: Vec<Arc<File>>,
     waiting: Vec<Arc<File>>,
     pub(super) is_update: bool,
+    /// If the source is listed again at the end: the weights that are incomplete. The last of them waits for that listing.
+    missing_weights: Option<usize>,
 }
 
 impl Publisher {
     /// Also has the indexes fetched first.
-    pub(super) fn new(load: &Load) -> Self {
+    pub(super) fn new(load: &Load, config: &Config) -> Self {
         let mut first = Vec::new();
         let is_update = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
@@ -38,18 +40,34 @@ impl Publisher {
         for index in &first {
             load.fetcher.plan_first(index.id());
         }
-        Self { first, waiting: Vec::new(), is_update }
+        let hidden_weights = load.model.files().iter().filter(|file| is_hidden_weights(file)).count();
+        let missing_weights = update::shares_files(config, &load.model).then_some(hidden_weights);
+        Self { first, waiting: Vec::new(), is_update, missing_weights }
     }
 
     /// Takes a complete file. Returns the files that programs find from now on.
     pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>> {
         self.waiting.push(Arc::clone(file));
         self.first.retain(|index| index.id() != file.id());
-        if self.is_update || !self.first.is_empty() { Ok(Vec::new()) } else { self.show_waiting(load) }
+        if let Some(count) = self.missing_weights.as_mut().filter(|_| is_hidden_weights(file)) {
+            *count = count.saturating_sub(1);
+        }
+        let must_wait = self.is_update || !self.first.is_empty() || self.missing_weights == Some(0);
+        if must_wait { Ok(Vec::new()) } else { self.show_waiting(load) }
     }
 
-    /// Switches to the new version, whose files are all complete.
-    pub(super) async fn finish(&mut self, load: &Load, config: &Config, client: &Client) -> Result<()> {
+    /// Switches to the new version, whose files are all complete. Returns the files for which a program may be waiting.
+    pub(super) async fn finish(
+        &mut self,
+        load: &Load,
+        config: &Config,
+        client: &Client,
+    ) -> Result<Vec<Arc<File>>> {
+        let mut awaited = Vec::new();
+        if self.missing_weights.is_some() && !self.is_update {
+            update::check_shown(config, client, &load.model).await?;
+            awaited = self.show_waiting(load)?;
+        }
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
@@ -64,7 +82,7 @@ impl Publisher {
         if let Some(hub) = &load.placement.hub {
             hub.show(load.model.files())?;
         }
-        Ok(())
+        Ok(awaited)
     }
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>> {
@@ -80,4 +98,8 @@ impl Publisher {
         }
         Ok(files)
     }
+}
+
+fn is_hidden_weights(file: &File) -> bool {
+    !file.is_visible() && is_weights(file.name(), file.size())
 }

@@ -136,7 +136,9 @@ pub(super) async fn check_unchanged(config: &Config, client: &Client, model: &Mo
         (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
             && current.get(&it.key) != Some(&&it.etag)
     };
-    model.files().iter().map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
+    // A version in a directory of its own stays as it is, unless a file that it has taken from the one before was outdated.
+    let files = model.files().iter().filter(|file| config.version.is_none() || file.has_other_name());
+    files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
         Err(refusal(config, &format!("{} has changed during the update", object.name), model.model_dir()))
     })
 }
@@ -145,7 +147,7 @@ pub(super) async fn check_unchanged(config: &Config, client: &Client, model: &Mo
 /// that does not answer ends no program.
 pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
-        && model.has_previous_version()
+        && (model.has_previous_version() || shares_files(config, model))
         && let Ok(Err(refusal @ Error::IncompleteUpdate { .. })) =
             tokio::time::timeout(SECOND_LISTING_TIMEOUT, check_unchanged(config, client, model)).await
     {
@@ -153,6 +155,11 @@ pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -
         return Err(refusal);
     }
     Ok(())
+}
+
+/// Whether the version of a program has files of an earlier one, which an upload may not have reached at the time of the listing.
+pub(super) fn shares_files(config: &Config, model: &ModelFiles) -> bool {
+    config.version.is_some() && model.files().iter().any(|file| file.has_other_name())
 }
 
 fn refusal(config: &Config, cause: &str, directory: &Path) -> Error {

@@ -264,7 +264,7 @@ impl ModelFiles {
         let old = identities(&self.directories.model);
         let new =
             self.files.iter().filter(|file| old.get(&file.name).is_none_or(|it| it.ino != file.inode().ino));
-        new.for_each(|file| file.invalidate());
+        new.filter(|file| !file.has_other_name()).for_each(|file| file.invalidate());
         self.hide_incomplete()
     }
 

@@ -2,11 +2,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, AgentOutput, FILES_VISIBLE, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, from_store};
+use e2e::process::Process;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
@@ -179,7 +182,8 @@ fn the_copy_stands_in_for_an_unfinished_upload_but_not_for_a_refusal() -> anyhow
     let refused = start.clone().env("AWS_SECRET_ACCESS_KEY", "wrong").run()?;
     ensure!(refused.output.trim() == machine.site.origin().path(), "{}", refused.output);
     upload(&machine, "v2");
-    for name in [SHARDS[1], SHARDS[0], "config.json"] {
+    put(&machine, "original/consolidated.00.pth", "for another program");
+    for name in [SHARDS[1], SHARDS[0], "config.json", "original/consolidated.00.pth"] {
         server.delete(&format!("{PREFIX}{name}"));
         let ended = start.run()?;
         expect_version(&ended, "v1")?;
@@ -237,11 +241,16 @@ fn the_folder_of_an_earlier_release_is_taken_over_without_a_fetch() -> anyhow::R
     download.run()?.expect_status(exit::OK)?;
     let sent = machine.site.origin().bytes_sent();
     let start = serve(&machine, machine.run());
+    let mut engine = Command::new("sh");
+    let engine = Process::spawn(engine.args(["-c", "sleep 600; true"]).arg(&legacy))?;
     expect_version(&start.clone().arg("--offline").run()?, "v1")?;
+    load(&machine, &start, "v1")?;
+    ensure!(legacy.join(SHARDS[0]).exists(), "a program of the earlier release has lost its folder");
+    drop(engine);
     let folder = load(&machine, &start, "v1")?;
     ensure!(machine.site.origin().bytes_sent() == sent, "the start has fetched again");
     ensure!(count_versions(&folder)? == 1 && !folder.join("original").exists(), "the spare files stay");
-    ensure!(legacy.canonicalize()? == folder.canonicalize()?, "the old path does not lead to the model");
+    ensure!(!legacy.exists(), "the old folder stays");
     Ok(())
 }
 
@@ -263,4 +272,43 @@ fn no_program_starts_on_the_outdated_weights_of_another_agent() -> anyhow::Resul
     );
     agent.terminate()?.expect_status(exit::OK)?;
     load(&machine, &start, "v2").map(drop)
+}
+
+#[test]
+fn another_choice_of_files_is_no_newer_version() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let start = serve(&machine, machine.run());
+    load(&machine, &start, "v1")?;
+    let sent = machine.site.origin().bytes_sent();
+    // Its engine fails without weights.
+    start.clone().arg("--include=*.json").run()?;
+    machine.wait_until_idle()?;
+    expect_version(&start.clone().arg("--offline").run()?, "v1")?;
+    load(&machine, &start.arg("--include=*"), "v1")?;
+    ensure!(machine.site.origin().bytes_sent() == sent, "a file was fetched again");
+    Ok(())
+}
+
+#[test]
+fn a_listing_in_the_middle_of_an_upload_does_not_become_a_version_slow() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let faults = machine.site.origin().server().faults();
+    for start in [machine.run(), machine.run_as_root()].map(|start| serve(&machine, start)) {
+        upload(&machine, "v1");
+        load(&machine, &start, "v1")?;
+        put(&machine, SHARDS[0], &format!("v2\n{}", SHARDS[0]));
+        let stall = faults.add(Machine::stall("*.bin"));
+        let go = machine.home().join("never");
+        let running = start.clone().env("WAIT_FOR", &go).spawn()?;
+        wait_for_line(&running, "/")?;
+        put(&machine, SHARDS[1], "v2\nand the rest");
+        stall.remove();
+        let is_refusal = |line: &Event| line.line().contains("has changed during the update");
+        running.log().wait_for("the refusal", TIMEOUT, is_refusal)?;
+        drop(running.terminate()?);
+        machine.wait_until_idle()?;
+        expect_version(&start.clone().arg("--offline").run()?, "v1")?;
+        load(&machine, &start, "v2")?;
+    }
+    Ok(())
 }

@@ -119,7 +119,7 @@ fn the_folder_has_the_files_that_the_engine_reads() -> anyhow::Result<()> {
     let url = upload(&machine, "trained", &[read, spare].concat());
     let found = files_of(&machine, &url)?;
     ensure!(found == read, "{found:?}");
-    let unknown = ["config.json", "onnx/model.onnx"];
+    let unknown = ["config.json", "model.onnx"];
     let found = files_of(&machine, &upload(&machine, "unknown", &unknown))?;
     ensure!(found == unknown, "{found:?}");
     Ok(())

@@ -33,16 +33,15 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
         read.retain(|name| FileRole::of(name) != FileRole::Index);
         read.extend(safetensors);
     }
-    if !read.iter().any(|name| is_weights(name, 0)) {
-        return all;
-    }
+    let has_known_weights = read.iter().any(|name| is_weights(name, 0));
+    let is_spare = |name: &str| match name.contains('/') {
+        true => SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder)),
+        false => has_known_weights && is_other_form(name),
+    };
     all.into_iter().filter(|name| read.contains(name) || !is_spare(name)).collect()
 }
 
-fn is_spare(name: &str) -> bool {
-    if name.contains('/') {
-        return SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder));
-    }
+fn is_other_form(name: &str) -> bool {
     let is_of_mistral = name.starts_with("consolidated.") && name.ends_with(".pth");
     is_of_mistral
         || name.ends_with(".gguf")

@@ -403,6 +403,12 @@ impl File {
         lease::is_open_elsewhere(self.kept().as_fd()).context("ask for a lease on", &self.path)
     }
 
+    /// Whether the file has a further hard link, as one that another version of the model shares.
+    #[must_use]
+    pub fn has_other_name(&self) -> bool {
+        self.open().and_then(|file| file.metadata()).is_ok_and(|about| about.nlink() > 1)
+    }
+
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
     /// report them.
     #[must_use]
@@ -448,8 +454,7 @@ impl File {
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
         // The ready file of another name would still count the evicted blocks.
-        let has_other_name = self.kept().metadata().is_ok_and(|about| about.nlink() > 1);
-        let in_use = self.is_in_use().map(|is_open| is_open || has_other_name);
+        let in_use = self.is_in_use().map(|is_open| is_open || self.has_other_name());
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
             return in_use.map(|_| EvictOutcome::InUse);
