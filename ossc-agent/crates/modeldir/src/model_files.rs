@@ -101,8 +101,8 @@ impl ModelFiles {
         self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
     }
 
-    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions that are not kept aside, and lets other users walk through the whole
-    /// model directory.
+    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions that are not kept aside, and
+    /// lets other users walk through the whole model directory.
     pub fn persist(&self) -> Result<()> {
         self.sync()?;
         if !self.is_complete() || !self.pending().is_published {

@@ -456,7 +456,9 @@ fn apply_plan(
         FilePlan::Keep { record, .. } => {
             // An equal file from another URL belongs to both versions until the update is complete. A full disk is reported later.
             let earlier = earlier_name(&name.hash());
-            let has_moved = record.object.key != file.object().key || record.loaded_from != file.loaded_from;
+            let is_other_url =
+                |it: &Location| record.loaded_from.url.as_ref().map_or(it.needs_url, |url| *url != it.url);
+            let has_moved = record.object.key != file.object().key || location.is_some_and(is_other_url);
             if has_moved && !options.is_staging && state_dir::read_note(model, &earlier).is_none() {
                 // A power loss must not tear this record while the new one stays, or the next update would not ask for the file.
                 let sync = id.index() < MAX_SINGLE_SYNCS || is_weights(name.as_str(), layout.size());
