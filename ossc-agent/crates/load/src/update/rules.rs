@@ -114,8 +114,9 @@ fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<Str
 mod tests {
     use super::*;
 
-    /// Words are `NAME[:SIZE][=CONTENTS]`, and the size is 100 unless given. The contents of an index are its shards or components. In the listing, `*` in
-    /// front marks a changed file, and `-` one that is left out. Among the loaded files, `+` marks one that stays.
+    /// Words are `NAME[:SIZE][=CONTENTS]`, and the size is 100 unless given. The contents of an index are its shards or components.
+    /// In the listing, `*` in front marks a changed file, and `-` one that is left out.
+    /// Among the loaded files, `+` marks one that stays.
     fn update(loaded: &str, listed: &str) -> Update {
         let parse = |word: &str| {
             let (word, contents) =
@@ -123,7 +124,7 @@ mod tests {
             let (name, size) = word.split_once(':').unwrap_or((word, "100"));
             let bytes = contents.map(|text| match text {
                 "lfs" => b"version https://git-lfs.github.com/spec/v1\n".to_vec(),
-                components if name == PIPELINE_INDEX => {
+                components if name.ends_with(PIPELINE_INDEX) => {
                     let mut map = serde_json::json!({"_class_name": ["a", "B"], "checker": [null, null]});
                     components
                         .split(',')
