@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use ossc_base::error_chain;
 use ossc_config::Config;
-use ossc_modeldir::{ModelFiles, NewFiles, all_files, roll_back_update, series_of};
+use ossc_modeldir::{ModelFiles, NewFiles, all_files, loaded_files, roll_back_update, series_of};
 
 use super::{Destination, Error, listing};
 use crate::error::Result;
@@ -55,19 +55,21 @@ impl Destination {
         log_failure(roll_back_update(self.model_dir(), config.key_prefix(), NewFiles::Discard).map(drop));
     }
 
-    /// Prepares the files for a program that starts offline, without an agent. Fails if they are not those of a complete load, or have
+    /// Prepares the files for a program that starts offline, without an agent. Fails if they are not those of a complete load of this URL, or have
     /// only some shards of a series.
     pub fn check_offline(&self, config: &Config) -> Result<()> {
         let Self::Directory(model_dir) = self else { return Ok(()) };
+        let objects = listing::recorded_objects(config, model_dir, None).unwrap_or_default();
+        let loaded = loaded_files(model_dir, &listing::locations(config), &objects).unwrap_or_default();
+        let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
+        // Another program may have filled a directory that has no records.
+        let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
+        if loaded.iter().any(|file| file.is_superseded) || !has_own_files && !is_of_other_program {
+            return Err(Error::NothingRecorded { model_dir: model_dir.clone() });
+        }
         // The state may be another user's, or that of a running update.
         let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {
             return Ok(());
-        };
-        let objects = match listing::recorded_objects(config, model_dir, None) {
-            // Another program may have filled the directory.
-            Err(_) if all_files(model_dir).next().is_some() => Vec::new(),
-            Err(_) => return Err(Error::NothingRecorded { model_dir: model_dir.clone() }),
-            Ok(objects) => objects,
         };
         // A copy of the directory has other inodes, and a user may have edited a file.
         let (there, missing): (Vec<_>, Vec<_>) =

@@ -63,6 +63,9 @@ fn only_the_same_tag_starts_on_the_copy_of_a_tag() -> anyhow::Result<()> {
     let pinned = site.url().replace(":latest", &format!("@sha256:{:064}", 1));
     let ended = site.agent().option("--from", pinned).arg("--offline").arg("--exit-when-complete").run()?;
     ensure!(ended.log_text().contains("has no files of this model"), "{}", ended.log_text());
+    for run in site.runs(&site.url_of_tag("v2")) {
+        run.arg("--offline").run()?.expect_status(exit::LOCAL)?;
+    }
     for run in site.runs(&site.url()) {
         run.run()?.expect_event("incomplete_update_skipped", &[])?;
     }
