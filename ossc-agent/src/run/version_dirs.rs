@@ -113,7 +113,7 @@ impl<'a> VersionDirs<'a> {
 pub(super) fn list_all(cache: &UrlCache) -> Vec<VersionDir> {
     let is_own = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
     let legacy =
-        cache.legacy_dirs.iter().cloned().filter(is_own).map(|path| VersionDir { path, is_legacy: true });
+        cache.legacy_dirs.clone().into_iter().filter(is_own).map(|path| VersionDir { path, is_legacy: true });
     let paths = fs::read_dir(&cache.folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut dirs: Vec<_> =
         paths.filter(|path| path.is_dir()).map(|path| VersionDir { path, is_legacy: false }).collect();
