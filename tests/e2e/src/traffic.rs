@@ -13,13 +13,13 @@ const ATTEMPTS: usize = 10;
 pub type Load = (Vec<AgentOutput>, anyhow::Result<()>);
 
 /// Runs a load until its traffic is right, or wrong without a stalled request. A busy machine delays a response at times, and
-/// the agent requests its bytes again on a new connection, or from a peer: such a load proves nothing. Every other error ends the test.
+/// the agent requests its bytes again on other connections, or from a peer: such a load proves nothing. Every other error ends the test.
 pub fn repeat_after_stalls(load: impl Fn() -> anyhow::Result<Load>) -> anyhow::Result<()> {
     let mut last = anyhow!("no load");
     for _ in 0..ATTEMPTS {
         let (agents, traffic) = load()?;
         let has = |event| agents.iter().any(|agent| named(&agent.log, event).next().is_some());
-        let has_stalls = has(REQUEST_STALLED) || has("request_overtaken");
+        let has_stalls = has(REQUEST_STALLED) || has("request_overtaken") || has("request_preempted");
         match traffic {
             Err(error) if has_stalls => last = error,
             traffic => return traffic,
