@@ -24,7 +24,7 @@ use ossc_base::{ByteSize, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::FileCounts;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
+use ossc_modeldir::{Completeness, Condition, File, Gating, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_status::LoadProgress;
 
@@ -238,7 +238,8 @@ async fn start(
         destination.create_for_caller(config);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start = StartOptions { is_ungated: true, keep_edited: config.keep_edited, ..StartOptions::default() };
+    let start =
+        StartOptions { gating: Gating::Ungated, keep_edited: config.keep_edited, ..StartOptions::default() };
     let layout = super::lay_out(config, prepared, listing, start, started).await?;
     let of_client = config.hub_client().is_online().then(|| IdleTimeouts::for_client(config));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);

@@ -18,7 +18,7 @@ use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{ModelFiles, StartOptions};
+use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, StartOptions};
 use ossc_origin::{AuditLog, Client};
 use ossc_peer::Peers;
 
@@ -44,7 +44,7 @@ pub async fn lay_out(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
     // A gate needs a descriptor of each file.
-    if !has_descriptors && !start.is_ungated {
+    if !has_descriptors && start.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
     // A file may take a second descriptor for its journal.
@@ -53,7 +53,7 @@ pub async fn lay_out(
     let start = match destination.open()? {
         None => start,
         // The cache of a hub only stages its files there.
-        directory => StartOptions { directory, is_staging: true, keep_edited: true, ..start },
+        directory => StartOptions { directory, role: DirectoryRole::Staging, keep_edited: true, ..start },
     };
     if !listing.excluded.is_empty() {
         let mixed =
@@ -66,7 +66,7 @@ pub async fn lay_out(
     let start = StartOptions {
         excluded,
         keep_edited,
-        is_offline: is_recorded,
+        objects_from: if is_recorded { ObjectsFrom::Records } else { ObjectsFrom::Listing },
         locations: locations(config),
         descriptors: kept.filter(|_| !has_descriptors),
         owner: config.caller,

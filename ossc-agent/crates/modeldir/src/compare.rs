@@ -1,8 +1,8 @@
 //! Identifies changed files by their checksums. A file whose size, time or inode differs from the record is read, and
 //! its bytes are compared with what was loaded and with what is listed.
 //!
-//! `start_plan` calls this once for all such files, and it runs at the speed of the disk. The checksums are recorded
-//! meanwhile ([`Reading`]), so that the next start continues if this one is killed. Large files that
+//! `open/scan.rs` calls this once for all such files, and it runs at the speed of the disk. The checksums are
+//! recorded meanwhile ([`Reading`]), so that the next start continues if this one is killed. Large files that
 //! most likely are the listed objects need not hold up the start: `File::compare` reads them later.
 
 use std::collections::HashMap;

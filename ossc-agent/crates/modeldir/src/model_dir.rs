@@ -51,7 +51,7 @@ pub(super) struct Entry {
     pub(super) stat: FileStat,
     /// Whether an agent or a download made it.
     pub(super) is_ours: bool,
-    is_link: bool,
+    pub(super) is_link: bool,
 }
 
 /// Rejects a model directory on a FUSE mount whose server process has ended, because every access to it fails.

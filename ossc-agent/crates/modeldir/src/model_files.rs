@@ -16,9 +16,9 @@ use super::dir::{find_foreign, open_path};
 use super::error::{Context, Result};
 use super::file_role::FileRole;
 use super::object_path::ObjectPath;
-use super::rename::Directories;
+use super::ready_file::ReadyRecord;
+use super::rename::{Directories, VisibleFile};
 use super::rollback::{Rollback, UndoStep};
-use super::start_plan::UnlistedFile;
 use super::state_dir::Owner;
 use super::{model_link, placeholder};
 use ossc_base::{FileId, lock, natural_order};
@@ -315,6 +315,14 @@ impl ModelFiles {
 /// Runs `step` for every file, also after a failure, and returns the first error.
 fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<()>) -> Result<()> {
     files.iter().map(|file| step(file)).fold(Ok(()), Result::and)
+}
+
+/// A complete file that an agent made and that is not part of the model.
+#[derive(Debug)]
+pub(super) struct UnlistedFile {
+    pub(super) name: ObjectPath,
+    pub(super) former: VisibleFile,
+    pub(super) record: Option<ReadyRecord>,
 }
 
 /// The remaining steps of a start, and the undo steps for those that are done.

@@ -115,6 +115,11 @@ pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileT
 }
 
 impl FileTree {
+    /// The objects of the files.
+    pub(super) fn objects(&self) -> impl Iterator<Item = &Object> + Clone {
+        self.files.iter().map(|(_, object)| object)
+    }
+
     fn check_conflicts(&self) -> Result<()> {
         let conflict = |first: &str, second: &str| {
             Err(Error::Conflict { first: first.to_owned(), second: second.to_owned() })

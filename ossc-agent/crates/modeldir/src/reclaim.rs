@@ -15,16 +15,18 @@ use std::sync::Arc;
 
 use super::dir::{open_for_reading, open_path};
 use super::error::{Context, Error, Result};
-use super::object_path::ObjectPath;
+use super::object_path::{FileTree, ObjectPath};
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
 use super::rename::{Directories, VisibleFile};
 use super::rollback::Rollback;
-use super::start_plan::StartPlan;
+use super::start_options::Scope;
+use super::start_plan::{PlannedFile, StartPlan};
 use super::state_dir::{self, Records, earlier_name};
 use ossc_base::ByteSize;
 use ossc_sys::file::{self, FreeSpace};
 use ossc_sys::lease;
+use ossc_sys::pages::page_size;
 
 /// Hidden data files that no plan uses: file names and allocated bytes.
 #[derive(Debug, Default)]
@@ -39,16 +41,16 @@ pub(super) struct UnusedFiles {
 
 /// Finds the hidden data files that no plan uses.
 pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> Result<UnusedFiles> {
-    let used = |(name, _, plan): &(ObjectPath, _, FilePlan)| match plan {
+    let used = |PlannedFile { name, plan, .. }: &_| match plan {
         FilePlan::Keep { location: FileLocation::Hidden, .. } | FilePlan::Resume { visible: false, .. } => {
             Some(directories.state.data_name(name))
         }
         FilePlan::Keep { location: FileLocation::Earlier, .. } => Some(earlier_name(&name.hash())),
         _ => None,
     };
-    let used: HashSet<String> = start_plan.plans.iter().filter_map(used).collect();
+    let used: HashSet<String> = start_plan.files.iter().filter_map(used).collect();
     let listed: HashSet<String> =
-        start_plan.plans.iter().map(|(name, ..)| directories.state.data_name(name)).collect();
+        start_plan.files.iter().map(|file| directories.state.data_name(&file.name)).collect();
     let mut unused = UnusedFiles::default();
     for (name, bytes) in directories.state.list_data()?.into_iter().filter(|(name, _)| !used.contains(name)) {
         match state_dir::is_earlier(&name) {
@@ -60,15 +62,31 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
     Ok(unused)
 }
 
-/// Checks the free space, and removes files if it is too small.
+/// The space and the inodes that a plan needs, with this number of listed folders.
+fn space_needed(start_plan: &StartPlan, folders: usize) -> SpaceNeeded {
+    let mut needed = SpaceNeeded::new(page_size() as u64);
+    for PlannedFile { object, plan, .. } in &start_plan.files {
+        match plan {
+            FilePlan::New { .. } => needed.add_file(object.size),
+            FilePlan::Resume { missing, .. } => needed.add_missing(*missing),
+            FilePlan::Keep { .. } | FilePlan::Compare(_) | FilePlan::KeepEdited => {}
+        }
+    }
+    let above: HashSet<&str> = start_plan.files.iter().flat_map(|file| file.name.ancestors()).collect();
+    needed.new_directories = (above.len() + folders) as u64;
+    needed
+}
+
+/// Checks the free space for a plan and this number of listed folders, and removes files if it is too small.
 pub(super) fn free_space(
     directories: &Directories,
     start_plan: &mut StartPlan,
+    folders: usize,
     unused: &mut UnusedFiles,
-    mut needed: SpaceNeeded,
     inherited: &InheritedFds,
 ) -> Result<()> {
     let model = &directories.model;
+    let mut needed = space_needed(start_plan, folders);
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
     unused.in_place.iter().for_each(|(_, bytes)| needed.add_reclaimed(*bytes));
     if needed.check(space, model.path()).is_ok() {
@@ -130,8 +148,8 @@ pub(super) fn free_space(
         start_plan
             .stale_records
             .extend(start_plan.unlisted.extract_if(.., |it| !it.former.is_edited).map(|it| it.name.hash()));
-        for (_, _, plan) in &mut start_plan.plans {
-            plan.forget_former();
+        for file in &mut start_plan.files {
+            file.plan.forget_former();
         }
     }
     Ok(())
@@ -150,8 +168,8 @@ pub(super) fn files_to_keep_aside(
         let aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
         return aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
     }
-    let names = start_plan.plans.iter().map(|it| &it.0).chain(start_plan.unlisted.iter().map(|it| &it.name));
-    let old_bytes: u64 = names.filter_map(|name| model.find(name).ok()?).map(|entry| entry.stat.size).sum();
+    let old_files = start_plan.names().filter_map(|name| model.find(name).ok()?);
+    let old_bytes: u64 = old_files.map(|entry| entry.stat.size).sum();
     if new_bytes.saturating_mul(2) >= old_bytes || !model.is_on_disk() {
         return Vec::new();
     }
@@ -167,7 +185,7 @@ pub(super) fn files_to_keep_aside(
 
 /// Visible files that are replaced or hidden when the model is published, in the order in which they lose their names.
 fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
-    let replaced = start_plan.plans.iter().filter_map(|(name, _, plan)| Some((name, plan.former()?)));
+    let replaced = start_plan.files.iter().filter_map(|file| Some((&file.name, file.plan.former()?)));
     let unlisted = start_plan.unlisted.iter().map(|unlisted| (&unlisted.name, unlisted.former));
     let mut files: Vec<_> = replaced.chain(unlisted).filter(|(_, former)| !former.is_edited).collect();
     files.sort_by_key(|(name, _)| Reverse(name.role()));
@@ -176,7 +194,7 @@ fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
 
 /// Space for directories, journals and the log of the file system, besides the data.
 const RESERVE_BYTES: u64 = 1 << 20;
-/// The same for a load that creates no file. Its first start has used a part of the reserve.
+/// The reserve of a load that creates no file. Its first start has used a part of the reserve.
 const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
 /// A new file takes a page for its ready file, and one for the temporary file that replaces it.
 const RECORD_PAGES: u64 = 2;
@@ -188,46 +206,42 @@ const INODES_PER_FILE: u64 = 2;
 const INODES_RESERVED: u64 = 1;
 
 /// Space and inodes that a load needs.
-#[derive(Clone, Copy, Default)]
-pub(super) struct SpaceNeeded {
+#[derive(Debug, Clone, Copy, Default)]
+struct SpaceNeeded {
     /// Size of a page. Data in memory occupies whole pages, and blocks of a disk are no larger.
     page_size: u64,
     bytes: u64,
     new_files: u64,
+    /// Directories that may have to be created.
     new_directories: u64,
     reclaimed: u64,
 }
 
 impl SpaceNeeded {
     /// Nothing yet, on a kernel with pages of this size.
-    pub(super) fn new(page_size: u64) -> Self {
+    fn new(page_size: u64) -> Self {
         Self { page_size, ..Self::default() }
     }
 
     /// Adds a new file of `size` bytes.
-    pub(super) fn add_file(&mut self, size: u64) {
+    fn add_file(&mut self, size: u64) {
         self.new_files += 1;
         self.add_missing(size.saturating_add(RECORD_PAGES * self.page_size));
     }
 
     /// Adds `missing` bytes of an existing file.
-    pub(super) fn add_missing(&mut self, missing: u64) {
+    fn add_missing(&mut self, missing: u64) {
         self.bytes =
             self.bytes.saturating_add(missing.div_ceil(self.page_size).saturating_mul(self.page_size));
     }
 
-    /// Adds a directory that may have to be created.
-    pub(super) fn add_directory(&mut self) {
-        self.new_directories += 1;
-    }
-
     /// Subtracts the bytes of a file that will be removed first.
-    pub(super) fn add_reclaimed(&mut self, bytes: u64) {
+    fn add_reclaimed(&mut self, bytes: u64) {
         self.reclaimed = self.reclaimed.saturating_add(bytes);
     }
 
     /// Fails if the load does not fit.
-    pub(super) fn check(self, space: FreeSpace, path: &Path) -> Result<()> {
+    fn check(self, space: FreeSpace, path: &Path) -> Result<()> {
         if self.new_files > 0 || self.bytes > 0 {
             let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
             let reserve = fixed + self.bytes / RESERVE_DIVISOR;
@@ -248,22 +262,23 @@ impl SpaceNeeded {
     }
 }
 
-/// Hides the complete, unedited files that `may_go` and that are in the way of these names, because a name changes between file and folder.
-/// The new files need their folders from the start.
-pub(super) fn free_names<'a>(
+/// Hides the complete, unedited files in `scope` that are in the way of `tree`, because a name changes between file and
+/// folder. The new files need their folders from the start.
+pub(super) fn free_names(
     directories: &Arc<Directories>,
-    listed: impl Iterator<Item = &'a ObjectPath> + Clone,
-    (records, cache_epoch): (&Records, &str),
-    may_go: impl Fn(&ReadyRecord) -> bool,
+    tree: &FileTree,
+    records: &Records,
+    cache_epoch: &str,
+    scope: &Scope,
     rollback: &mut Rollback,
 ) -> Result<()> {
     let Directories { model, state } = &**directories;
-    let files: HashSet<&str> = listed.clone().map(ObjectPath::as_str).collect();
-    let folders: HashSet<&str> = listed.flat_map(ObjectPath::ancestors).collect();
+    let files: HashSet<&str> = tree.files.iter().map(|(name, _)| name.as_str()).collect();
+    let folders: HashSet<&str> = tree.files.iter().flat_map(|(name, _)| name.ancestors()).collect();
     let conflicts = |record: &&ReadyRecord| {
         folders.contains(record.name.as_str()) || record.name.ancestors().any(|above| files.contains(above))
     };
-    for record in records.by_hash.values().filter(conflicts).filter(|record| may_go(record)) {
+    for record in records.by_hash.values().filter(conflicts).filter(|record| scope.contains(&record.name)) {
         let entry = model.find(&record.name).ok().flatten();
         if let Some(entry) = entry.filter(|it| validate(record, &it.stat, cache_epoch) == Validity::Complete)
         {
@@ -294,7 +309,7 @@ mod space_tests {
         let mut needed = SpaceNeeded::new(4096);
         needed.add_file(MIB - 8192 - 1);
         needed.add_missing(MIB);
-        needed.add_directory();
+        needed.new_directories = 1;
         // 2 MiB of data and ready files, 1 MiB and 2 KiB in reserve; 2 + 1 + 1 inodes.
         let need = 3 * MIB + 2048;
         let path = Path::new("/m");

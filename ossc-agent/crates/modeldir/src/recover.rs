@@ -1,25 +1,23 @@
-//! Decides which files of an earlier run are valid and how to use them.
+//! Decides which files of an earlier run are valid, and hides incomplete ones.
 //!
-//! `start_plan` calls this. First every incomplete file that is still visible is hidden, because no gate guards it any
-//! more; then each object gets a plan. A file is valid at once if its ready file describes this very inode with this
-//! size, it was written in this cache epoch or synced, and its modification time has not changed. Another file that may
-//! be complete stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file
-//! whose object moved to a store with other checksums.
+//! `open/scan.rs` and `start_plan` use these rules. Every incomplete file that is still visible is hidden, because no
+//! gate guards it any more. A file is valid at once if its ready file describes this very inode with this size, it was
+//! written in this cache epoch or synced, and its modification time has not changed. Another file that may be complete
+//! stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file whose
+//! object moved to a store with other checksums.
 //!
 //! The inodes of a keeper's files have fanotify marks, so they are used through its descriptors ([`InheritedFds`]), and never opened.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
-use nix::unistd::geteuid;
-
 use super::error::{Context, Error, Result};
-use super::model_dir::{Entry, ModelDir};
+use super::model_dir::ModelDir;
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::{Directories, VisibleFile};
-use ossc_base::{BlockSize, Layout, Object};
+use ossc_base::{Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// What a ready file says about an existing inode.
@@ -40,7 +38,7 @@ pub(super) enum Validity {
 pub(super) struct VersionRecords {
     /// The version that was loaded last, or is being loaded.
     pub(super) current: Option<ReadyRecord>,
-    /// The complete version before that.
+    /// The complete version before `current`.
     pub(super) earlier: Option<ReadyRecord>,
 }
 
@@ -100,25 +98,31 @@ impl FilePlan {
         }
     }
 
+    /// The inode number of the existing file that the load uses.
+    pub(super) fn inode(&self) -> Option<u64> {
+        match self {
+            Self::Keep { record, .. } | Self::Resume { record, .. } => Some(record.identity.ino),
+            Self::Compare(unproven) => Some(unproven.stat.ino),
+            Self::New { .. } | Self::KeepEdited => None,
+        }
+    }
+
+    /// Whether the file that the load uses has its visible name.
+    pub(super) fn is_visible(&self) -> bool {
+        matches!(
+            self,
+            Self::Keep { location: FileLocation::Visible, .. }
+                | Self::Resume { visible: true, .. }
+                | Self::Compare(_)
+        )
+    }
+
     /// Notes that the former file is removed, unless it was edited.
     pub(super) fn forget_former(&mut self) {
         if let Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } = self {
             former.take_if(|former| !former.is_edited);
         }
     }
-}
-
-/// The plan for one object, or what it still needs.
-#[derive(Debug)]
-pub(super) enum PlanOutcome {
-    /// The plan is final.
-    Decided(Box<FilePlan>),
-    /// The name is taken by a file that only its checksum can identify.
-    NeedsComparison(Box<VersionRecords>, Entry),
-}
-
-fn decided(plan: FilePlan) -> PlanOutcome {
-    PlanOutcome::Decided(Box::new(plan))
 }
 
 /// Checks a ready file against the metadata of the inode and the current cache epoch. Pure.
@@ -151,15 +155,15 @@ pub(super) fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
     record.object.polynomial == object.polynomial && record.has_digest_of(object) == Some(true)
 }
 
-/// Whether the object may have the same bytes, but has another kind of checksum. Then the file must be read.
-fn checksum_kind_differs(record: &ReadyRecord, object: &Object) -> bool {
-    object.digest.is_some() && record.has_digest_of(object) != Some(false)
-}
-
 impl VersionRecords {
     /// The ready file of this very inode.
     pub(super) fn for_inode(&self, stat: &FileStat) -> Option<&ReadyRecord> {
         self.all_records().find(|record| record.identity == Identity::of(stat))
+    }
+
+    /// The ready file of this very inode, if it proves that the file is complete.
+    pub(super) fn complete_record(&self, stat: &FileStat, cache_epoch: &str) -> Option<&ReadyRecord> {
+        self.for_inode(stat).filter(|record| validate(record, stat, cache_epoch) == Validity::Complete)
     }
 
     /// The ready files of complete versions, that of this inode first.
@@ -186,7 +190,7 @@ pub(super) fn hide_incomplete(
 ) -> Result<bool> {
     let entry = match directories.model.find(name) {
         Ok(Some(entry)) if entry.is_ours => entry,
-        // No agent made this file. If it is in the way, `plan_file` reports it.
+        // No agent made this file. If it is in the way, the scan reports it.
         Ok(_) | Err(Error::PathOccupied { .. }) => return Ok(false),
         Err(error) => return Err(error),
     };
@@ -215,130 +219,8 @@ pub(super) fn hide_incomplete(
     Ok(true)
 }
 
-/// An object, and the properties that a file needs to be resumed for it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ExpectedFile<'a> {
-    pub(super) name: &'a ObjectPath,
-    /// The object at the listed version.
-    pub(super) object: &'a Object,
-    pub(super) block_size: BlockSize,
-    pub(super) cache_epoch: &'a str,
-}
-
-impl ExpectedFile<'_> {
-    /// Whether the incomplete file of this ready file can be resumed.
-    fn is_resumable(&self, record: &ReadyRecord, stat: &FileStat) -> bool {
-        validate(record, stat, self.cache_epoch) == Validity::Partial
-            && is_same_version(record, self.object)
-            && record.layout.block_size() == self.block_size
-    }
-
-    /// Whether the ready file describes a complete file of the object.
-    fn is_complete(&self, record: &ReadyRecord, stat: &FileStat) -> bool {
-        validate(record, stat, self.cache_epoch) == Validity::Complete && is_same_version(record, self.object)
-    }
-}
-
-/// Decides what to do for one object. A visible, incomplete file without a gate is hidden first.
-pub(super) fn plan_file(
-    directories: &Directories,
-    expected: &ExpectedFile<'_>,
-    mut known: VersionRecords,
-    inherited: &InheritedFds,
-) -> Result<PlanOutcome> {
-    let ExpectedFile { name, cache_epoch, .. } = *expected;
-    // Obstacles are reported below.
-    let found = directories.model.find(name);
-    if matches!(found, Ok(None)) && known.all_records().next().is_none() {
-        // A hidden file cannot be used without its ready file.
-        return Ok(decided(FilePlan::New { former: None, known: Box::new(known) }));
-    }
-    let guarded = found.ok().flatten().filter(|entry| entry.is_ours && inherited.contains(entry.stat.ino));
-    if let Some(entry) = guarded
-        && let Some(record) = known.current.take_if(|record| expected.is_resumable(record, &entry.stat))
-    {
-        return Ok(decided(FilePlan::Resume {
-            record,
-            missing: missing(&entry.stat),
-            visible: true,
-            former: None,
-        }));
-    }
-    hide_incomplete(directories, name, &known, cache_epoch, inherited)?;
-    if let Some(entry) = directories.model.find(name)? {
-        if !entry.stat.is_file {
-            return Err(Error::PathOccupied { path: directories.model.path_of(name), what: entry.kind() });
-        }
-        let record = known.for_inode(&entry.stat).filter(|_| entry.is_ours);
-        let mut validity = record.map(|record| validate(record, &entry.stat, cache_epoch));
-        // The kernel drops bytes that it cannot write to the disk, and reports this only while it remembers the inode.
-        let is_unsynced = directories.model.is_on_disk()
-            && record.and_then(|record| record.completion).is_some_and(|completion| !completion.durable);
-        if validity == Some(Validity::Complete)
-            && is_unsynced
-            && has_hole(directories, name, &entry.stat, inherited)?
-        {
-            validity = Some(Validity::Changed);
-        }
-        return Ok(match validity.zip(record) {
-            Some((Validity::Complete, record))
-                if is_same_version(record, expected.object) || has_same_checksum(record, expected.object) =>
-            {
-                // The current ready file is that of an update which the source has taken back.
-                let is_unlisted = record.is_unlisted || known.current.as_ref() != Some(record);
-                let record = ReadyRecord { is_unlisted, ..record.clone() };
-                decided(FilePlan::Keep { record, location: FileLocation::Visible, former: None })
-            }
-            Some((Validity::Complete, record)) if checksum_kind_differs(record, expected.object) => {
-                PlanOutcome::NeedsComparison(Box::new(known), entry)
-            }
-            Some((Validity::Complete, _)) => {
-                let former = Some(VisibleFile { identity: entry.identity(), is_edited: false });
-                decided(plan_hidden(directories, expected, known, former)?)
-            }
-            _ => PlanOutcome::NeedsComparison(Box::new(known), entry),
-        });
-    }
-    plan_hidden(directories, expected, known, None).map(decided)
-}
-
-/// Decides what to do for an object whose name is free, or is that of `former`. An interrupted update has left hidden files, too.
-pub(super) fn plan_hidden(
-    directories: &Directories,
-    expected: &ExpectedFile<'_>,
-    mut known: VersionRecords,
-    former: Option<VisibleFile>,
-) -> Result<FilePlan> {
-    if let Some(entry) = directories.state.find_data(expected.name)?.filter(|entry| entry.is_ours) {
-        let stat = &entry.stat;
-        if let Some(record) = known.current.take_if(|record| expected.is_complete(record, stat)) {
-            return Ok(FilePlan::Keep { record, location: FileLocation::Hidden, former });
-        }
-        // Only its owner can continue the file of another member.
-        let is_writable = !directories.model.is_team() || stat.uid == geteuid().as_raw();
-        if let Some(record) =
-            known.current.take_if(|record| is_writable && expected.is_resumable(record, stat))
-        {
-            return Ok(FilePlan::Resume { record, missing: missing(stat), visible: false, former });
-        }
-    }
-    if let Some(entry) = directories.state.find_earlier(expected.name)?.filter(|entry| entry.is_ours)
-        && let Some(record) = known.earlier.take_if(|record| expected.is_complete(record, &entry.stat))
-    {
-        // The mark has it written as the current ready file.
-        let record = ReadyRecord { is_unlisted: true, ..record };
-        return Ok(FilePlan::Keep { record, location: FileLocation::Earlier, former });
-    }
-    Ok(FilePlan::New { former, known: Box::new(known) })
-}
-
-/// Bytes of a file that have no space allocated yet.
-fn missing(stat: &FileStat) -> u64 {
-    stat.size.saturating_sub(stat.allocated)
-}
-
 /// Whether a visible file has a hole: bytes that were never written, or were freed. A complete file has none.
-fn has_hole(
+pub(super) fn has_hole(
     directories: &Directories,
     name: &ObjectPath,
     stat: &FileStat,

@@ -23,6 +23,7 @@ const THREADS: u32 = 16;
 type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
 
 /// The files that may have the bytes of an object, by their sizes.
+#[derive(Debug)]
 pub(super) struct LocalFiles(HashMap<u64, Vec<LocalFile>>);
 
 impl LocalFiles {

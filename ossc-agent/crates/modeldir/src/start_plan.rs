@@ -1,28 +1,69 @@
-//! Plans what a start does with each listed object and each existing file.
+//! Decides what a start does with each listed object and each existing file.
 //!
-//! `open` calls this with the listing. The only change on disk is that incomplete files without a gate are hidden.
+//! This module is pure. `open/scan.rs` reports what has each name, and `open/apply.rs` carries out the plan. A visible
+//! file goes only if it is the `former` file of a [`FilePlan`], or is in [`StartPlan::unlisted`].
 
-use std::collections::{HashMap, HashSet};
-use std::path::Path;
+#[cfg(test)]
+mod tests;
 
-use super::compare::{self, CompareOutcome, UnidentifiedFile};
-use super::error::{Error, Result};
-use super::model_dir::{Entry, ModelDir};
+use std::collections::HashSet;
+
+use super::compare::{CompareOutcome, UnidentifiedFile};
+use super::model_dir::Entry;
+use super::model_files::UnlistedFile;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
-use super::recover::{
-    self, ExpectedFile, FileLocation, FilePlan, InheritedFds, PlanOutcome, Validity, VersionRecords,
-    is_same_version, validate,
-};
-use super::rename::{Directories, VisibleFile};
-use super::state_dir::{self, Records};
-use ossc_base::{BlockSize, Object};
+use super::recover::{FileLocation, FilePlan, VersionRecords, has_same_checksum, is_same_version};
+use super::rename::VisibleFile;
+use super::start_options::{Gating, Scope};
+use super::state_dir::hash_of;
+use ossc_base::{BlockSize, Object, natural_order};
 
-/// The plans of a start.
+/// What has the name of a listed object.
+#[derive(Debug)]
+pub(super) enum Found {
+    Nothing,
+    /// An incomplete file of the object, whose readers a keeper has held without a break.
+    Held {
+        record: ReadyRecord,
+        /// Bytes that have no space allocated yet.
+        missing: u64,
+    },
+    /// A complete file that a load has made, and that is still as its ready file describes it.
+    Intact {
+        record: ReadyRecord,
+        entry: Entry,
+    },
+    /// A file that only its checksum can identify.
+    Unknown(Entry),
+}
+
+/// A name that has a ready file, and is not part of the load.
+#[derive(Debug)]
+pub(super) struct UnlistedName {
+    /// File name of the ready file.
+    pub(super) hash: String,
+    pub(super) name: ObjectPath,
+    pub(super) known: VersionRecords,
+    /// What has the name, after an incomplete file was hidden.
+    pub(super) visible: Option<Entry>,
+    /// Patterns leave its object out, and a later load can use what was loaded of it.
+    pub(super) stays_excluded: bool,
+}
+
+/// A listed object and its plan.
+#[derive(Debug)]
+pub(super) struct PlannedFile {
+    pub(super) name: ObjectPath,
+    pub(super) object: Object,
+    pub(super) plan: FilePlan,
+}
+
+/// The plan of a start.
 #[derive(Debug, Default)]
 pub(super) struct StartPlan {
-    /// For each file of the listing, in the same order.
-    pub(super) plans: Vec<(ObjectPath, Object, FilePlan)>,
+    /// The files of the listing, in natural order of their names.
+    pub(super) files: Vec<PlannedFile>,
     /// Complete files that an agent made and that the listing does not have.
     pub(super) unlisted: Vec<UnlistedFile>,
     /// Files that earlier loads have made, complete or not, and that patterns leave out of this one.
@@ -35,231 +76,159 @@ pub(super) struct StartPlan {
     pub(super) kept_earlier: HashSet<String>,
 }
 
-/// A complete file that an agent made and that is not part of the model.
-#[derive(Debug)]
-pub(super) struct UnlistedFile {
-    pub(super) name: ObjectPath,
-    pub(super) former: VisibleFile,
-    pub(super) record: Option<ReadyRecord>,
+impl StartPlan {
+    pub(super) fn add(&mut self, name: ObjectPath, object: Object, plan: FilePlan) {
+        self.files.push(PlannedFile { name, object, plan });
+    }
+
+    /// Selects the `unused` hidden files that go when the model is published. An ungated load shares the directory with
+    /// other models, so it takes only those whose names it loads or removes.
+    pub(super) fn hidden_to_remove(
+        &self,
+        gating: Gating,
+        unused: impl Iterator<Item = String>,
+    ) -> Vec<String> {
+        let excluded: HashSet<_> = self.excluded.iter().map(ObjectPath::hash).collect();
+        let own: HashSet<_> = self.names().map(ObjectPath::hash).chain(self.stale_records.clone()).collect();
+        let goes = |name: &String| match gating {
+            Gating::Gated => !excluded.contains(hash_of(name)),
+            Gating::Ungated => own.contains(hash_of(name)),
+        };
+        unused.filter(goes).collect()
+    }
+
+    /// The names that the start loads or removes.
+    pub(super) fn names(&self) -> impl Iterator<Item = &ObjectPath> {
+        self.files.iter().map(|file| &file.name).chain(self.unlisted.iter().map(|file| &file.name))
+    }
 }
 
-/// Options of [`plan_start`].
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PlanOptions<'a> {
+/// Builds a [`StartPlan`] from the findings of the scan.
+#[derive(Debug)]
+pub(super) struct Planner<'a> {
     /// Block size of new files.
     pub(super) block_size: BlockSize,
     pub(super) cache_epoch: &'a str,
     /// Edited files stay as they are.
     pub(super) keep_edited: bool,
-    /// Large files may be compared after the start.
-    pub(super) may_compare_later: bool,
-    /// Keys of the objects that patterns leave out, by their names.
-    pub(super) excluded_keys: &'a HashMap<String, String>,
-    /// The files that go if they are not listed; None = all.
-    pub(super) scope: Option<&'a HashSet<ObjectPath>>,
+    pub(super) scope: Scope,
+    /// Hashes of the names whose ready files are damaged.
+    pub(super) damaged: HashSet<String>,
+    pub(super) plan: StartPlan,
 }
 
-/// Examines every name that is listed or has a ready file.
-pub(super) fn plan_start(
-    directories: &Directories,
-    files: Vec<(ObjectPath, Object)>,
-    mut records: Records,
-    inherited: &InheritedFds,
-    options: PlanOptions<'_>,
-) -> Result<StartPlan> {
-    let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
-        options;
-    let compared = std::mem::take(&mut records.compared);
-    let damaged = records.damaged_hashes();
-    // The listed names by their lower case, if that leads to the same file.
-    let (mut folded, ignores_case) = (HashMap::new(), directories.model.ignores_case());
-    for (name, object) in files.iter().filter(|_| ignores_case) {
-        if let Some(first) = folded.insert(name.as_str().to_lowercase(), object.key.clone()) {
-            return Err(Error::Conflict { first, second: object.key.clone() });
-        }
-    }
-    let mut known = |hash: &str| VersionRecords {
-        current: records.by_hash.remove(hash),
-        earlier: records.earlier.remove(hash),
-    };
-    let listed: Vec<_> =
-        files.into_iter().map(|(name, object)| (known(&name.hash()), name, object)).collect();
-    let mut start_plan = StartPlan::default();
-    let mut unidentified = Vec::new();
-    // Incomplete files without a gate are hidden first, even if a later step fails.
-    for (hash, record) in records.by_hash {
-        // Its file is examined under the listed name.
-        if folded.contains_key(&record.name.as_str().to_lowercase()) && record.completion.is_some() {
-            start_plan.stale_records.push(hash);
-            continue;
-        }
-        let (name, earlier) = (record.name.clone(), records.earlier.remove(&hash));
-        let is_excluded = excluded_keys.get(name.as_str()) == Some(&record.object.key);
-        let is_in_scope = scope.is_none_or(|scope| scope.contains(&name));
-        let known = VersionRecords { current: Some(record), earlier };
-        recover::hide_incomplete(directories, &name, &known, cache_epoch, inherited)?;
-        let entry = directories.model.find(&name).ok().flatten();
-        let stays_excluded =
-            is_excluded && stays_as_it_is(directories, &name, &known, entry.as_ref(), cache_epoch)?;
-        if stays_excluded || !is_in_scope {
-            let visible = entry.map(|entry| entry.identity());
+impl Planner<'_> {
+    /// Plans a name that is not part of the load. Returns its file instead if that has to be compared first.
+    pub(super) fn add_unlisted(&mut self, found: UnlistedName) -> Option<UnidentifiedFile> {
+        let UnlistedName { hash, name, known, visible, stays_excluded } = found;
+        let plan = &mut self.plan;
+        if stays_excluded || !self.scope.contains(&name) {
+            let visible = visible.map(|entry| entry.identity());
             if known.earlier.is_some_and(|earlier| Some(earlier.identity) == visible) {
-                start_plan.kept_earlier.insert(hash);
+                plan.kept_earlier.insert(hash);
             }
             if stays_excluded {
-                start_plan.excluded.push(name);
+                plan.excluded.push(name);
             } else if visible.is_some() {
-                start_plan.of_other_urls.push(name.as_str().to_owned());
+                plan.of_other_urls.push(name.as_str().to_owned());
             }
-            continue;
+            return None;
         }
         // A copy of the directory has other inodes, and so has each mount of exFAT.
-        let may_be_loaded = |entry: &Entry| {
-            let mut records = known.complete_records(&entry.stat);
-            scope.is_some()
-                && entry.stat.is_file
-                && records.any(|record| record.object.size == entry.stat.size)
+        let may_be_loaded = |Entry { stat, .. }: &Entry| {
+            self.scope != Scope::All
+                && stat.is_file
+                && known.complete_records(stat).any(|record| record.object.size == stat.size)
         };
-        let Some(entry) = entry.filter(|entry| entry.is_ours || may_be_loaded(entry)) else {
-            start_plan.stale_records.push(hash);
-            continue;
+        let Some(entry) = visible.filter(|entry| entry.is_ours || may_be_loaded(entry)) else {
+            plan.stale_records.push(hash);
+            return None;
         };
-        let is_complete =
-            |record: &&ReadyRecord| validate(record, &entry.stat, cache_epoch) == Validity::Complete;
-        if let Some(record) = known.for_inode(&entry.stat).filter(is_complete).cloned() {
-            let former = VisibleFile { identity: entry.identity(), is_edited: false };
-            start_plan.unlisted.push(UnlistedFile { name, former, record: Some(record) });
-        } else {
-            unidentified.push(UnidentifiedFile { name, object: None, known, entry, block_size });
+        let record = known.complete_record(&entry.stat, self.cache_epoch).cloned();
+        if record.is_none() {
+            return Some(UnidentifiedFile { name, object: None, known, entry, block_size: self.block_size });
         }
+        let former = VisibleFile { identity: entry.identity(), is_edited: false };
+        plan.unlisted.push(UnlistedFile { name, former, record });
+        None
     }
-    let (mut obstacles, mut plans) = (Vec::new(), HashMap::with_capacity(listed.len()));
-    let mut order = Vec::with_capacity(listed.len());
-    for (known, name, object) in listed {
-        let expected = ExpectedFile { name: &name, object: &object, block_size, cache_epoch };
-        match recover::plan_file(directories, &expected, known, inherited) {
-            Ok(PlanOutcome::Decided(plan)) => {
-                plans.insert(name.clone(), *plan);
+
+    /// Plans a listed object. Returns the file with its name instead if that has to be compared first.
+    pub(super) fn add_listed(
+        &mut self,
+        name: ObjectPath,
+        object: Object,
+        known: VersionRecords,
+        found: Found,
+    ) -> Option<UnidentifiedFile> {
+        let plan = match found {
+            Found::Nothing => FilePlan::New { former: None, known: Box::new(known) },
+            Found::Held { record, missing } => {
+                FilePlan::Resume { record, missing, visible: true, former: None }
             }
-            Ok(PlanOutcome::NeedsComparison(known, entry)) => {
-                let found = UnidentifiedFile {
-                    name: name.clone(),
-                    object: Some(object.clone()),
-                    known: *known,
-                    entry,
-                    block_size,
-                };
-                match found.to_unproven(directories, cache_epoch, &compared).filter(|_| may_compare_later) {
-                    Some(unproven) => drop(plans.insert(name.clone(), FilePlan::Compare(Box::new(unproven)))),
-                    None => unidentified.push(found),
+            Found::Intact { mut record, .. }
+                if is_same_version(&record, &object) || has_same_checksum(&record, &object) =>
+            {
+                // The current ready file is that of an update which the source has taken back.
+                record.is_unlisted |= known.current.as_ref() != Some(&record);
+                FilePlan::Keep { record, location: FileLocation::Visible, former: None }
+            }
+            // An object with another kind of checksum may still have the same bytes.
+            Found::Intact { record, entry }
+                if object.digest.is_none() || record.has_digest_of(&object) == Some(false) =>
+            {
+                let former = Some(VisibleFile { identity: entry.identity(), is_edited: false });
+                FilePlan::New { former, known: Box::new(known) }
+            }
+            Found::Intact { entry, .. } | Found::Unknown(entry) => {
+                let block_size = self.block_size;
+                return Some(UnidentifiedFile { name, object: Some(object), known, entry, block_size });
+            }
+        };
+        self.plan.add(name, object, plan);
+        None
+    }
+
+    /// Plans a file that has been compared. Fails with a description of the file if it is an obstacle.
+    pub(super) fn add_compared(
+        &mut self,
+        UnidentifiedFile { name, object, known, entry, .. }: UnidentifiedFile,
+        outcome: CompareOutcome,
+    ) -> Result<(), &'static str> {
+        let is_edited = matches!(outcome, CompareOutcome::Edited);
+        let former = VisibleFile { identity: entry.identity(), is_edited };
+        let Some(object) = object else {
+            match outcome {
+                CompareOutcome::Foreign(what) => return Err(what),
+                CompareOutcome::Edited if !entry.is_ours => self.plan.stale_records.push(name.hash()),
+                CompareOutcome::Edited if self.keep_edited => {}
+                CompareOutcome::Edited | CompareOutcome::EarlierVersion => {
+                    self.plan.unlisted.push(UnlistedFile { name, former, record: known.current });
                 }
+                // Needs an object.
+                CompareOutcome::ListedObject(_) => {}
             }
-            Err(Error::PathOccupied { path, what }) => obstacles.push((path, what)),
-            Err(error) => return Err(error),
-        }
-        order.push((name, object));
-    }
-    for (file, outcome) in
-        compare::compare_files(directories, unidentified, inherited, cache_epoch, &compared)?
-    {
-        let UnidentifiedFile { name, object, known, entry, .. } = file;
-        let former = |is_edited| VisibleFile { identity: entry.identity(), is_edited };
-        let is_listed = object.is_some();
-        // Without privileges, only its ready file proves that a load has made a file, and a power loss damages both.
-        let is_damaged = || {
-            object.as_ref().is_some_and(|it| (it.size, it.modified) == (entry.stat.size, entry.stat.modified))
-                && damaged.contains(&name.hash())
+            return Ok(());
         };
+        // Without privileges, only its ready file proves that a load has made a file, and a power loss damages both.
+        let is_damaged = (object.size, object.modified) == (entry.stat.size, entry.stat.modified)
+            && self.damaged.contains(&name.hash());
         let plan = match outcome {
-            CompareOutcome::Foreign(what) if !is_damaged() => {
-                obstacles.push((directories.model.path_of(&name), what));
-                continue;
-            }
+            CompareOutcome::Foreign(what) if !is_damaged => return Err(what),
             CompareOutcome::ListedObject(record) => {
                 // The mark has it written as the current ready file.
                 let record = ReadyRecord { is_unlisted: true, ..*record };
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
-            CompareOutcome::Edited if !is_listed && !entry.is_ours => {
-                start_plan.stale_records.push(name.hash());
-                continue;
-            }
-            CompareOutcome::Edited if keep_edited => FilePlan::KeepEdited,
-            CompareOutcome::EarlierVersion | CompareOutcome::Edited | CompareOutcome::Foreign(_) => {
-                let former = former(matches!(outcome, CompareOutcome::Edited));
-                let Some(object) = &object else {
-                    start_plan.unlisted.push(UnlistedFile { name, former, record: known.current });
-                    continue;
-                };
-                let expected = ExpectedFile { name: &name, object, block_size, cache_epoch };
-                recover::plan_hidden(directories, &expected, known, Some(former))?
-            }
+            CompareOutcome::Edited if self.keep_edited => FilePlan::KeepEdited,
+            _ => FilePlan::New { former: Some(former), known: Box::new(known) },
         };
-        if is_listed {
-            plans.insert(name, plan);
-        }
+        self.plan.add(name, object, plan);
+        Ok(())
     }
-    Error::reject_occupied(obstacles)?;
-    let plan = |(name, object): (ObjectPath, Object)| plans.remove(&name).map(|plan| (name, object, plan));
-    start_plan.plans = order.into_iter().filter_map(plan).collect();
-    Ok(start_plan)
-}
 
-/// Whether something was loaded of an object that patterns leave out, so that a later load without them can use it. The
-/// ready file of an incomplete file is marked, because a start without its store must not wait for its object. A file that was
-/// not synced when the machine went down does not stay.
-fn stays_as_it_is(
-    directories: &Directories,
-    name: &ObjectPath,
-    known: &VersionRecords,
-    entry: Option<&Entry>,
-    cache_epoch: &str,
-) -> Result<bool> {
-    let Some(entry) = entry else {
-        let Some(hidden) = directories.state.find_data(name)? else { return Ok(false) };
-        let record = known.for_inode(&hidden.stat).filter(|record| !record.is_unlisted);
-        if let Some(record) = record {
-            directories.state.write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, false)?;
-        }
-        return Ok(true);
-    };
-    let is_valid = |record: &ReadyRecord| validate(record, &entry.stat, cache_epoch) != Validity::Invalid;
-    Ok(!entry.is_ours || known.for_inode(&entry.stat).is_some_and(is_valid))
-}
-
-/// Size from which a request for a checksum is cheaper than the bytes.
-const MIN_RENAMED_SIZE: u64 = 256 << 10;
-
-/// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name, or one whose own
-/// object has gone or changed. Only the checksum of the object can identify it, so the caller requests that. Changes nothing, and needs no lock.
-pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
-    if !model_dir.exists() {
-        return Ok(Vec::new());
+    pub(super) fn finish(mut self) -> StartPlan {
+        self.plan.files.sort_by(|a, b| natural_order(a.name.as_str(), b.name.as_str()));
+        self.plan
     }
-    let model = ModelDir::open_existing(model_dir)?.shared_with_team();
-    let records = match state_dir::read_unlocked(&model) {
-        // `open` replaces the empty state of a member that was killed, and reports any other.
-        Err(_) if model.is_team() => Records::default(),
-        records => records?,
-    };
-    let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
-    let loaded =
-        records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
-    let gone =
-        loaded.filter(|it| it.size >= MIN_RENAMED_SIZE && !listed.contains(&(&it.key, it.etag.as_str())));
-    let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
-    let is_unproven = |object: &Object| {
-        // `open` rejects an invalid name later.
-        let Some(name) = model.parse_name(&object.name) else { return false };
-        let hash = name.hash();
-        let mut known = records.by_hash.get(&hash).into_iter().chain(records.earlier.get(&hash));
-        let is_loaded = known.any(|record| record.completion.is_some() && is_same_version(record, object));
-        let stat = || model.find(&name).ok().flatten().map(|entry| entry.stat);
-        object.digest.is_none()
-            && object.size > 0
-            && !is_loaded
-            && (sizes_of_gone.contains(&object.size)
-                || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
-    };
-    Ok(objects.iter().enumerate().filter(|(_, object)| is_unproven(object)).map(|(at, _)| at).collect())
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use nix::mount::{MsFlags, mount};
 
-use super::super::{Location, ModelFiles, StartOptions, objects_loaded_from};
+use super::super::{Gating, Location, ModelFiles, StartOptions, objects_loaded_from};
 use super::scratch::{B, Kind, Mount, Scratch, blocks, fill_block, loaded, ready_blocks_are_right};
 use ossc_base::Object;
 
@@ -15,7 +15,7 @@ fn location(bucket: &str, prefix: &str) -> Location {
 
 fn download(scratch: &Scratch, bucket: &str, prefix: &str, objects: &[Object]) -> ModelFiles {
     let locations = vec![location(bucket, prefix)];
-    let start = StartOptions { is_ungated: true, locations, ..StartOptions::default() };
+    let start = StartOptions { gating: Gating::Ungated, locations, ..StartOptions::default() };
     ModelFiles::open_with(&scratch.config, objects.to_vec(), start).unwrap()
 }
 

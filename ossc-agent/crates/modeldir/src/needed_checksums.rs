@@ -1,0 +1,50 @@
+//! Finds the objects whose checksums a start needs to identify existing files.
+//!
+//! `load` calls this between the listing and `ModelFiles::open`, and requests the checksums.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use super::error::Result;
+use super::model_dir::ModelDir;
+use super::recover::is_same_version;
+use super::state_dir::{self, Records};
+use ossc_base::Object;
+
+/// Size from which a request for a checksum is cheaper than the bytes.
+const MIN_RENAMED_SIZE: u64 = 256 << 10;
+
+/// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name,
+/// or one whose own object has gone or changed. Only the checksum of the object can identify it, so the caller requests
+/// that. Changes nothing, and needs no lock.
+pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
+    if !model_dir.exists() {
+        return Ok(Vec::new());
+    }
+    let model = ModelDir::open_existing(model_dir)?.shared_with_team();
+    let records = match state_dir::read_unlocked(&model) {
+        // `open` replaces the empty state of a member that was killed, and reports any other.
+        Err(_) if model.is_team() => Records::default(),
+        records => records?,
+    };
+    let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
+    let loaded =
+        records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
+    let gone =
+        loaded.filter(|it| it.size >= MIN_RENAMED_SIZE && !listed.contains(&(&it.key, it.etag.as_str())));
+    let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
+    let is_unproven = |object: &Object| {
+        // `open` rejects an invalid name later.
+        let Some(name) = model.parse_name(&object.name) else { return false };
+        let hash = name.hash();
+        let mut known = records.by_hash.get(&hash).into_iter().chain(records.earlier.get(&hash));
+        let is_loaded = known.any(|record| record.completion.is_some() && is_same_version(record, object));
+        let stat = || model.find(&name).ok().flatten().map(|entry| entry.stat);
+        object.digest.is_none()
+            && object.size > 0
+            && !is_loaded
+            && (sizes_of_gone.contains(&object.size)
+                || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
+    };
+    Ok(objects.iter().enumerate().filter(|(_, object)| is_unproven(object)).map(|(at, _)| at).collect())
+}

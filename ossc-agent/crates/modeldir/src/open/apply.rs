@@ -1,0 +1,350 @@
+//! Carries out the plan of a start: makes room, then opens or creates each file.
+//!
+//! `open` calls this. What the old version loses only at the switch is left to `ModelFiles::publish_all`, as a
+//! [`PendingStart`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use nix::sys::stat::fchmod;
+
+use super::Start;
+use crate::data_file::{Descriptor, File, Parts};
+use crate::dir::unless_dictated;
+use crate::error::{Context, Error, Result};
+use crate::file_role::is_weights;
+use crate::loaded::Location;
+use crate::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
+use crate::object_path::ObjectPath;
+use crate::ready_file::{LoadedFrom, ReadyRecord};
+use crate::reclaim;
+use crate::recover::{FileLocation, FilePlan, VersionRecords};
+use crate::rename::{Directories, VisibleFile};
+use crate::rollback::Rollback;
+use crate::start_options::{DirectoryRole, Gating, ObjectsFrom};
+use crate::start_plan::{PlannedFile, StartPlan};
+use crate::state_dir::{self, DATA_MODE, StateDir, earlier_name};
+use ossc_base::{FileId, Layout, Object};
+use ossc_sys::file::{self, FileStat};
+
+impl Start {
+    /// Carries out `plan`, and creates the listed `folders`. On success the result has the steps of `rollback`.
+    pub(super) fn apply(
+        &mut self,
+        mut plan: StartPlan,
+        folders: Vec<ObjectPath>,
+        rollback: &mut Rollback,
+    ) -> Result<ModelFiles> {
+        let directories = Arc::clone(&self.directories);
+        let Directories { model, state } = &*directories;
+        let mut obstacles = Vec::new();
+        for name in &folders {
+            let entry = model.find(name)?.filter(|entry| !entry.stat.is_dir);
+            obstacles.extend(entry.map(|entry| (model.path_of(name), entry.kind())));
+        }
+        Error::reject_occupied(obstacles)?;
+
+        // The report also names the unlisted files that `free_space` removes.
+        let mut report = OpenReport {
+            unlisted: plan.unlisted.iter().map(|file| file.name.as_str().to_owned()).collect(),
+            excluded: plan.excluded.iter().map(|name| name.as_str().to_owned()).collect(),
+            ..OpenReport::default()
+        };
+        report.unlisted.sort();
+        let mut unused = reclaim::find_unused(&directories, &plan)?;
+        reclaim::free_space(&directories, &mut plan, folders.len(), &mut unused, &self.inherited)?;
+        plan.files.iter().for_each(|file| report.count(file));
+        let mut aside = Vec::new();
+        if self.options.role == DirectoryRole::Model {
+            aside = reclaim::files_to_keep_aside(&directories, &plan, &unused, self.total_bytes);
+            if self.options.gating == Gating::Ungated {
+                report.of_other_urls.append(&mut plan.of_other_urls);
+                report.of_other_urls.sort();
+            }
+        }
+
+        for (hash, _) in &unused.in_place {
+            state.remove_data(hash)?;
+        }
+        for name in &folders {
+            model.make_directories(name, true, rollback)?;
+        }
+        let unused = unused.other_objects.into_iter().map(|(name, _)| name);
+        let unused = plan.hidden_to_remove(self.options.gating, unused);
+        let files = self.open_files(plan.files, rollback)?;
+
+        let above: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
+        let above = above.into_iter().filter_map(|name| model.parse_name(name));
+        let pending = Mutex::new(PendingStart {
+            old_folders: above.filter(|name| !folders.contains(name)).collect(),
+            unlisted: plan.unlisted,
+            stale_records: plan.stale_records,
+            unused,
+            undo_steps: std::mem::take(rollback).disarm(),
+            ..PendingStart::default()
+        });
+        Ok(ModelFiles {
+            files,
+            report,
+            directories,
+            pending,
+            has_earlier: AtomicBool::new(self.options.objects_from == ObjectsFrom::Listing),
+            kept_earlier: plan.kept_earlier,
+            aside,
+            is_sync_cancelled: AtomicBool::new(false),
+            needs_sync: AtomicBool::new(false),
+            owner: self.options.owner,
+        })
+    }
+
+    /// Opens or creates the files of the load. Edited files that stay are not part of it.
+    fn open_files(&mut self, planned: Vec<PlannedFile>, rollback: &mut Rollback) -> Result<Vec<Arc<File>>> {
+        let mut by_size: Vec<_> = planned.iter().map(|file| Reverse(file.object.size)).zip(0..).collect();
+        by_size.sort_unstable();
+        let on_demand: HashSet<usize> =
+            by_size.iter().skip(self.options.descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
+        let mut files = Vec::new();
+        for (at, file) in planned.into_iter().enumerate() {
+            if !matches!(file.plan, FilePlan::KeepEdited) {
+                let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
+                files.push(Arc::new(self.open_file(id, file, !on_demand.contains(&at), rollback)?));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Carries out any plan but [`FilePlan::KeepEdited`] for one object: opens or creates its file, and records it.
+    fn open_file(
+        &mut self,
+        id: FileId,
+        PlannedFile { name, object, plan }: PlannedFile,
+        keeps_descriptor: bool,
+        rollback: &mut Rollback,
+    ) -> Result<File> {
+        // A complete file keeps the block size that it was fetched with.
+        let (block_size, keeps_mode) = match &plan {
+            FilePlan::Keep { record, .. } => {
+                (record.layout.block_size(), self.options.role == DirectoryRole::Staging)
+            }
+            FilePlan::Compare(unproven) => (unproven.layout.block_size(), true),
+            _ => (self.block_size, false),
+        };
+        let layout = Layout::new(object.size, block_size)
+            .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })?;
+        let former = plan.former();
+        if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
+            let state = &self.directories.state;
+            let earlier = earlier_name(&name.hash());
+            let current = state.data_name(&name);
+            state.rename_data(&earlier, &current)?;
+            if former.is_some() {
+                state.make_record_earlier(&name.hash())?;
+            }
+            self.directories.add_undo(rollback, &name, move |it, _| it.state.rename_data(&current, &earlier));
+        }
+        let visible = plan.is_visible();
+        let is_unchangeable = self.is_unchangeable(&name, &plan)?;
+        let Directories { model, state } = &*self.directories;
+        let handle = match plan.inode().map(|ino| self.inherited.take(ino)) {
+            None => self.create_data_file(&name, object.size, rollback),
+            Some(Some(handle)) => Ok(handle),
+            _ if is_unchangeable && visible => model.open_read_only(&name),
+            _ if is_unchangeable => state.open_data_read_only(&name),
+            _ if visible => model.open_read_write(&name),
+            _ => state.open_data(&name),
+        }?;
+        if !visible {
+            model.make_directories(&name, false, rollback)?;
+        }
+        let path = model.path_of(&name);
+        let stat = FileStat::of(&handle).context("examine", &path)?;
+        // The umask or a chmod removed a bit, or a keeper all of them. A program stays executable.
+        let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
+        let is_revoked = stat.mode == 0 && !visible;
+        if has_other_mode && !is_unchangeable && (!keeps_mode || is_revoked) {
+            unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
+                .context("set the mode of", &path)?;
+        }
+        let file = File::new(Parts {
+            id,
+            loaded_from: self.loaded_from(&object, &plan),
+            object,
+            name,
+            layout,
+            descriptor: if keeps_descriptor {
+                Descriptor::Kept(Arc::new(handle))
+            } else {
+                Descriptor::OnDemand(Mutex::default())
+            },
+            is_unchangeable,
+            stat,
+            visible,
+            former,
+            directories: Arc::clone(&self.directories),
+            cache_epoch: Arc::clone(&self.cache_epoch),
+        });
+        match plan {
+            FilePlan::Keep { record, .. } => self.record_kept(&file, &record)?,
+            FilePlan::Resume { record, .. } => file.restore(&record)?,
+            FilePlan::New { known, .. } => self.record_new(&file, *known, former, rollback)?,
+            FilePlan::Compare(unproven) => file.set_unproven(*unproven),
+            FilePlan::KeepEdited => {}
+        }
+        // The ready file has taken over what `verify` found, or the file is another one.
+        state.remove_wrong_mark(&file.name.hash())?;
+        if file.lacks_bytes() {
+            file.open_journal()?;
+        }
+        Ok(file)
+    }
+
+    /// The location that has listed an object.
+    fn location(&self, object: &Object) -> Option<&Location> {
+        match self.options.objects_from {
+            ObjectsFrom::Listing => self.options.locations.get(usize::from(object.source.0)),
+            ObjectsFrom::Records => None,
+        }
+    }
+
+    /// Where an object is from: its listed location, else the one that its ready file names.
+    fn loaded_from(&self, object: &Object, plan: &FilePlan) -> LoadedFrom {
+        match (self.location(object), plan) {
+            (Some(location), _) => {
+                LoadedFrom { bucket: Some(location.bucket.clone()), url: Some(location.url.clone()) }
+            }
+            (_, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => {
+                record.loaded_from.clone()
+            }
+            _ => LoadedFrom::default(),
+        }
+    }
+
+    /// Whether the plan keeps a complete file that this user may only read.
+    fn is_unchangeable(&self, name: &ObjectPath, plan: &FilePlan) -> Result<bool> {
+        let Directories { model, state } = &*self.directories;
+        let kept = match (self.options.gating, plan) {
+            (Gating::Ungated, FilePlan::Keep { location: FileLocation::Visible, .. }) => model.find(name)?,
+            (Gating::Ungated, FilePlan::Keep { .. }) if model.is_team() => state.find_data(name)?,
+            _ => None,
+        };
+        Ok(kept.is_some_and(|entry| model.is_unchangeable(&entry.stat)))
+    }
+
+    /// Creates the hidden data file of a new object: full size, with the owner mark, and with preallocated space on
+    /// disks.
+    fn create_data_file(
+        &self,
+        name: &ObjectPath,
+        size: u64,
+        rollback: &mut Rollback,
+    ) -> Result<std::fs::File> {
+        let Directories { model, state } = &*self.directories;
+        let handle = state.create_data(name, rollback)?;
+        let path = model.path_of(name);
+        let marked = model.own_files().mark(&handle, name);
+        marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &path)?;
+        handle.set_len(size).context("set the size of", &path)?;
+        if size > 0 && !self.options.is_sparse && model.is_on_disk() {
+            file::preallocate(&handle, size).context("reserve space for", &path)?;
+        }
+        Ok(handle)
+    }
+
+    /// Writes the ready files of a complete file that stays, and that `record` has described so far.
+    fn record_kept(&self, file: &File, record: &ReadyRecord) -> Result<()> {
+        let Directories { model, state } = &*self.directories;
+        // An equal file from another URL belongs to both versions until the update is complete. A full disk is reported
+        // later.
+        let earlier = earlier_name(&file.name.hash());
+        let is_other_url =
+            |it: &Location| record.loaded_from.url.as_ref().map_or(it.needs_url, |url| *url != it.url);
+        let has_moved =
+            record.object.key != file.object().key || self.location(file.object()).is_some_and(is_other_url);
+        if has_moved
+            && self.options.role == DirectoryRole::Model
+            && state_dir::read_note(model, &earlier).is_none()
+        {
+            // A power loss must not tear this record while the new one stays, or the next update would not ask for the
+            // file.
+            let sync = file.id().index() < MAX_SINGLE_SYNCS || is_weights(file.name(), file.size());
+            state.write_record_as(&earlier, record, sync, true).unwrap_or_default();
+        }
+        file.ensure_owner_mark()?;
+        file.restore(record)?;
+        if !file.is_on_disk() {
+            // Its temporary ready file would take a page from the new files. The next checkpoint reports a failure.
+            file.persist().unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Writes the ready file of a new file. That of the `former` file becomes the earlier version.
+    fn record_new(
+        &self,
+        file: &File,
+        known: VersionRecords,
+        former: Option<VisibleFile>,
+        rollback: &mut Rollback,
+    ) -> Result<()> {
+        let state = &self.directories.state;
+        // An edited file may be another inode than the one that was loaded. An earlier record of the same inode has the
+        // prefix of the loaded version, where the current one has that of an unfinished update.
+        if let (Some(record), Some(former)) = (&known.current, former)
+            && record.completion.is_some()
+            && known.earlier.as_ref().is_none_or(|earlier| {
+                former.identity == record.identity && (record.is_wrong || earlier.identity != record.identity)
+            })
+        {
+            // A copy would not survive a power loss, but has what `verify` has found.
+            match record.is_wrong {
+                true => state.write_earlier(record)?,
+                false => state.make_record_earlier(&file.name.hash())?,
+            }
+        }
+        self.directories
+            .add_undo(rollback, &file.name, move |it, name| restore_records(&it.state, name, &known));
+        if file.layout().block_count() == 0 {
+            file.finalize()?;
+        }
+        file.persist()
+    }
+}
+
+/// Restores the ready files of `name` from before this start.
+fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<()> {
+    let current = match &known.current {
+        Some(record) => {
+            state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))
+        }
+        None => state.remove_record(&name.hash()),
+    };
+    let earlier = match &known.earlier {
+        Some(record) => state.write_earlier(record),
+        None => state.remove_earlier_record(&name.hash()),
+    };
+    current.and(earlier)
+}
+
+impl FileCount {
+    fn add(&mut self, bytes: u64) {
+        self.files = self.files.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+}
+
+impl OpenReport {
+    fn count(&mut self, PlannedFile { object, plan, .. }: &PlannedFile) {
+        match plan {
+            FilePlan::Keep { .. } => self.complete.add(object.size),
+            FilePlan::Resume { record, .. } => self.resumed.add(record.ready_bytes()),
+            FilePlan::Compare(_) => self.unproven.add(object.size),
+            FilePlan::New { .. } => self.new.add(object.size),
+            FilePlan::KeepEdited => self.edited.push(object.name.clone()),
+        }
+        if plan.former().is_some_and(|former| !former.is_edited) {
+            self.replaced.push(object.name.clone());
+        }
+    }
+}

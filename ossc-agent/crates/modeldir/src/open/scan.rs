@@ -1,0 +1,231 @@
+//! Finds what has each name that is listed or has a ready file.
+//!
+//! `open` calls this. Each finding goes to the [`Planner`], which decides on it or asks for a comparison by checksum.
+//! The scan removes no complete file. It hides incomplete files that have no gate, marks the ready files of excluded
+//! ones, and records the checksums that it computes.
+
+use std::collections::{HashMap, HashSet};
+
+use nix::unistd::geteuid;
+
+use super::Start;
+use crate::compare;
+use crate::error::{Error, Result};
+use crate::model_dir::Entry;
+use crate::object_path::ObjectPath;
+use crate::ready_file::ReadyRecord;
+use crate::recover::{self, FileLocation, FilePlan, Validity, VersionRecords, is_same_version, validate};
+use crate::start_options::{DirectoryRole, Scope};
+use crate::start_plan::{Found, PlannedFile, Planner, StartPlan, UnlistedName};
+use crate::state_dir::Records;
+use ossc_base::Object;
+use ossc_sys::file::FileStat;
+
+impl Start {
+    /// Scans and plans the names outside of `files` first, then those of `files`, and then the files that only their
+    /// checksums identify. Fails with all obstacles at once.
+    pub(super) fn scan_and_plan(
+        &self,
+        files: Vec<(ObjectPath, Object)>,
+        mut records: Records,
+        scope: Scope,
+    ) -> Result<StartPlan> {
+        let Self { options, directories, cache_epoch, .. } = self;
+        let case_folded = self.case_folded_keys(&files)?;
+        let mut planner = Planner {
+            block_size: self.block_size,
+            cache_epoch,
+            keep_edited: options.keep_edited,
+            scope,
+            damaged: records.damaged_hashes(),
+            plan: StartPlan::default(),
+        };
+        let mut take_records = |hash: &str| VersionRecords {
+            current: records.by_hash.remove(hash),
+            earlier: records.earlier.remove(hash),
+        };
+        let listed: Vec<_> =
+            files.into_iter().map(|(name, object)| (take_records(&name.hash()), name, object)).collect();
+
+        let mut unidentified = Vec::new();
+        for (hash, record) in records.by_hash {
+            // Its file is examined under the listed name.
+            if case_folded.contains_key(&record.name.as_str().to_lowercase()) && record.completion.is_some() {
+                planner.plan.stale_records.push(hash);
+                continue;
+            }
+            let earlier = records.earlier.remove(&hash);
+            unidentified.extend(planner.add_unlisted(self.scan_unlisted(hash, record, earlier)?));
+        }
+
+        let mut obstacles = Vec::new();
+        for (known, name, object) in listed {
+            let found = match self.scan_listed(&name, &object, &known) {
+                Err(Error::PathOccupied { path, what }) => {
+                    obstacles.push((path, what));
+                    continue;
+                }
+                found => found?,
+            };
+            let Some(file) = planner.add_listed(name, object.clone(), known, found) else { continue };
+            if options.may_compare_later
+                && let Some(unproven) = file.to_unproven(directories, cache_epoch, &records.compared)
+            {
+                planner.plan.add(file.name, object, FilePlan::Compare(Box::new(unproven)));
+            } else {
+                unidentified.push(file);
+            }
+        }
+
+        for (file, outcome) in compare::compare_files(
+            directories,
+            unidentified,
+            &self.inherited,
+            cache_epoch,
+            &records.compared,
+        )? {
+            let path = directories.model.path_of(&file.name);
+            if let Err(what) = planner.add_compared(file, outcome) {
+                obstacles.push((path, what));
+            }
+        }
+        Error::reject_occupied(obstacles)?;
+
+        let mut plan = planner.finish();
+        plan.files.iter_mut().try_for_each(|file| self.reuse_hidden(file))?;
+        if options.role == DirectoryRole::Staging {
+            let names = self.excluded_keys.keys().filter_map(|name| directories.model.parse_name(name));
+            let moved: HashSet<String> = names.map(|name| name.hash()).collect();
+            plan.stale_records.retain(|hash| !moved.contains(hash));
+        }
+        Ok(plan)
+    }
+
+    /// The keys of `files` by their names in lower case; empty unless the file system ignores case. Fails if two names
+    /// lead to the same file.
+    fn case_folded_keys(&self, files: &[(ObjectPath, Object)]) -> Result<HashMap<String, String>> {
+        let mut keys = HashMap::new();
+        if self.directories.model.ignores_case() {
+            for (name, object) in files {
+                if let Some(first) = keys.insert(name.as_str().to_lowercase(), object.key.clone()) {
+                    return Err(Error::Conflict { first, second: object.key.clone() });
+                }
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Examines a name that has the ready file `hash`, and is not part of the load.
+    fn scan_unlisted(
+        &self,
+        hash: String,
+        record: ReadyRecord,
+        earlier: Option<ReadyRecord>,
+    ) -> Result<UnlistedName> {
+        let name = record.name.clone();
+        let is_excluded = self.excluded_keys.get(name.as_str()) == Some(&record.object.key);
+        let known = VersionRecords { current: Some(record), earlier };
+        recover::hide_incomplete(&self.directories, &name, &known, &self.cache_epoch, &self.inherited)?;
+        let visible = self.directories.model.find(&name).ok().flatten();
+        let stays_excluded = is_excluded && self.keep_excluded(&name, &known, visible.as_ref())?;
+        Ok(UnlistedName { hash, name, known, visible, stays_excluded })
+    }
+
+    /// Returns whether something was loaded of an object that patterns leave out, so that a later load without them can
+    /// use it. Marks the ready file of an incomplete file, because a start without its store must not wait for its
+    /// object. A file that was not synced when the machine went down does not count.
+    fn keep_excluded(
+        &self,
+        name: &ObjectPath,
+        known: &VersionRecords,
+        visible: Option<&Entry>,
+    ) -> Result<bool> {
+        if let Some(Entry { stat, is_ours, .. }) = visible {
+            let is_valid = |record| validate(record, stat, &self.cache_epoch) != Validity::Invalid;
+            return Ok(!is_ours || known.for_inode(stat).is_some_and(is_valid));
+        }
+        let state = &self.directories.state;
+        let Some(hidden) = state.find_data(name)? else { return Ok(false) };
+        if let Some(record) = known.for_inode(&hidden.stat).filter(|record| !record.is_unlisted) {
+            state.write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, false)?;
+        }
+        Ok(true)
+    }
+
+    /// Examines the name of a listed object. [`Error::PathOccupied`] reports an obstacle.
+    fn scan_listed(&self, name: &ObjectPath, object: &Object, known: &VersionRecords) -> Result<Found> {
+        let Self { directories, cache_epoch, inherited, .. } = self;
+        let model = &directories.model;
+        match (model.find(name), &known.current) {
+            (Ok(None), None) if known.earlier.is_none() => return Ok(Found::Nothing),
+            (Ok(Some(Entry { stat, is_ours: true, .. })), Some(record))
+                if inherited.contains(stat.ino) && self.is_resumable(record, object, &stat) =>
+            {
+                return Ok(Found::Held { record: record.clone(), missing: missing(&stat) });
+            }
+            // An error recurs below.
+            _ => {}
+        }
+        recover::hide_incomplete(directories, name, known, cache_epoch, inherited)?;
+        let Some(entry) = model.find(name)? else { return Ok(Found::Nothing) };
+        if !entry.stat.is_file {
+            return Err(Error::PathOccupied { path: model.path_of(name), what: entry.kind() });
+        }
+        let Some(record) = known.complete_record(&entry.stat, cache_epoch) else {
+            return Ok(Found::Unknown(entry));
+        };
+        // The kernel drops bytes that it cannot write to the disk, and reports this only while it remembers the inode.
+        let is_unsynced =
+            model.is_on_disk() && record.completion.is_some_and(|completion| !completion.durable);
+        if !entry.is_ours || is_unsynced && recover::has_hole(directories, name, &entry.stat, inherited)? {
+            return Ok(Found::Unknown(entry));
+        }
+        Ok(Found::Intact { record: record.clone(), entry })
+    }
+
+    /// Takes a hidden file of the object in place of a new one, if an interrupted load or update has left one.
+    fn reuse_hidden(&self, PlannedFile { name, object, plan }: &mut PlannedFile) -> Result<()> {
+        let FilePlan::New { former, known } = plan else { return Ok(()) };
+        let former = *former;
+        let state = &self.directories.state;
+        let is_complete = |record, stat: &FileStat| {
+            validate(record, stat, &self.cache_epoch) == Validity::Complete && is_same_version(record, object)
+        };
+        if let Some(record) = &known.current
+            && let Some(Entry { stat, is_ours: true, .. }) = state.find_data(name)?
+        {
+            if is_complete(record, &stat) {
+                *plan = FilePlan::Keep { record: record.clone(), location: FileLocation::Hidden, former };
+                return Ok(());
+            }
+            // Only its owner can continue the file of another member.
+            let is_writable = !self.directories.model.is_team() || stat.uid == geteuid().as_raw();
+            if is_writable && self.is_resumable(record, object, &stat) {
+                let missing = missing(&stat);
+                *plan = FilePlan::Resume { record: record.clone(), missing, visible: false, former };
+                return Ok(());
+            }
+        }
+        if let Some(record) = &known.earlier
+            && let Some(Entry { stat, is_ours: true, .. }) = state.find_earlier(name)?
+            && is_complete(record, &stat)
+        {
+            // The mark has it written as the current ready file.
+            let record = ReadyRecord { is_unlisted: true, ..record.clone() };
+            *plan = FilePlan::Keep { record, location: FileLocation::Earlier, former };
+        }
+        Ok(())
+    }
+
+    /// Whether the incomplete file of this ready file can be resumed for the object.
+    fn is_resumable(&self, record: &ReadyRecord, object: &Object, stat: &FileStat) -> bool {
+        validate(record, stat, &self.cache_epoch) == Validity::Partial
+            && is_same_version(record, object)
+            && record.layout.block_size() == self.block_size
+    }
+}
+
+/// Bytes of a file that have no space allocated yet.
+fn missing(stat: &FileStat) -> u64 {
+    stat.size.saturating_sub(stat.allocated)
+}
