@@ -66,7 +66,7 @@ const PROTECTION: &[&str] = &[
     "tests/e2e/tests/recovery",
     "Cargo.lock",
 ];
-const DIRECTORY: &[&str] = &[":origin/src/sources/directory"];
+const DIRECTORY: &[&str] = &[":origin/src/directory", ":origin/src/sources/directory"];
 
 /// Runs or prints the checks for the changes since `commit`, also the uncommitted ones.
 pub(super) fn test(commit: &str, only_lists: bool) -> Result<()> {

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use serde_json::Value;
 
 use super::archive::Archive;
-use super::unit_tests::build_programs;
 use crate::arch::{Arch, HOST};
 use crate::{build, cmd, setup, toolchain};
 
@@ -78,6 +78,16 @@ impl Programs {
         let [agent, tests] = &installed[..] else { bail!("not two programs") };
         Ok(Self { agent: agent.clone(), tests: tests.clone(), python: "/usr/bin/python3".into(), root })
     }
+}
+
+/// Runs this command of cargo, and returns the programs that it has built.
+pub(super) fn build_programs(cargo: &mut Command) -> Result<Vec<PathBuf>> {
+    let messages = cmd::output(cargo.arg("--message-format=json-render-diagnostics"))?;
+    let program = |line: &str| {
+        let message: Value = serde_json::from_str(line).ok()?;
+        Some(PathBuf::from(message["executable"].as_str()?))
+    };
+    Ok(messages.lines().filter_map(program).collect())
 }
 
 /// Selects this architecture. Programs for another one are linked with the C library, because the root file system has only

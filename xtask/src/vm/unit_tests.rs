@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use super::kernel::Kernel;
 use super::machine::{self, Machine};
@@ -87,17 +86,7 @@ fn install_corpus(root: &Path) -> Result<()> {
 fn build(arch: Arch) -> Result<Vec<PathBuf>> {
     let mut command = cmd::cargo(&["test", "--no-run", "--lib"]);
     programs::link_statically(arch, &mut command);
-    build_programs(command.args(PACKAGES.map(|name| format!("--package={name}"))))
-}
-
-/// Runs this command of cargo, and returns the programs that it has built.
-pub(super) fn build_programs(cargo: &mut Command) -> Result<Vec<PathBuf>> {
-    let messages = cmd::output(cargo.arg("--message-format=json-render-diagnostics"))?;
-    let program = |line: &str| {
-        let message: Value = serde_json::from_str(line).ok()?;
-        Some(PathBuf::from(message["executable"].as_str()?))
-    };
-    Ok(messages.lines().filter_map(program).collect())
+    programs::build_programs(command.args(PACKAGES.map(|name| format!("--package={name}"))))
 }
 
 fn script(tests: &[PathBuf], output: &str) -> String {

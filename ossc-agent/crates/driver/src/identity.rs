@@ -8,28 +8,18 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Error;
 use super::agent_spec::AgentSpec;
 use super::model_copy::write_json;
 use super::node_status::Labels;
-use super::settings::Settings;
+use super::settings::{Federation, Settings};
 use ossc_csi::PublishRequest;
 use ossc_origin::{Kind, parse_url};
 
 /// Age at which the files of an account are deleted. Its token has expired long before.
 const MAX_FILE_AGE: Duration = Duration::from_secs(24 * 3600);
-
-/// How a cloud knows this cluster.
-#[derive(Debug, Clone, Deserialize)]
-pub(super) struct Federation {
-    /// Of the tokens that it accepts.
-    audience: String,
-    /// The OIDC provider at Alibaba Cloud or Google, or the tenant at Azure.
-    provider: String,
-}
 
 /// The service account of a volume with `identity: pod`.
 pub(super) struct Identity {

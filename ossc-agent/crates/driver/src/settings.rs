@@ -9,7 +9,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::Error;
-use super::identity::Federation;
 use super::shares::Share;
 use ossc_base::ByteSize;
 
@@ -70,6 +69,15 @@ pub struct Settings {
     /// The bytes of the file.
     #[serde(skip)]
     pub(super) text: Vec<u8>,
+}
+
+/// How a cloud knows this cluster.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Federation {
+    /// Audience of the tokens that the cloud accepts.
+    pub(super) audience: String,
+    /// The OIDC provider at Alibaba Cloud or Google, or the tenant at Azure.
+    pub(super) provider: String,
 }
 
 /// A model that the chart lists.

@@ -3,12 +3,10 @@
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
 
-use super::connections;
+use super::connections::{self, MAX_THREADS};
 use ossc_base::Nic;
 use ossc_sys::processors::{self, scaled};
 
-/// Default maximum of threads, before it is [`scaled`]. A thread moves about 5 Gbit/s over https into a file with small folios.
-pub(super) const MAX_THREADS: u32 = 16;
 /// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
 /// Their default maximum for all threads, unless a thread would have fewer than two.

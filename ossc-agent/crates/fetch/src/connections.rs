@@ -10,6 +10,9 @@ use tokio::sync::{Notify, watch};
 use super::sync::Lock;
 use ossc_flow::ConnectionController;
 
+/// Default maximum of threads, before it is [`scaled`](ossc_sys::processors::scaled). A thread moves about 5 Gbit/s
+/// over https into a file with small folios.
+pub(super) const MAX_THREADS: u32 = 16;
 /// Connections beyond the limit that fetch only the parts that readers wait for. Loaders read with up to 16 threads.
 const SPARE: u32 = 24;
 /// At most one in this many of the maximum is reserved for spare connections. The other spare ones exist while the limit leaves
@@ -56,7 +59,7 @@ pub(super) struct Connections {
 /// The controller for at most `max` connections, the spare ones included. Many threads do not prove a fast link, so the
 /// further ones get connections only as the throughput grows.
 pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
-    ConnectionController::new(reserved(max).start, threads.min(crate::config::MAX_THREADS))
+    ConnectionController::new(reserved(max).start, threads.min(MAX_THREADS))
 }
 
 /// The connections that are always spare: the last ones.

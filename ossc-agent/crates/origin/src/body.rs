@@ -12,9 +12,9 @@ use std::{fmt, io};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
+use super::directory::FileReader;
 use super::error::{Error, Result};
 use super::response::ResponseHead;
-use super::sources::directory::FileReader;
 use ossc_base::{Digest, TcpSample};
 use ossc_http::Sink;
 use ossc_http::chunked::ChunkedDecoder;

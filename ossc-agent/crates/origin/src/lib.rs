@@ -15,6 +15,7 @@ mod clock;
 mod config;
 mod connection;
 mod credentials;
+mod directory;
 mod endpoint;
 mod error;
 #[cfg(any(test, fuzzing))]
@@ -44,6 +45,7 @@ pub use self::credentials::Credentials;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};
 pub use self::credentials::oidc::Oidc;
 pub use self::credentials::source::{CredentialSource, SharedProvider};
+pub use self::directory::{DirectoryAccess, MAX_PARALLEL_READS};
 pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::http_source::Archive;
@@ -52,10 +54,7 @@ pub use self::list::listed::Listing;
 pub use self::list::patterns::{is_default_excluded, is_excluded, matches_any};
 pub use self::location::Location;
 pub use self::settings::{SettingError, Settings, Variables};
-pub use self::sources::{
-    AZURE, DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3,
-    parse_url,
-};
+pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;
 pub use ossc_http::request_observer::Observers;

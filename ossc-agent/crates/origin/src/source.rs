@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use super::directory::Directory;
 use super::error::Result;
 use super::http_source::{Ask, HttpSource};
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
-use super::sources::directory::Directory;
 use ossc_base::Object;
 
 /// Lists objects and tells their versions. `connection` reads their bytes.

@@ -14,7 +14,7 @@ pub(crate) mod oss;
 pub(crate) mod s3;
 
 pub use self::azure::AZURE;
-pub use self::directory::{DIRECTORY, DirectoryAccess, MAX_PARALLEL_READS};
+pub use self::directory::DIRECTORY;
 pub use self::huggingface::HUGGING_FACE;
 pub use self::modelscope::MODELSCOPE;
 use self::oci::OCI;

@@ -1,24 +1,16 @@
 //! A directory as a kind of source, usually on a shared file system.
 //!
 //! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all nodes, wherever
-//! they mount the share. Files are only opened for reading, and only by `thread_pool`.
+//! they mount the share. `crate::directory` lists and reads the files.
 
-mod access;
-mod file_reader;
-mod listing;
 mod overlap;
-mod thread_pool;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use self::access::DirectoryAccess;
-pub(crate) use self::file_reader::FileReader;
-pub(crate) use self::listing::Directory;
-use self::listing::PROVIDER;
-pub use self::thread_pool::MAX_PARALLEL_READS;
 use crate::config::{Config, Kind};
 use crate::credentials::source::CredentialSource;
+use crate::directory::{Directory, DirectoryAccess, PROVIDER};
 use crate::error::{Error, Result};
 use crate::location::{Location, Parsed, decode};
 use crate::settings::{SettingError, Settings};
@@ -89,7 +81,8 @@ impl Config {
 }
 
 fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
-    let (target, step) = (config.url(), "change to the user who called sudo to read");
-    let failed = |source| Error::File { target, step, source, advice: String::new() };
-    Directory::open(config, observer).map(Source::Directory).map_err(failed)
+    let step = "change to the user who called sudo to read";
+    let failed = |source| Error::File { target: config.url(), step, source, advice: String::new() };
+    let Config { bucket, prefix, access, request_timeout, .. } = config.clone();
+    Directory::open(bucket, prefix, access, request_timeout, observer).map(Source::Directory).map_err(failed)
 }

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use super::thread_pool::ThreadPool;
 use crate::config::Config;
+use crate::directory::ThreadPool;
 
 /// How long the check of the settings waits for the share. One that hangs counts by its path as it is written.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,16 +19,16 @@ pub struct DirectoryAccess {
     /// User and group; None = those of the process.
     pub(super) user: Option<(u32, u32)>,
     /// Each file must be below one of these; None = anywhere.
-    pub(super) roots: Option<Vec<PathBuf>>,
+    pub(crate) roots: Option<Vec<PathBuf>>,
     /// The load writes into these, so no link may lead there.
-    pub(super) written: Vec<PathBuf>,
+    pub(crate) written: Vec<PathBuf>,
 }
 
 impl DirectoryAccess {
     /// Has the roots for the volume of a pod, one on each line. The CSI driver sets it.
     pub const ROOTS_VARIABLE: &str = "OSSC_VOLUME_ROOTS";
 
-    pub(super) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
+    pub(crate) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
         let roots: Option<Vec<_>> =
             env.get_raw(Self::ROOTS_VARIABLE).map(|text| text.lines().map(PathBuf::from).collect());
         let is_below = |root: &PathBuf| {

@@ -18,7 +18,7 @@ pub const MAX_PARALLEL_READS: u32 = 64;
 type Job = Box<dyn FnOnce() + Send>;
 
 #[derive(Debug)]
-pub(super) struct ThreadPool {
+pub(crate) struct ThreadPool {
     jobs: mpsc::Sender<Job>,
     /// Counts the answers of the share within jobs that make many calls.
     answers: Arc<AtomicU64>,
@@ -33,7 +33,7 @@ pub(super) struct JobHandle<T> {
 
 impl ThreadPool {
     /// The threads read as the user of `access`.
-    pub(super) fn start(access: &DirectoryAccess) -> io::Result<Self> {
+    pub(crate) fn start(access: &DirectoryAccess) -> io::Result<Self> {
         let (reader, is_for_pod) = (access.user, access.roots.is_some());
         let ((jobs, queue), (started, result)) = (mpsc::channel::<Job>(), mpsc::channel());
         // The threads inherit user and capabilities from this one, which starts them.
@@ -78,7 +78,7 @@ impl ThreadPool {
     }
 
     /// The result of a job, for a caller without a runtime. None after the timeout.
-    pub(super) fn wait_for<T: Send + 'static>(
+    pub(crate) fn wait_for<T: Send + 'static>(
         &self,
         timeout: Duration,
         job: impl FnOnce() -> T + Send + 'static,

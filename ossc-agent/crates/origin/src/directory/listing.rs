@@ -15,7 +15,6 @@ use nix::errno::Errno;
 
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
-use crate::config::Config;
 use crate::error::{Error, Result, sanitize_for_log};
 use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
@@ -35,7 +34,7 @@ const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
 /// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of Nix.
 const EARLIEST_WRITE: i64 = 1_420_070_400;
 
-pub(super) static PROVIDER: Provider = Provider {
+pub(crate) static PROVIDER: Provider = Provider {
     name: "the file system",
     scheme: "file",
     id_prefix: "file:",
@@ -66,8 +65,14 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> io::Result<Arc<Self>> {
-        let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
+    /// Starts the threads for the source `prefix` in the folder `bucket`. Fails if they cannot change their user.
+    pub(crate) fn open(
+        bucket: String,
+        prefix: String,
+        access: DirectoryAccess,
+        timeout: Duration,
+        observer: Arc<RequestObserver>,
+    ) -> io::Result<Arc<Self>> {
         let pool = ThreadPool::start(&access)?;
         let (root, executables, min_piece) = Default::default();
         Ok(Arc::new(Self { bucket, prefix, root, executables, min_piece, pool, access, timeout, observer }))
