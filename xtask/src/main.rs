@@ -1,6 +1,6 @@
 //! `cargo xtask`: command line for all tasks of developers and continuous integration. This file only parses the
-//! command line. Each command is a module of the same name. A command exits with status 0, or reports on standard error
-//! which step failed and why.
+//! command line. Most commands are a module of the same name. A command exits with status 0, or reports on standard
+//! error which step failed and why.
 
 mod agent_log;
 mod arch;
@@ -53,6 +53,8 @@ enum Command {
     Deny,
     /// Check formatting, clippy lints, Python files and the project's own rules for the source tree
     Lint,
+    /// Write the names of all log events to docs/reference/log-events.txt, which `lint` compares with the code
+    LogEvents,
     /// Run the fuzzers of tests/fuzz on all parsers of external input (nightly Rust)
     Fuzz(fuzz::Args),
     /// Load models with random readers, faults, kills and evictions, and check all guarantees (root)
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
         Command::Release(args) => dist::release::release(&args),
         Command::Deny => deny::deny(),
         Command::Lint => lint::lint(),
+        Command::LogEvents => tidy::write_log_events(&cmd::root()),
         Command::Fuzz(args) => fuzz::fuzz(&args),
         Command::Soak(args) => soak::soak(&args),
         Command::Bench(args) => bench::bench(&args),

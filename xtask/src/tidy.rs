@@ -1,6 +1,6 @@
 //! Custom lint rules for the project's source tree. They check file headers, where `unsafe` is allowed,
-//! comments on dependencies, links in the documentation, the list of supported kernels, and the lists of tests.
-//! `cargo xtask lint` runs them.
+//! comments on dependencies, links in the documentation, and the lists of supported kernels, of tests and of log
+//! events. `cargo xtask lint` runs them.
 //!
 //! Every check reads a [`Tree`] in memory and returns [`Finding`]s, so that each rule can be tested on trees of a few
 //! lines. All checks run, and their findings are printed in one list.
@@ -8,14 +8,15 @@
 mod files;
 mod kernels;
 mod links;
+mod log_events;
 mod manifest;
 mod test_lists;
 mod tree;
 
-use std::fmt;
 use std::path::Path;
+use std::{fmt, fs};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use tree::Tree;
 
@@ -51,6 +52,13 @@ pub(crate) fn tidy(root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// `cargo xtask log-events`: writes the list of the log events in the source tree in `root`.
+pub(crate) fn write_log_events(root: &Path) -> Result<()> {
+    let path = root.join(log_events::LIST);
+    fs::write(&path, log_events::list(&Tree::read(root)?))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
 /// Runs all checks. Returns the findings sorted by path and line.
 fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -59,6 +67,7 @@ fn check(tree: &Tree) -> Vec<Finding> {
     findings.extend(links::check(tree));
     findings.extend(kernels::check(tree));
     findings.extend(test_lists::check(tree));
+    findings.extend(log_events::check(tree));
     findings.sort();
     findings
 }

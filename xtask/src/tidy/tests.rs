@@ -2,7 +2,7 @@
 //! code that does not.
 
 use super::tree::Tree;
-use super::{Finding, check};
+use super::{Finding, check, log_events};
 
 /// Findings in the format `path:line: rule`.
 fn places<const N: usize>(files: [(&str, &str); N]) -> Vec<String> {
@@ -125,4 +125,33 @@ fn the_lists_of_tests_name_tests_that_exist() {
     let found =
         places([(".config/nextest.toml", config), ("tests/e2e/tests/a.rs", "//! A.\nfn loads() {}\n")]);
     assert_eq!(found, [".config/nextest.toml:2: test-lists", ".config/nextest.toml:3: test-lists"]);
+}
+
+#[test]
+fn the_list_of_log_events_has_the_names_in_the_code() {
+    let code = "//! A.\ninfo!(event = \"started\", \"text\");\nwarn!(event = \"failed\", \"text\");\n";
+    let with_list = |list| places([("ossc-agent/src/a.rs", code), (log_events::LIST, list)]);
+    assert_eq!(with_list("failed\nstarted\n"), [""; 0]);
+    assert_eq!(with_list("started\n"), ["ossc-agent/src/a.rs:3: log-events"]);
+    assert_eq!(with_list("failed\ngone\nstarted\n"), ["docs/reference/log-events.txt:2: log-events"]);
+}
+
+#[test]
+fn only_names_that_the_product_logs_are_log_events() {
+    let list = |path, code| log_events::list(&Tree::from([(path, code)]));
+    for (code, expected) in [
+        ("info!(event = \"a\", way = \"b\", \"text\");", "a\n"),
+        ("info!(target: \"t\", event = \"a\");\nf(\"b\");", "a\n"),
+        ("info!(\n    event = if c {\n \"b\"\n} else { \"a\" },\n    \"text\"\n);", "a\nb\n"),
+        ("for (event, names) in [(\"a\", x), (\"b\", y)] {\n    info!(event, \"text\");\n}", "a\nb\n"),
+        ("let event = read(\"a\");", ""),
+        ("info!(last_event = \"a\", \"text\");", ""),
+        ("// info!(event = \"a\", \"text\");", ""),
+        ("#[cfg(test)]\nmod tests {\n    info!(event = \"a\", \"text\");\n}", ""),
+    ] {
+        assert_eq!(list("ossc-agent/src/a.rs", code), expected, "{code}");
+    }
+    for path in ["ossc-agent/src/tests.rs", "ossc-agent/src/tests/a.rs", "xtask/src/a.rs"] {
+        assert_eq!(list(path, "info!(event = \"a\", \"text\");"), "", "{path}");
+    }
 }
