@@ -205,7 +205,7 @@ impl Connected {
         Ok((content, objects))
     }
 
-    /// The same, unless the store is silent.
+    /// Lists as [`Self::list`] does, but fails if the store is silent.
     pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
         tokio::select! {
             listed = self.list() => listed,

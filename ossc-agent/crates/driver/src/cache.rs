@@ -45,8 +45,23 @@ struct Entry {
     agent: RefCell<Option<Rc<AgentProcess>>>,
     leases: Cell<usize>,
     waiting: WaitingPods,
-    /// Pods that mounted it at the last [`Cache::count_users`], and whether a lease existed then, which may have become a mount.
-    users: Cell<(usize, bool)>,
+    users: Cell<UserCount>,
+}
+
+/// The users of a copy at the last [`Cache::count_users`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct UserCount {
+    /// Pods that mounted the copy.
+    pods: usize,
+    /// A lease existed, which may have become a mount since.
+    had_lease: bool,
+}
+
+/// Whether the driver may start agents.
+#[derive(Debug, PartialEq, Eq)]
+enum Phase {
+    Serving,
+    ShuttingDown,
 }
 
 /// Keeps a copy in use.
@@ -57,8 +72,8 @@ pub(super) struct Cache {
     settings: &'static Settings,
     node: &'static NodeStatus,
     entries: RefCell<Vec<Rc<Entry>>>,
-    /// Held while copies or agents change. Its value says that the driver is shutting down.
-    changes: Mutex<bool>,
+    /// Held while copies or agents change.
+    changes: Mutex<Phase>,
     /// Names of the chart's models for this node.
     wanted_models: RefCell<BTreeSet<String>>,
     evictions: Counter,
@@ -74,7 +89,7 @@ impl Cache {
             settings,
             node,
             entries: RefCell::new(copies.map(Entry::new).collect()),
-            changes: false.into(),
+            changes: Phase::Serving.into(),
             wanted_models,
             evictions: Counter::default(),
         })
@@ -111,8 +126,8 @@ impl Cache {
     ) -> Result<Lease, Error> {
         // A task of its own is not cancelled with the kubelet's call.
         let task = tokio::task::spawn_local(async move {
-            let is_ending = self.changes.lock().await;
-            if *is_ending {
+            let phase = self.changes.lock().await;
+            if *phase == Phase::ShuttingDown {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
             self.count_users()?;
@@ -155,11 +170,14 @@ impl Cache {
         old: &AgentSpec,
         new: AgentSpec,
     ) -> Result<bool, Error> {
-        let is_ending = self.changes.lock().await;
+        let phase = self.changes.lock().await;
+        if *phase == Phase::ShuttingDown {
+            return Ok(false);
+        }
         let has_old = |entry: &Rc<Entry>| {
             entry.copy.id == copy.id && entry.agent().is_some_and(|agent| agent.source() == old)
         };
-        let Some(entry) = self.entries().into_iter().find(has_old).filter(|_| !*is_ending) else {
+        let Some(entry) = self.entries().into_iter().find(has_old) else {
             return Ok(false);
         };
         copy.set_source(&new)?;
@@ -262,10 +280,12 @@ impl Cache {
     /// Starts the agent with this source. A running one is replaced if it fails, or if the source `is_renewal` of its own.
     async fn offer(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
-            let (is_failing, is_new) = (agent.is_failing().await, source != *agent.source());
+            let is_failing = agent.is_failing().await;
+            let is_new = source != *agent.source();
             let needs_keys = source.config != agent.source().config || entry.copy.record().percent < 100;
-            if !(is_failing && (is_new || agent.uptime() >= MIN_UPTIME) || is_renewal && is_new && needs_keys)
-            {
+            let should_retry = is_failing && (is_new || agent.uptime() >= MIN_UPTIME);
+            let should_renew = is_renewal && is_new && needs_keys;
+            if !should_retry && !should_renew {
                 return if is_renewal { entry.copy.set_source(&source) } else { Ok(()) };
             }
             entry.stop_agent().await;
@@ -295,7 +315,8 @@ impl Cache {
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
         self.count_users()?;
-        let (mut entries, mut lingering) = (self.entries(), 0);
+        let mut entries = self.entries();
+        let mut lingering = 0;
         entries.sort_by_cached_key(|entry| entry.copy.idle_time());
         for entry in entries {
             let is_used = !entry.is_idle() || self.is_wanted(&entry);
@@ -321,7 +342,8 @@ impl Cache {
                 Err(Error::Load { reason, .. }) => Some(reason),
                 Err(error) => Some(error_chain(&error)),
             };
-            let (pods, has_agent) = (entry.users.get().0, entry.agent().is_some());
+            let pods = entry.users.get().pods;
+            let has_agent = entry.agent().is_some();
             copies.push(CopyStatus { record: entry.copy.record(), pods, has_agent, failure });
         }
         Ok(copies)
@@ -329,8 +351,8 @@ impl Cache {
 
     /// Ends all agents. Frees unused memory if no driver follows, because nothing else would.
     pub(super) async fn shut_down(&self, is_uninstalled: impl Future<Output = bool>) {
-        let mut is_ending = self.changes.lock().await;
-        *is_ending = true;
+        let mut phase = self.changes.lock().await;
+        *phase = Phase::ShuttingDown;
         self.entries().iter().filter_map(|entry| entry.agent()).for_each(|agent| agent.request_stop());
         for entry in self.entries() {
             entry.stop_agent().await;
@@ -364,7 +386,7 @@ impl Cache {
                 let usage = node.take().map_or_else(Usage::of_node, Ok)?;
                 pods = node.insert(usage).users(&record.dir)?.pods;
             }
-            entry.users.set((pods, entry.leases.get() > 0));
+            entry.users.set(UserCount { pods, had_lease: entry.leases.get() > 0 });
         }
         Ok(())
     }
@@ -479,7 +501,7 @@ impl Cache {
         self.count_users()?;
         for entry in self.entries() {
             let record = entry.copy.record();
-            if record.in_memory && entry.users.get().0 == 0 {
+            if record.in_memory && entry.users.get().pods == 0 {
                 ossc_modeldir::model_link::remove_named(&record.dir);
                 ossc_sys::bind_mount::unmount(&record.dir).map_err(Error::io("unmount", &record.dir))?;
             }
@@ -533,7 +555,7 @@ impl Entry {
     /// Whether no pod has it or waits for it.
     fn is_idle(&self) -> bool {
         self.leases.get() == 0
-            && self.users.get() == (0, false)
+            && self.users.get() == UserCount::default()
             && self.waiting.current().is_empty()
             && !self.copy.record().volumes.iter().any(|target| has_pod(target))
     }
@@ -622,6 +644,7 @@ struct Occupancy {
 }
 
 /// The bytes of a place, for the metrics.
+#[derive(Debug)]
 pub(crate) struct PlaceUsage {
     /// The folder, or `memory`.
     pub(crate) name: String,
@@ -633,11 +656,11 @@ pub(crate) struct PlaceUsage {
 /// The kubelet pauses for at most 122 s (`maxDurationBeforeRetry` in pkg/util/goroutinemap/exponentialbackoff).
 const LONGEST_PAUSE: Duration = Duration::from_secs(150);
 
-/// The time of the last call for each volume, by its target path.
+/// The pods that wait for a copy to be complete: the time of the last call for each volume, by its target path.
 ///
-/// The pods that wait for a copy to be complete. Their calls end after a time, and the kubelet pauses before the next.
-/// Without this list the copy would be unused then, and the load of another waiting pod would evict it.
-#[derive(Default)]
+/// Their calls end after a time, and the kubelet pauses before the next. Without this list the copy would be unused
+/// then, and the load of another waiting pod would evict it.
+#[derive(Debug, Default)]
 struct WaitingPods(RefCell<BTreeMap<PathBuf, Instant>>);
 
 impl WaitingPods {

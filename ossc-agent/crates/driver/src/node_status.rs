@@ -23,7 +23,7 @@ use ossc_csi::{Api, ApiError, Metadata, PublishRequest};
 const FIRST_PORT: u16 = 7600;
 /// Age at which the node's labels are read again.
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
-/// The same for the number of nodes.
+/// Age at which the number of nodes is read again.
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two tries to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -137,7 +137,7 @@ impl PendingEvents {
         self.held()
     }
 
-    /// The same events as `take_over`, without a change to the list.
+    /// The events that `take_over` would return, without a change to the list.
     pub(super) fn peek(&self) -> Vec<(RawFd, u32, PendingRead)> {
         let any = PendingRead::AnyFile(ByteRange::new(0, u64::MAX));
         let taken = fanotify::unanswered_events(&self.memory, BATCH_AT);

@@ -50,7 +50,7 @@ const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGIO,
     Signal::SIGXFSZ,
 ];
-/// The same when the keeper must exit soon.
+/// Poll interval during a shutdown.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Settings from the keeper's command line.

@@ -29,7 +29,7 @@ use ossc_sys::procfs::fd_path;
 
 /// Mode of directories for nested keys: every user may read them, only root may change them.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-/// The same in the directory of a team. The set-group-ID bit passes the group on (inode(7)).
+/// Mode of directories for nested keys in the directory of a team. The set-group-ID bit passes the group on (inode(7)).
 pub(super) const TEAM_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o2775);
 
 /// The open model directory.
@@ -114,7 +114,7 @@ impl ModelDir {
         Ok(model)
     }
 
-    /// The same directory, in which new entries are open to its group if that is a team: its members may replace each other's files,
+    /// Opens new entries to the group of the directory if that is a team: its members may replace each other's files,
     /// and new files get their group. Not for root, whose writes a member could redirect with hard links.
     pub(super) fn shared_with_team(self) -> Self {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
@@ -159,7 +159,7 @@ impl ModelDir {
         self.cache_epoch_in(&file::boot_id().context("read", Path::new(file::BOOT_ID))?)
     }
 
-    /// The same for a given boot.
+    /// The cache epoch of this mount in the boot `boot_id`.
     pub(super) fn cache_epoch_in(&self, boot_id: &str) -> Result<Arc<str>> {
         let device = file::device_instance(&self.root).context("examine", &self.path)?;
         Ok(Arc::from(format!("{boot_id} {device}")))

@@ -34,7 +34,7 @@ pub fn create(model_dir: &Path) {
     }
 }
 
-/// The same for an open directory.
+/// Creates the link of an open model directory. A failure is logged.
 pub(crate) fn create_for(model_dir: &File) {
     let Ok(name) = path_of(model_dir) else { return };
     let links = Path::new(RUN).join(LINKS);
@@ -59,14 +59,14 @@ pub fn remove(model_dir: &Path) {
     }
 }
 
-/// The same for an open directory.
+/// Removes the link of an open model directory.
 pub(crate) fn remove_for(model_dir: &File) {
     if let Ok(name) = &path_of(model_dir) {
         remove_named(name);
     }
 }
 
-/// The same for the directory that has this path, without symbolic links, in the mount namespace of its agent.
+/// Removes the link of the directory that has this path, without symbolic links, in the mount namespace of its agent.
 pub fn remove_named(name: &Path) {
     // There may be no link.
     remove_below(Path::new(RUN), name).unwrap_or_default();

@@ -409,12 +409,14 @@ impl Records {
 
     /// The visible files without a record, if a power loss has damaged ready files.
     pub(super) fn undescribed(&self, model: &ModelDir) -> Vec<ObjectPath> {
-        let names = self.damaged.iter().take(1).flat_map(|_| all_files(model.path()));
-        let names = names.filter_map(|name| model.parse_name(&name));
+        if self.damaged.is_empty() {
+            return Vec::new();
+        }
+        let names = all_files(model.path()).filter_map(|name| model.parse_name(&name));
         names.filter(|name| !self.by_hash.contains_key(&name.hash())).collect()
     }
 
-    /// Those of the current and of the earlier versions.
+    /// The records of the current and of the earlier versions.
     pub(super) fn all(&self) -> impl Iterator<Item = &ReadyRecord> {
         self.by_hash.values().chain(self.earlier.values())
     }

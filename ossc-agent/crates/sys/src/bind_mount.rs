@@ -34,8 +34,9 @@ pub enum Protection {
     /// Also against a runtime that clears that flag, as runc does from version 1.2 (github.com/opencontainers/runc/issues/4824).
     /// The top is then a read-only file system of symbolic links into a mount of the source, whose flag is locked.
     Locked,
-    /// The same without a user namespace: an overlay without an upper layer, whose source in the mount table is the path of the
-    /// files. They must not change any more (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
+    /// Against a runtime that clears the flag, without a user namespace: an overlay without an upper layer, whose
+    /// source in the mount table is the path of the files. They must not change any more
+    /// (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
     Overlay,
 }
 

@@ -329,12 +329,10 @@ pub fn open_with_flags(path: &Path, flags: OFlag) -> io::Result<File> {
     File::options().read(true).custom_flags(flags.bits()).open(path)
 }
 
-/// Opens the file behind a descriptor again, for reads that bypass the page cache.
+/// Opens the file behind a descriptor again, for reads that bypass the page cache. They need an [`AlignedBuffer`].
 ///
 /// # Errors
 /// `EINVAL` if the file system does not support O_DIRECT.
-///
-/// The reads bypass the page cache, and need an [`AlignedBuffer`].
 pub fn reopen_direct(file: BorrowedFd<'_>) -> io::Result<File> {
     open_with_flags(&fd_path(file), OFlag::O_DIRECT)
 }

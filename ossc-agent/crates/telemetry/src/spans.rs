@@ -2,7 +2,7 @@
 //! for the load, and below it one for each step, each file and a sample of the requests to the store. They go to a
 //! collector (OTLP, protobuf over HTTP) in batches, from a thread of their own. Spans that the collector does not
 //! accept are dropped, and the load continues. The trace is made by `agent`, and steps are reported where they happen
-//! (`agent`, `oss`). docs/reference/monitoring.md lists the spans.
+//! (`agent`, `http`). docs/reference/monitoring.md lists the spans.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

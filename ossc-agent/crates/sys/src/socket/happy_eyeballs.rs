@@ -1,5 +1,5 @@
 //! Connects to a host some of whose addresses may not answer (Happy Eyeballs, RFC 8305). All TCP connections of the
-//! agent are opened here, for `oss`, `peer` and `telemetry`.
+//! agent are opened here, for `http` and `peer`.
 //!
 //! The next address is tried 250 ms after the one before, or as soon as that fails, and the first connection wins. What
 //! worked is remembered and tried first. Working addresses are used round-robin, which spreads connections over the servers.
