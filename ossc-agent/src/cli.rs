@@ -2,6 +2,7 @@
 //! into an exit status. It is thin on purpose: every decision is made in `config`, `agent` or `run`.
 
 mod agent_options;
+mod cache;
 mod csi;
 mod doctor;
 mod download;
@@ -68,6 +69,11 @@ enum CliCommand {
     /// compared, not fetched again, and an interrupted download continues where it was. An agent that is started later
     /// for the same directory uses the files as they are.
     Download(Box<download::Download>),
+    /// List and remove the models that `run` keeps for URLs of stores
+    ///
+    /// OSSC_CACHE_DIR moves the cache. Models of hubs are in the caches of their clients: see `hf cache`.
+    #[command(subcommand)]
+    Cache(cache::Cache),
     /// Show which bytes of files a program reads, and in which order
     Trace(trace::Trace),
     /// Create certificates for nodes that share blocks
@@ -199,6 +205,7 @@ impl CliCommand {
             Self::Run(run) => run.run(),
             Self::Elevate => run::elevate(),
             Self::Download(download) => download.run(),
+            Self::Cache(cache) => cache.run(),
             Self::Doctor(doctor) => doctor.run(),
             Self::Plan(plan) => plan.run(),
             Self::Peers(peers) => peers.run(),

@@ -1,9 +1,12 @@
 //! `ossc-agent run`: starts a program on a model, in the best way available.
 //!
 //! `url_version` chooses the version of a URL in the command, and `strategy` how the program waits. `launch` carries that out, and
-//! `role` starts the other processes. `cli` turns the result into an exit status.
+//! `role` starts the other processes. `cli` turns the result into an exit status. `cache_entries` and `cached_model` let other commands
+//! use the cache of `run`.
 
 mod abandoned_load;
+pub(crate) mod cache_entries;
+pub(crate) mod cached_model;
 mod downloader;
 pub(crate) mod launch;
 mod other_load;

@@ -12,11 +12,20 @@ use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_status::{LoadProgress, ProgressReporter};
 use ossc_sys::{signals, start_state};
 
-/// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
-pub(crate) fn download(config: &Config, target: Target) -> Result<(Outcome, Download), Error> {
+/// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
+pub(crate) fn download(
+    config: &Config,
+    target: Target,
+    show: Option<fn(&LoadProgress)>,
+) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
-        let download = with_progress(config, target, &mut stop).await;
+        let download = if let Some(show) = show {
+            let mut show = |progress: Option<&LoadProgress>| progress.into_iter().for_each(show);
+            ossc_load::download::download(config, target, &mut stop, &mut show).await.map_err(Error::from)
+        } else {
+            with_progress(config, target, &mut stop).await
+        };
         ossc_load::Destination::of(config).close(config, None);
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))

@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
+use serde_json::json;
 
 use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
-use super::message::{print_message, print_result};
+use super::message::{print_all, print_message, print_result};
 use super::verify;
 use crate::agent::{self, Outcome};
+use crate::run::cached_model;
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
 use ossc_load::download::{Download as Downloaded, Target, dry_run};
 use ossc_load::unverified_note;
 use ossc_load::update::Preview;
+use ossc_status::LoadProgress;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.
@@ -41,6 +44,14 @@ pub(super) struct Download {
     /// SOURCE, with its tag]. One object also takes a file name with its extension
     #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
+
+    /// Download into the cache in which `ossc-agent run vllm serve SOURCE` finds the model
+    #[arg(long, conflicts_with_all = ["dir", "model_dir", "from", "dry_run"])]
+    cache: bool,
+
+    /// Print the progress and the result as lines of JSON
+    #[arg(long, conflicts_with = "dry_run")]
+    json: bool,
 
     /// Print the files that would be fetched and removed, and change nothing
     #[arg(long)]
@@ -89,10 +100,11 @@ impl Download {
             model_dir: dir,
             credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
             subcommand: Subcommand::Download,
+            in_cache: self.cache,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
-        let config = match verify::resolve_config(&flags) {
+        let mut config = match verify::resolve_config(&flags) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
@@ -102,7 +114,16 @@ impl Download {
             let preview = agent::download::block_on(async { Ok(dry_run(&config, target).await?) });
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
-        match agent::download::download(&config, target) {
+        let show = self.json.then_some((|progress| print_json(progress, None)) as fn(&LoadProgress));
+        let result = match config.url_cache.take() {
+            Some(cache) => cached_model::download(config, &cache, show),
+            None => agent::download::download(&config, target, show),
+        };
+        match result {
+            Ok((Outcome::Complete, downloaded)) if self.json => {
+                print_json(&downloaded.progress, Some(&downloaded.model_dir.to_string_lossy()));
+                Exit::SUCCESS
+            }
             Ok((outcome, downloaded)) => {
                 report(outcome, &downloaded, started);
                 Exit::from(outcome)
@@ -131,6 +152,12 @@ fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
     removed.iter().for_each(|name| print_result(format_args!("remove {name}")));
     print_result(format_args!("dry run: {} to fetch, {} to remove", fetched.len(), removed.len()));
     refusal.map_or(Exit::SUCCESS, |refusal| exit::report(&refusal.into(), true))
+}
+
+/// Only the last line of a complete download names the directory.
+fn print_json(progress: &LoadProgress, model_dir: Option<&str>) {
+    let line = json!({"ready": progress.present(), "total": progress.total, "model_dir": model_dir});
+    print_all(format!("{line}\n")).ok();
 }
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {

@@ -7,6 +7,7 @@ use std::process::{ExitCode, Termination};
 
 use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
+use crate::run::cache_entries;
 use ossc_base::error_chain;
 use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
@@ -18,7 +19,8 @@ Exit status:
   1  an internal error of the agent
   2  the command line, the environment or the configuration file is wrong
   3  the object store refused a request: credentials, permission, bucket or prefix
-  4  the files cannot be stored in the model directory: space, file system, or other files there
+  4  the files cannot be stored in the model directory: space, file system, or other files there;
+     cache rm, cache prune: a model is in use, or cannot be removed
   5  the kernel or the privileges do not allow the agent to hold readers
   6  the object store cannot be reached: name, connection, TLS, or no response in time
   7  verify: a file differs from the bucket, or from what was loaded
@@ -58,6 +60,9 @@ impl Exit {
     pub(super) const INTERNAL: Self = Self(1);
     /// Invalid arguments, environment or configuration.
     pub(super) const USAGE: Self = Self(2);
+
+    /// Files cannot be stored or removed.
+    pub(super) const LOCAL: Self = Self(4);
 
     /// No agent, or the load has not reached the requested state.
     pub(super) const NOT_YET: Self = Self(9);
@@ -115,7 +120,7 @@ impl Termination for Exit {
 /// Reports an error with its causes, once: in the log, and on standard error unless the log goes there
 /// (`log_on_stderr`). Returns the status for this kind of error.
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
-    let message = error_chain(error);
+    let message = cache_entries::explain(error);
     tracing::error!(event = "agent_failed", "{message}");
     if !log_on_stderr {
         print_error(&message);
@@ -134,6 +139,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
         | Error::Cache { .. }
+        | Error::NotCached { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,
         Error::Command { .. } => 127,

@@ -13,8 +13,8 @@ use super::exit;
 /// Commands in `-h`.
 const MAIN_COMMANDS: [&str; 5] = ["run", "download", "status", "doctor", "verify"];
 /// Commands that `--help` adds.
-const MORE_COMMANDS: [&str; 8] =
-    ["trace", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
+const MORE_COMMANDS: [&str; 9] =
+    ["cache", "trace", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
 
 /// Ids of the options of a load in `-h`, and their texts there.
 const MAIN_OPTIONS: [(&str, &str); 5] = [

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use terminal_size::{Height, Width, terminal_size_of};
 
+use super::cache;
 use super::exit::{self, Exit};
 use super::message::print_message;
 use crate::agent;
@@ -42,6 +43,10 @@ pub(super) struct AgentSelector {
 /// Arguments of `ossc-agent status`.
 #[derive(Debug, Args)]
 pub(super) struct Status {
+    /// The URL of a model in the cache, in place of --model-dir
+    #[arg(conflicts_with = "model_dir")]
+    url: Option<String>,
+
     #[command(flatten)]
     which: AgentSelector,
 
@@ -90,7 +95,12 @@ pub(super) struct FileSelector {
 impl Status {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let Self { which, json, watch, all, ready, wait } = self;
+        let Self { url, mut which, json, watch, all, ready, wait } = self;
+        match url.map(cache::model_dir_of) {
+            Some(Ok(model_dir)) => which.model_dir = Some(model_dir),
+            Some(Err(exit)) => return exit,
+            None => {}
+        }
         with_client(which, async |model_dir, client| {
             if let Some(ready) = ready {
                 return check_ready(model_dir, client, ready, wait).await;

@@ -10,12 +10,17 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::{one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
+use crate::run::cached_model;
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel};
 
 /// Arguments of `ossc-agent verify`.
 #[derive(Debug, Args)]
 pub(super) struct Verify {
+    /// The URL of a model in the cache, in place of --from and --model-dir
+    #[arg(conflicts_with = "from")]
+    url: Option<String>,
+
     /// Read every byte again from the disk and compare checksums with those of the store
     #[arg(long)]
     deep: bool,
@@ -30,11 +35,16 @@ pub(super) struct Verify {
 
 impl Verify {
     /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        let config = match resolve_access(self.access) {
+    pub(super) fn run(mut self) -> Exit {
+        self.access.0.in_cache = self.url.is_some();
+        self.access.0.from.extend(self.url);
+        let mut config = match resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
+        if let Err(error) = cached_model::select_newest(&mut config) {
+            return exit::report(&error, true);
+        }
         // At the speed of a disk, a large model takes many minutes.
         let on_read = |object: &Object| {
             if io::stderr().is_terminal() {

@@ -15,7 +15,7 @@ use super::other_load::{Provided, download_or_join};
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy};
-use super::{downloader, preload, sudo, url_version};
+use super::{cache_entries, downloader, preload, sudo, url_version};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, ListenFds, Outcome, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
@@ -218,7 +218,7 @@ impl Launch {
         if !self.is_load_optional() {
             return Err(error);
         }
-        self.do_without(error_chain(&error))
+        self.do_without(cache_entries::explain(&error))
     }
 
     /// Says why there is no load. A program that names a URL starts here, unchanged.

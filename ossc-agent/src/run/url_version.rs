@@ -2,9 +2,14 @@
 //!
 //! That is the version that the source has, or during an outage the newest complete one. The launcher executes itself again with the
 //! choice, so that each process of `run` has the same model directory and loads no other version into it.
+//!
+//! A complete copy in another place of the cache is used where it is. So is one of `download --cache`, which has more files than most
+//! programs choose, if the source is not asked or the files cannot be linked.
 
+use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::role::{self, Role};
@@ -14,9 +19,10 @@ use crate::error::{Error, LoadError};
 use ossc_base::{Object, version_of};
 use ossc_config::{ChosenVersion, Config, UrlCache};
 use ossc_load::download::DownloadObserver as _;
+use ossc_load::other_users::is_unfinished;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, listing, outage};
-use ossc_modeldir::{compare_read_only, link_equal_files};
+use ossc_modeldir::{compare_read_only, link_equal_files, recorded_objects};
 use ossc_origin::Observers;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
@@ -29,10 +35,19 @@ const RESERVE_DIVISOR: u64 = 256;
 
 /// The objects that the program gets.
 #[derive(Debug)]
-struct Version {
-    objects: Vec<Object>,
-    /// They are those of an earlier load.
-    is_offline: bool,
+pub(super) struct Version {
+    pub(super) objects: Vec<Object>,
+    /// The other objects of the source.
+    excluded: Vec<Object>,
+    /// The directory that has the objects, if they are those of an earlier load.
+    copy: Option<PathBuf>,
+}
+
+impl Version {
+    /// Whether the source has not confirmed it.
+    pub(super) fn is_offline(&self) -> bool {
+        self.copy.is_some()
+    }
 }
 
 /// Gives the version a model directory, and executes `run` again for it.
@@ -43,33 +58,89 @@ pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<In
     } else {
         list_unless_stopped(config, cache)?
     };
-    let model_dir = match VersionDirs::lock(cache, &config.url()) {
-        Ok(dirs) => reserve(config, cache, &dirs, &version)?.path,
-        // An image may have the model in a read-only cache.
-        Err(error) => (all_dirs(cache).into_iter().chain(cache.legacy_dirs.clone()))
-            .find(|dir| compare_read_only(dir, &version.objects).is_some())
-            .ok_or_else(|| failed(error))?,
-    };
-    let chosen =
-        ChosenVersion { model_dir, version: version_of(&version.objects), is_offline: version.is_offline };
+    let dir = choose_dir(config, cache, &version)?;
+    if version_dirs::list(cache).len() > 1 {
+        // Without that process, the next start removes them.
+        role::spawn_beside(Role::Cleaner(std::process::id()), None).ok();
+    }
+    // No load may change the directory of another choice.
+    let is_offline = version.is_offline() || is_superset(cache, &dir);
+    let chosen = ChosenVersion { model_dir: dir.path, version: version_of(&version.objects), is_offline };
     let text = serde_json::to_string(&chosen).map_err(|error| failed(error.into()))?;
     Ok(role::execute_again(std::env::args_os(), ChosenVersion::VARIABLE, &text)
         .map_err(ossc_sys::Error::context("start ossc-agent again"))?)
 }
 
-fn all_dirs(cache: &UrlCache) -> Vec<PathBuf> {
-    version_dirs::list_all(cache).into_iter().map(|dir| dir.path).collect()
+/// The model directory of a version, which is reserved for this process: a complete copy, or one of the program's choice in the URL's folder.
+pub(super) fn choose_dir(config: &Config, cache: &UrlCache, version: &Version) -> Result<VersionDir, Error> {
+    let is_used_in_place = |dir: &VersionDir| match &version.copy {
+        Some(copy) => dir.path == *copy && (is_elsewhere(cache, dir) || is_superset(cache, dir)),
+        None => is_elsewhere(cache, dir),
+    };
+    for dir in candidates(cache).filter(is_used_in_place) {
+        let _lock = dir.lock_url();
+        if reserve_copy(&dir, version) {
+            return Ok(dir);
+        }
+    }
+    match VersionDirs::lock(cache, &config.url()) {
+        Ok(dirs) => reserve(config, cache, &dirs, version),
+        // An image may have the model in a read-only cache.
+        Err(source) => (all_dirs(cache).into_iter())
+            .find(|dir| compare_read_only(&dir.path, &version.objects).is_some())
+            .ok_or_else(|| Error::Cache { path: cache.folder.clone(), source }),
+    }
+}
+
+/// Reserves a directory if it has all files of the version, and none that the source has dropped. The caller has the lock of its URL.
+fn reserve_copy(dir: &VersionDir, version: &Version) -> bool {
+    let listed: HashSet<_> = version.objects.iter().chain(&version.excluded).map(|it| &it.name).collect();
+    let fits = recorded_objects(&dir.path).is_ok_and(|all| all.iter().all(|it| listed.contains(&it.name)))
+        && compare_read_only(&dir.path, &version.objects).is_some();
+    if fits {
+        // The place may be read-only.
+        dir.reserve_for_program().ok();
+    }
+    fits
+}
+
+/// The model directories of the URL in all places and of all choices, the newest first.
+pub(super) fn all_dirs(cache: &UrlCache) -> Vec<VersionDir> {
+    let folders = std::iter::once(&cache.folder).chain(&cache.other_folders);
+    // The directory of an image may belong to another user.
+    let legacy = cache.legacy_dirs.iter().filter(|path| path.is_dir()).cloned().map(VersionDir::legacy);
+    let mut dirs: Vec<_> = folders.flat_map(|folder| version_dirs::list_in(folder)).chain(legacy).collect();
+    dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
+    dirs
+}
+
+/// The directories of [`all_dirs`] that have the files which the program chooses.
+fn candidates(cache: &UrlCache) -> impl Iterator<Item = VersionDir> {
+    let serves =
+        |dir: &VersionDir| dir.is_legacy || dir.has_prefix(&cache.dir_prefix) || is_superset(cache, dir);
+    all_dirs(cache).into_iter().filter(serves)
+}
+
+/// Whether the directory is of another choice, which has all files of the program's one.
+fn is_superset(cache: &UrlCache, dir: &VersionDir) -> bool {
+    cache.superset_prefix.as_ref().is_some_and(|prefix| dir.has_prefix(prefix))
+}
+
+/// Whether the directory is in another place of the cache, or in the folder of another user.
+fn is_elsewhere(cache: &UrlCache, dir: &VersionDir) -> bool {
+    let above = |path: &Path| path.parent()?.canonicalize().ok();
+    above(&dir.path) != if dir.is_legacy { above(&cache.folder) } else { cache.folder.canonicalize().ok() }
 }
 
 /// The newest version whose files are all complete.
 fn find_copy(config: &Config, cache: &UrlCache) -> Option<Version> {
-    let own = version_dirs::list(cache).into_iter().filter_map(|dir| Some((dir.objects()?, dir.path)));
-    // The directory of an image may belong to another user.
-    let others = cache.legacy_dirs.iter().chain(&config.copy_dir);
-    let others =
-        others.filter_map(|dir| Some((listing::recorded_objects(config, dir, None).ok()?, dir.clone())));
-    let (objects, _) = own.chain(others).find(|(objects, dir)| compare_read_only(dir, objects).is_some())?;
-    Some(Version { objects, is_offline: true })
+    let cached = candidates(cache).filter_map(|dir| Some((dir.objects()?, dir.path)));
+    let on_disk = config.copy_dir.iter();
+    let on_disk =
+        on_disk.filter_map(|dir| Some((listing::recorded_objects(config, dir, None).ok()?, dir.clone())));
+    let (objects, dir) = (cached.chain(on_disk))
+        .find(|(objects, dir)| !objects.is_empty() && compare_read_only(dir, objects).is_some())?;
+    Some(Version { objects, excluded: Vec::new(), copy: Some(dir) })
 }
 
 fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Error> {
@@ -87,17 +158,22 @@ fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
     })
 }
 
-async fn list(config: &Config, cache: &UrlCache) -> Result<Version, LoadError> {
+/// The version that the source has, or during an outage the newest complete one.
+pub(super) async fn list(config: &Config, cache: &UrlCache) -> Result<Version, LoadError> {
     let client = ossc_load::connect(config, Observers::default())?;
     let list = async {
         let mut listing = listing::list_source(config, &client, 0..=0).await?;
+        let excluded = listing.excluded.clone();
         // The weights of a side folder, such as `original`, are no model for the engine.
         listing.excluded.retain(|object| !object.name.contains('/'));
-        for earlier in version_dirs::list(cache) {
+        let own = version_dirs::list(cache);
+        // The versions of other places and choices are not pruned, so one counts only while it is the newest.
+        let newest = candidates(cache).find(|dir| !is_unfinished(&dir.path) && dir.objects().is_some());
+        for earlier in newest.filter(|dir| !own.contains(dir)).into_iter().chain(own) {
             update::check(config, &Destination::Directory(earlier.path), &client, &listing, Loader::Agent)
                 .await?;
         }
-        Ok(Version { objects: listing.objects, is_offline: false })
+        Ok(Version { objects: listing.objects, excluded, copy: None })
     };
     outage::list_or_copy(config, &client, list, || find_copy(config, cache)).await
 }
@@ -118,11 +194,20 @@ fn reserve(
     let dir = found.map_or_else(|| dirs.create(), Ok).map_err(failed)?;
     // The tmpfs of a model in memory needs an empty directory.
     if is_new && !config.in_memory {
-        missing_bytes = link_equal_files(&dir.path, &version.objects, &all_dirs(cache))?;
+        let others: Vec<_> = all_dirs(cache).into_iter().map(|other| other.path).collect();
+        missing_bytes = link_equal_files(&dir.path, &version.objects, &others)?;
+    }
+    // The files of an image have new inodes, so they are not linked.
+    if missing_bytes > 0
+        && let Some(copy) = (version_dirs::list_in(&cache.folder).into_iter())
+            .find(|other| is_superset(cache, other) && reserve_copy(other, version))
+    {
+        dir.remove().ok();
+        return Ok(copy);
     }
     if is_new {
         dir.set_version(&name).map_err(failed)?;
-    } else if !version.is_offline {
+    } else if !version.is_offline() {
         // This only renews its time, and a full disk must not keep a program from a model that is there.
         dir.set_version(&name).ok();
     }
@@ -130,10 +215,6 @@ fn reserve(
     dirs.prune();
     if needs_their_space(cache, missing_bytes) {
         dirs.remove_unused();
-    }
-    if version_dirs::list(cache).len() > 1 {
-        // Without that process, the next start removes them.
-        role::spawn_beside(Role::Cleaner(std::process::id()), None).ok();
     }
     Ok(dir)
 }

@@ -13,6 +13,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::geteuid;
@@ -29,9 +30,9 @@ use ossc_sys::procfs;
 /// The mode of each folder.
 const PRIVATE: u32 = 0o700;
 /// The unit of `st_blocks` (stat(2)).
-const BLOCK_BYTES: u64 = 512;
-/// The file that has the URL, for people. Its lock allows changes of the directories.
-const URL_FILE: &str = "url";
+pub(super) const BLOCK_BYTES: u64 = 512;
+/// The file that has the URL. Its lock allows changes of the directories, and its modification time is their last use.
+pub(super) const URL_FILE: &str = "url";
 
 /// The folder of a URL, while this process has its lock.
 #[derive(Debug)]
@@ -44,8 +45,8 @@ pub(super) struct VersionDirs<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VersionDir {
     pub(super) path: PathBuf,
-    /// Release 0.4 has made it, so it has no version file.
-    is_legacy: bool,
+    /// Release 0.4 has made it, so no file has its version.
+    pub(super) is_legacy: bool,
 }
 
 impl<'a> VersionDirs<'a> {
@@ -112,27 +113,29 @@ impl<'a> VersionDirs<'a> {
 /// This user's directories of a URL, the newest version first. Needs no lock.
 pub(super) fn list_all(cache: &UrlCache) -> Vec<VersionDir> {
     let is_own = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
-    let legacy =
-        cache.legacy_dirs.clone().into_iter().filter(is_own).map(|path| VersionDir { path, is_legacy: true });
-    let paths = fs::read_dir(&cache.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let legacy = cache.legacy_dirs.iter().cloned().filter(is_own).map(VersionDir::legacy);
+    list_in(&cache.folder).into_iter().chain(legacy).collect()
+}
+
+/// The directories in one folder of a URL, the newest version first.
+pub(super) fn list_in(folder: &Path) -> Vec<VersionDir> {
+    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut dirs: Vec<_> =
         paths.filter(|path| path.is_dir()).map(|path| VersionDir { path, is_legacy: false }).collect();
-    dirs.sort_by_cached_key(|dir| Reverse(dir.version_file().metadata().and_then(|it| it.modified()).ok()));
-    dirs.into_iter().chain(legacy).collect()
+    dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
+    dirs
 }
 
 /// The directories of [`list_all`] that have the program's choice of files.
 pub(super) fn list(cache: &UrlCache) -> Vec<VersionDir> {
-    let has_prefix =
-        |path: &Path| path.file_name().is_some_and(|it| it.to_string_lossy().starts_with(&cache.dir_prefix));
-    list_all(cache).into_iter().filter(|dir| dir.is_legacy || has_prefix(&dir.path)).collect()
+    list_all(cache).into_iter().filter(|dir| dir.is_legacy || dir.has_prefix(&cache.dir_prefix)).collect()
 }
 
-/// Whether a process has this path in its command line.
+/// Whether a process has this path in its command line, except as the argument of `cache rm`.
 fn is_named_by_process(path: &Path) -> bool {
     let names = |pid| {
         fs::read_to_string(format!("/proc/{pid}/cmdline"))
-            .is_ok_and(|it| it.contains(&*path.to_string_lossy()))
+            .is_ok_and(|it| it.contains(&*path.to_string_lossy()) && !it.contains("\0cache\0rm\0"))
     };
     procfs::process_ids().into_iter().flatten().any(names)
 }
@@ -143,8 +146,33 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 impl VersionDir {
+    /// A model directory of release 0.4.
+    pub(super) fn legacy(path: PathBuf) -> Self {
+        Self { path, is_legacy: true }
+    }
+
     fn version_file(&self) -> PathBuf {
-        self.path.with_extension("version")
+        self.path.with_added_extension("version")
+    }
+
+    /// The file with the lock of its URL. A model directory of release 0.4 has none.
+    fn url_file(&self) -> io::Result<File> {
+        File::options().append(true).open(self.path.with_file_name(URL_FILE))
+    }
+
+    /// Takes the lock of its URL, unless the cache is read-only.
+    pub(super) fn lock_url(&self) -> Option<File> {
+        self.url_file().ok().filter(|file| file.lock().is_ok())
+    }
+
+    /// Whether it has the choice of files with this [`UrlCache::dir_prefix`].
+    pub(super) fn has_prefix(&self, prefix: &str) -> bool {
+        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
+    }
+
+    /// When the source last had its version.
+    pub(super) fn last_listed(&self) -> Option<SystemTime> {
+        self.version_file().metadata().and_then(|it| it.modified()).ok().filter(|_| !self.is_legacy)
     }
 
     pub(super) fn has_version(&self, version: &str) -> bool {
@@ -172,12 +200,16 @@ impl VersionDir {
             || self.is_legacy && is_named_by_process(&self.path)
     }
 
+    /// The caller has the lock of the URL.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        // The version goes first, so that the rest of an interrupted removal has none.
+        ignore_missing(fs::remove_file(self.version_file()))?;
+        fs::remove_dir_all(&self.path)
+    }
+
     fn remove_if_unused(&self) {
         if !self.is_in_use() {
-            // The version goes first, so that the rest of an interrupted removal has none.
-            ignore_missing(fs::remove_file(self.version_file()))
-                .and_then(|()| fs::remove_dir_all(&self.path))
-                .ok();
+            self.remove().ok();
         }
     }
 
@@ -194,6 +226,7 @@ impl VersionDir {
     pub(super) fn reserve_for_program(&self) -> io::Result<()> {
         let file = open(&self.version_file())?;
         file.lock_shared()?;
+        self.url_file().and_then(|url| url.set_modified(SystemTime::now())).ok();
         Ok(fcntl(file, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).map(drop)?)
     }
 }

@@ -21,6 +21,7 @@ mod settings;
 mod shared_cache;
 mod signals;
 mod sudo;
+mod url_cache;
 mod url_versions;
 mod urls;
 

@@ -306,6 +306,11 @@ pub struct Flags {
     #[serde(skip)]
     pub subcommand: Subcommand,
 
+    /// The model of a store is in the user's cache, unless a flag names its directory.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub in_cache: bool,
+
     /// Which of the models of `run` to load, below `Config::model_count`.
     #[arg(skip)]
     #[serde(skip)]

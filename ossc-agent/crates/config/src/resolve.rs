@@ -132,13 +132,16 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let is_download = flags.subcommand == Subcommand::Download;
     let (mut chosen, mut url_cache) = (None, None);
+    let in_cache =
+        program.local_copy.is_some() || flags.in_cache && matches!(&sources[..], [it] if !it.is_hub());
     // A download takes no directory of the node's service.
-    let model_dir = if is_download {
+    let model_dir = if is_download && !in_cache {
         Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
-    } else if let (Some(_), [source], None) = (&program.local_copy, &sources[..], &flags.model_dir) {
+    } else if let (true, [source], None) = (in_cache, &sources[..], &flags.model_dir) {
         // Many images set MODEL_DIR for a purpose of their own.
         chosen = ChosenVersion::of(env);
-        url_cache = UrlCache::of(source, &program.weights, of_engine).filter(|_| chosen.is_none());
+        let weights = if flags.in_cache { &UrlCache::WEIGHTS } else { &program.weights };
+        url_cache = chosen.is_none().then(|| UrlCache::of(source, weights, of_engine)).transpose()?;
         chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
     } else {
         settings.model_dir.clone()

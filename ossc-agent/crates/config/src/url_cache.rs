@@ -1,12 +1,17 @@
 //! Names the folders that the URL of a store has in a user's cache.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
+use nix::unistd::{AccessFlags, eaccess, geteuid};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Environment, Weights};
+use crate::{Environment, Error, Weights};
+use ossc_origin::Variables as _;
 
+/// Moves the cache.
+const VARIABLE: &str = "OSSC_CACHE_DIR";
 /// Most letters of a URL in the name of its folder. transformers makes a Python package of that name.
 const MAX_NAME_LETTERS: usize = 32;
 /// Most letters of a URL in the name that its folder has in release 0.4.
@@ -17,33 +22,99 @@ const MAX_LEGACY_LETTERS: usize = 200;
 pub struct UrlCache {
     /// Has a model directory for each version, and for each choice of files.
     pub folder: PathBuf,
-    /// The names of the directories with this program's choice are this and a number. It has only ASCII letters, digits and `_`.
+    /// The names of the directories with this program's choice are this and a number. It has only ASCII letters, digits and `_`,
+    /// and is the same for all users.
     pub dir_prefix: String,
+    /// The prefix of `download --cache`, if that is another choice which has all files of this one.
+    pub superset_prefix: Option<String>,
+    /// The folders that the URL has in the other places of the cache, and those of root. No load writes into them.
+    pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
-    pub legacy_dirs: [PathBuf; 2],
+    pub legacy_dirs: Vec<PathBuf>,
 }
 
 impl UrlCache {
-    /// A hash keeps users, servers and similar URLs apart. `None` for a user without a home directory.
-    pub(crate) fn of(source: &ossc_origin::Config, weights: &Weights, env: &Environment) -> Option<Self> {
-        let (models, url) = (env.cache_home()?.join("ossc/models"), source.url());
+    /// The choice of `download --cache`, which knows no engine. It serves vLLM, SGLang and transformers.
+    pub const WEIGHTS: Weights = Weights::AllSafetensors;
+
+    /// The places that may have models. The first one gets new ones.
+    ///
+    /// In the environment of an engine, `HF_HUB_CACHE` is its `--download-dir`. The folders of Hugging Face are often shared or
+    /// read-only, so a place that this user cannot write comes last.
+    ///
+    /// # Errors
+    /// If the variable of the cache is no path, or the user has no home directory and names no other place.
+    pub fn roots(env: &Environment) -> Result<Vec<PathBuf>, Error> {
+        let path_in = |name| env.get(name).map(|text| env.path(name, text.as_ref()));
+        let of_hub = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
+        let mut roots: Vec<_> = of_hub.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
+        roots.sort_by_key(|root| !is_writable(root));
+        let roots = path_in(VARIABLE).transpose()?.into_iter().chain(roots);
+        // Processes of `run` change their working directory.
+        let roots: Vec<_> = roots.flat_map(std::path::absolute).collect();
+        if roots.is_empty() {
+            return Err(Error::invalid_value(VARIABLE, "", "this user has no home directory; name a folder"));
+        }
+        Ok(roots)
+    }
+
+    /// Whether this is a folder of this user or of root. Any other user could have put other files into theirs.
+    #[must_use]
+    pub fn is_trusted(folder: &Path) -> bool {
+        folder.symlink_metadata().is_ok_and(|about| about.is_dir() && users().contains(&about.uid()))
+    }
+
+    /// A hash keeps users, servers and similar URLs apart.
+    pub(crate) fn of(
+        source: &ossc_origin::Config,
+        weights: &Weights,
+        env: &Environment,
+    ) -> Result<Self, Error> {
+        let (roots, url) = (Self::roots(env)?, source.url());
         let (url, endpoint) = (url.trim_end_matches('/'), source.endpoint.trim_end_matches('/'));
-        let name = url.rsplit('/').next()?.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-        let hash = xxh3_64(format!("{} {endpoint} {url}", nix::unistd::geteuid()).as_bytes());
-        let choice =
-            xxh3_64(format!("{hash} {weights:?} {:?} {:?}", source.include, source.exclude).as_bytes());
+        let name = url.rsplit('/').next().unwrap_or(url);
+        let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        let names = users().map(|user| {
+            let hash = xxh3_64(format!("{user} {endpoint} {url}").as_bytes());
+            format!("{name:.MAX_NAME_LETTERS$}_{hash:016x}")
+        });
+        let prefix_of = |weights: &Weights| {
+            let ossc_origin::Config { include, exclude, .. } = source;
+            // `--include` replaces the choice of the engine.
+            let weights = include.is_empty().then_some(weights);
+            let choice = xxh3_64(format!("{endpoint} {url} {weights:?} {include:?} {exclude:?}").as_bytes());
+            format!("{name:.MAX_NAME_LETTERS$}_{choice:016x}_")
+        };
+        let is_subset =
+            source.include.is_empty() && matches!(weights, Weights::Consolidated | Weights::Indexed);
+        let folder = roots[0].join(&names[0]);
+        let all = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
+        let other_folders = all.filter(|other| *other != folder && Self::is_trusted(other)).collect();
         let legacy_dir = |slash| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
             let name = url.replace("://", "/").replace(|letter| !is_plain(letter), "--");
             let hash = xxh3_64(format!("{endpoint}{slash} {url}").as_bytes());
-            models.join(format!("{name:.MAX_LEGACY_LETTERS$}--{hash:016x}"))
+            Some(env.cache_home()?.join(format!("ossc/models/{name:.MAX_LEGACY_LETTERS$}--{hash:016x}")))
         };
-        Some(Self {
-            folder: models.join(format!("{name:.MAX_NAME_LETTERS$}_{hash:016x}")),
-            dir_prefix: format!("{name:.MAX_NAME_LETTERS$}_{choice:016x}_"),
-            legacy_dirs: ["", "/"].map(legacy_dir),
+        Ok(Self {
+            folder,
+            dir_prefix: prefix_of(weights),
+            superset_prefix: is_subset.then(|| prefix_of(&Self::WEIGHTS)),
+            other_folders,
+            legacy_dirs: ["", "/"].into_iter().filter_map(legacy_dir).collect(),
         })
     }
+}
+
+/// This user, and root, who usually builds an image.
+fn users() -> [u32; 2] {
+    [geteuid().as_raw(), 0]
+}
+
+/// Whether this user may write in the folder, or create it.
+fn is_writable(folder: &Path) -> bool {
+    let existing = folder.ancestors().find(|above| above.exists());
+    eaccess(existing.unwrap_or(".".as_ref()), AccessFlags::W_OK).is_ok()
 }
 
 /// The version of a URL that `run` has chosen for its program.

@@ -13,8 +13,8 @@ mod tests;
 
 use std::path::PathBuf;
 
-use self::repository::Repository;
 pub(super) use self::repository::is_setting;
+use self::repository::{CONSOLIDATED_INDEX, Repository, is_consolidated};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::{Config, Weights};
@@ -41,6 +41,10 @@ pub(super) async fn exclude_unread(
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     if config.hub_cache.is_none() {
         chosen = bucket::files_to_copy(&listing.objects, chosen);
+        // Such a copy also serves an engine that reads Mistral's form.
+        if *weights == Weights::AllSafetensors && chosen.iter().any(|name| is_consolidated(name)) {
+            chosen.insert(CONSOLIDATED_INDEX.to_owned());
+        }
     }
     if let Some((files, bytes)) = skip(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(

@@ -51,7 +51,8 @@ impl LoadProgress {
     }
 
     /// Bytes of the model that this machine has.
-    fn present(&self) -> u64 {
+    #[must_use]
+    pub fn present(&self) -> u64 {
         self.ready.saturating_add(self.in_flight).min(self.total)
     }
 }

@@ -15,7 +15,7 @@ use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
-const READERS: [&str; 12] = [
+const READERS: [&str; 13] = [
     include_str!("../../../origin/src/sources/azure/identity.rs"),
     include_str!("../../../origin/src/sources/azure/settings.rs"),
     include_str!("../../../origin/src/sources/oci.rs"),
@@ -28,11 +28,13 @@ const READERS: [&str; 12] = [
     include_str!("../resolve.rs"),
     include_str!("../source.rs"),
     include_str!("../peers.rs"),
+    include_str!("../url_cache.rs"),
 ];
 /// Beginnings of the variables that these files read.
 const PREFIXES: &str = "OSS_ OSSC_ ALIBABA_ AWS_ AZURE_ CLOUDSDK_ DOCKER_ GCE_ GOOGLE_ IDENTITY_ MSI_ REGISTRY_ XDG_CONFIG XDG_RUNTIME HTTP_SOURCE MODEL_";
-/// Variables of the shell, and of the OSS Connector, which only cause warnings.
-const NOT_SETTINGS: [&str; 3] = ["HOME", "LD_PRELOAD", "ENABLE_CONNECTOR"];
+/// Variables of the shell, of Hugging Face, of the processes of `run`, and of the OSS Connector, which only cause warnings.
+const NOT_SETTINGS: [&str; 6] =
+    ["HOME", "HF_HOME", "HF_HUB_CACHE", "OSSC_RUN_VERSION", "LD_PRELOAD", "ENABLE_CONNECTOR"];
 
 /// Keeps the names of a struct's fields.
 struct Fields<'a>(&'a mut Vec<&'static str>);

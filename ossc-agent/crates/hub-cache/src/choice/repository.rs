@@ -30,6 +30,8 @@ const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.sa
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
 /// The name of an index is that of the weights, and this.
 const INDEX: &str = ".index.json";
+/// The index of the weights in Mistral's form.
+pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
 /// Most components of a pipeline, each of which may cost a request. Those of diffusers have about ten.
 const MAX_COMPONENTS: usize = 64;
 
@@ -69,7 +71,7 @@ pub(super) fn is_of_training(name: &str) -> bool {
     TRAINING.iter().any(|start| name.starts_with(start))
 }
 
-fn is_consolidated(name: &str) -> bool {
+pub(super) fn is_consolidated(name: &str) -> bool {
     name.starts_with("consolidated") && name.ends_with(".safetensors")
 }
 
@@ -95,7 +97,7 @@ impl<'a, R: Reader> Repository<'a, R> {
             Weights::Other => Names::new(),
             _ if self.has("model_index.json") => self.of_pipeline().await?,
             Weights::Consolidated if self.has_consolidated() => {
-                self.in_root(|name| is_consolidated(name) || name == "consolidated.safetensors.index.json")
+                self.in_root(|name| is_consolidated(name) || name == CONSOLIDATED_INDEX)
             }
             Weights::Consolidated | Weights::Indexed => self.indexed().await?,
             Weights::AllSafetensors => self.all_safetensors().await?,

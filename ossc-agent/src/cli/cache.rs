@@ -1,0 +1,143 @@
+//! `ossc-agent cache`: lists and removes the models in a user's cache.
+//!
+//! Results go to standard output, errors to standard error. `run/cache_entries.rs` knows the files.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::exit::{self, Exit};
+use super::message::{print_all, print_result};
+use crate::run::cache_entries::{self, Entry};
+use ossc_base::ByteSize;
+use ossc_config::{Environment, UrlCache};
+
+/// Subcommands of `ossc-agent cache`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Cache {
+    /// List each version of each URL with its size, last use and state
+    #[command(alias = "list")]
+    Ls {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove models, except for those in use
+    Rm {
+        /// A URL for all its versions, or the folder of one version
+        #[arg(value_name = "MODEL", required = true)]
+        models: Vec<String>,
+
+        /// Print what would be removed, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Remove interrupted downloads and earlier versions, except for those in use
+    Prune {
+        /// Print what would be removed, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Print the folder that gets new models
+    Dir,
+}
+
+impl Cache {
+    /// Runs the subcommand.
+    pub(super) fn run(self) -> Exit {
+        let roots = match roots() {
+            Ok(roots) => roots,
+            Err(exit) => return exit,
+        };
+        let mut entries = cache_entries::list(&roots);
+        match self {
+            Self::Dir => print_result(roots[0].display()),
+            Self::Ls { json: false } => print_table(&entries),
+            Self::Ls { json: true } => {
+                print_all(format!("{:#}\n", Value::from_iter(entries.iter().map(as_json)))).ok();
+            }
+            Self::Rm { models, dry_run } => {
+                if let Some(unknown) = models.iter().find(|name| !entries.iter().any(|it| it.has_name(name)))
+                {
+                    return not_found(unknown, Exit::USAGE);
+                }
+                entries.retain(|entry| models.iter().any(|name| entry.has_name(name)));
+                return remove(&entries, dry_run);
+            }
+            Self::Prune { dry_run } => {
+                entries.sort_by_key(|entry| Reverse(entry.last_listed));
+                let mut seen = HashSet::new();
+                entries.retain(|entry| {
+                    let is_newest_complete = entry.is_complete && seen.insert(entry.series.clone());
+                    !is_newest_complete && !entry.is_in_use
+                });
+                return remove(&entries, dry_run);
+            }
+        }
+        Exit::SUCCESS
+    }
+}
+
+/// The model directory of a URL, for `status`. The URL of a hub stands for its own.
+pub(super) fn model_dir_of(url: String) -> Result<PathBuf, Exit> {
+    if ossc_origin::parse_url(&url).is_some_and(|(kind, _)| kind.hub.is_some()) {
+        return Ok(url.into());
+    }
+    let newest = cache_entries::list(&roots()?).into_iter().find(|entry| entry.has_name(&url));
+    Ok(newest.ok_or_else(|| not_found(&url, Exit::NOT_YET))?.model_dir)
+}
+
+fn roots() -> Result<Vec<PathBuf>, Exit> {
+    UrlCache::roots(&Environment::from_process()).map_err(|error| exit::with_message(error, Exit::USAGE))
+}
+
+fn not_found(name: &str, exit: Exit) -> Exit {
+    exit::with_message(format!("the cache has no model {name}; `ossc-agent cache ls` lists its models"), exit)
+}
+
+/// Goes on after an entry that cannot be removed.
+fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
+    let mut exit = Exit::SUCCESS;
+    let verb = if is_dry_run { "would remove" } else { "removed" };
+    for entry in entries {
+        let model = format!("{} ({}) in {}", entry.url, ByteSize(entry.bytes), entry.model_dir.display());
+        match entry.remove(is_dry_run) {
+            Ok(()) => print_result(format!("{verb} {model}")),
+            Err(error) => exit = exit::with_message(format!("cannot remove {model}: {error}"), Exit::LOCAL),
+        }
+    }
+    exit
+}
+
+fn as_json(entry: &Entry) -> Value {
+    json!({
+        "url": entry.url,
+        "model_dir": entry.model_dir.to_string_lossy(),
+        "bytes": entry.bytes,
+        "last_used": format!("{:.0}", entry.last_used),
+        "complete": entry.is_complete,
+        "in_use": entry.is_in_use,
+    })
+}
+
+fn print_table(entries: &[Entry]) {
+    let width = entries.iter().map(|entry| entry.url.len()).max().unwrap_or(0);
+    let print_row = |[url, size, used, state, folder]: [&str; 5]| {
+        print_result(format!("{url:width$}  {size:>10}  {used:20}  {state:18}  {folder}"));
+    };
+    print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
+    for entry in entries {
+        let state = if entry.is_complete { "complete" } else { "incomplete" };
+        let usage = if entry.is_in_use { ", in use" } else { "" };
+        print_row([
+            &entry.url,
+            &ByteSize(entry.bytes).to_string(),
+            &format!("{:.0}", entry.last_used),
+            &format!("{state}{usage}"),
+            &entry.model_dir.to_string_lossy(),
+        ]);
+    }
+}

@@ -1,0 +1,330 @@
+//! Tests of the cache of URLs: its places, `ossc-agent cache`, and `download --cache`.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, Build, FILES_VISIBLE, exit};
+use e2e::origin::{PREFIX, from_store};
+use e2e::scratch::{FileSystem, Scratch, run};
+use e2e::user;
+use nix::sys::signal::Signal;
+use oss_server::{Dialect, Object, Operation};
+use serde_json::Value;
+
+use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, wait_for_line};
+
+/// Exit status of `status` without an agent.
+const NO_AGENT: i32 = 9;
+
+/// A machine whose engine prints its model, reads the files of a folder, and waits for `WAIT_FOR`.
+fn machine() -> anyhow::Result<(Machine, String)> {
+    let machine = from_store(Dialect::S3, Machine::with_bucket)?;
+    let script = format!(
+        "#!/bin/sh -e\necho \"$2\"\ntest -d \"$2\" || exit 0\ncat \"$2\"/* >/dev/null\necho read\n{WAIT_IN_SHELL}\n"
+    );
+    machine.install("vllm", &script)?;
+    let url = machine.site.origin().path().trim_end_matches('/').to_owned();
+    Ok((machine, url))
+}
+
+fn put(machine: &Machine, name: &str, text: &str) {
+    machine.site.origin().server().put(&format!("{PREFIX}{name}"), Object::bytes(text));
+}
+
+fn serve(start: AgentCommand, words: &[&str]) -> AgentCommand {
+    start.env_remove("OSSC_FROM").command([&["vllm", "serve"], words].concat())
+}
+
+/// Runs the engine to its end, and returns its folder.
+fn load(machine: &Machine, start: AgentCommand, words: &[&str]) -> anyhow::Result<PathBuf> {
+    let ended = serve(start, words).run()?;
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    let folder = ended.output.strip_suffix("\nread").or(ended.output.strip_suffix("\nread\n"));
+    Ok(folder.with_context(|| format!("no folder: {}\n{}", ended.output, ended.log_text()))?.into())
+}
+
+/// `ossc-agent` as the user, without the options that a load takes.
+fn agent(machine: &Machine, words: &[&str]) -> anyhow::Result<Command> {
+    let binary = Build::UnderTest.binary()?;
+    let mut command = user::command_with(&binary, &Vec::from_iter(binary.parent().map(Into::into)))?;
+    command.args(words).env_clear().envs(machine.site.origin().environment()).env_remove("OSSC_FROM");
+    command.env("HOME", machine.home()).env("AWS_EC2_METADATA_DISABLED", "true").current_dir(machine.home());
+    Ok(command)
+}
+
+/// Checks the exit status, and returns standard output and standard error.
+fn expect(command: &mut Command, status: i32) -> anyhow::Result<String> {
+    let Output { status: found, stdout, stderr } = command.output()?;
+    let text = String::from_utf8([stdout, stderr].concat())?;
+    ensure!(found.code() == Some(status), "{command:?}: {found}: {text}");
+    Ok(text)
+}
+
+fn entries(machine: &Machine) -> anyhow::Result<Vec<Value>> {
+    Ok(serde_json::from_str(&expect(&mut agent(machine, &["cache", "ls", "--json"])?, exit::OK)?)?)
+}
+
+/// `download --cache`. Returns the folder that its last line of JSON names.
+fn fill(download: &mut Command) -> anyhow::Result<PathBuf> {
+    let text = expect(download.args(["--cache", "--json", "--log-level=error"]), exit::OK)?;
+    let last: Value = serde_json::from_str(text.lines().last().context("no line")?)?;
+    ensure!(last["ready"] == last["total"] && last["total"].as_u64() > Some(0), "{text}");
+    Ok(last["model_dir"].as_str().context("no folder")?.into())
+}
+
+fn expect_no_fetch(machine: &Machine) -> anyhow::Result<()> {
+    let fetched = machine.site.origin().server().log().select(|entry| entry.operation == Operation::Get);
+    ensure!(fetched.is_empty(), "{fetched:?}");
+    Ok(())
+}
+
+#[test]
+fn a_model_is_listed_and_stays_while_it_is_in_use() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    ensure!(entries(&machine)?.is_empty());
+    let go = machine.home().join("go");
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = serve(machine.run().env("WAIT_FOR", &go), &[&url]).spawn()?;
+    wait_for_line(&running, "/")?;
+    let table = expect(&mut agent(&machine, &["cache", "ls"])?, exit::OK)?;
+    ensure!(table.contains(&url) && table.contains("incomplete, in use"), "{table}");
+    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
+    stall.remove();
+    wait_for_line(&running, "read")?;
+    machine.wait_until_load_is_gone()?;
+    let refusal = expect(&mut agent(&machine, &["cache", "rm", &url])?, exit::LOCAL)?;
+    ensure!(refusal.contains("in use"), "{refusal}");
+    fs::write(&go, "")?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+
+    let [entry] = &entries(&machine)?[..] else { anyhow::bail!("not one entry") };
+    ensure!(entry["url"] == url && entry["complete"] == true && entry["in_use"] == false, "{entry}");
+    ensure!(entry["bytes"].as_u64() >= Some(2 * WEIGHT_BYTES), "{entry}");
+    let folder = Path::new(entry["model_dir"].as_str().context("no folder")?);
+    run(Command::new("touch").args(["-d", "2020-02-03 04:05:06Z"]).arg(folder.with_file_name("url")))?;
+    ensure!(entries(&machine)?[0]["last_used"] == "2020-02-03T04:05:06Z");
+    load(&machine, machine.run().arg("--offline"), &[&url])?;
+    ensure!(entries(&machine)?[0]["last_used"].as_str() >= entry["last_used"].as_str(), "a start is no use");
+
+    expect(&mut agent(&machine, &["cache", "rm", &url, "s3://test-bucket/other"])?, exit::USAGE)?;
+    expect(&mut agent(&machine, &["cache", "rm", "--dry-run", &url])?, exit::OK)?;
+    ensure!(folder.exists(), "the model is gone");
+    expect(&mut agent(&machine, &["cache", "rm", &format!("{url}/")])?, exit::OK)?;
+    ensure!(!folder.exists() && entries(&machine)?.is_empty(), "the model stays");
+    load(&machine, machine.run(), &[&url]).map(drop)
+}
+
+#[test]
+fn prune_keeps_the_newest_complete_version_and_the_folders_of_others() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let (old_place, new_place) = (machine.home().join(".cache/ossc/models"), machine.home().join("new"));
+    let in_new_place = |words: &[&str]| {
+        let mut command = agent(&machine, words)?;
+        command.env("OSSC_CACHE_DIR", &new_place);
+        anyhow::Ok(command)
+    };
+    let first = fill(&mut agent(&machine, &["download", &url])?)?;
+    // Both places are the same folder.
+    symlink(&old_place, &new_place)?;
+    ensure!(expect(&mut in_new_place(&["cache", "prune"])?, exit::OK)?.is_empty());
+    fs::remove_file(&new_place)?;
+    put(&machine, "config.json", "{}");
+    let second = fill(&mut in_new_place(&["download", &url])?)?;
+
+    put(&machine, "config.json", "{ }");
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.json"));
+    let download = machine.run().subcommand("download").env("OSSC_CACHE_DIR", &new_place);
+    let mut running = download.arg(&url).arg("--cache").spawn()?;
+    running.wait_for("objects_listed")?;
+    running.process().signal(Signal::SIGINT)?;
+    running.wait()?.expect_status(130)?;
+    let foreign = new_place.join("notes/chapter");
+    fs::create_dir_all(&foreign)?;
+    fs::write(foreign.with_file_name("url"), &url)?;
+
+    let planned = expect(&mut in_new_place(&["cache", "prune", "--dry-run"])?, exit::OK)?;
+    ensure!(planned.lines().count() == 2 && first.exists(), "{planned}");
+    expect(&mut in_new_place(&["cache", "prune"])?, exit::OK)?;
+    let table = expect(&mut in_new_place(&["cache", "ls"])?, exit::OK)?;
+    ensure!(table.lines().count() == 2 && !table.contains("incomplete"), "{table}");
+    // The version that is loaded gets the lowest free number.
+    let kept = Path::new(table.trim_end().rsplit(' ').next().context("no folder")?);
+    ensure!(kept.parent() == second.parent() && fs::read(kept.join("config.json"))? == b"{}", "{table}");
+    ensure!(!first.exists() && foreign.exists());
+    Ok(())
+}
+
+#[test]
+fn the_cache_follows_its_variable_then_the_engine_then_hugging_face() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let place = |name: &str| machine.home().join(name);
+    let with_home = machine.run().env("HF_HOME", place("hf"));
+    let with_option: &[&str] = &[&url, &format!("--download-dir={}", place("engine").display())];
+    for (start, words, expected) in [
+        (with_home.clone().env("OSSC_CACHE_DIR", "~/own"), with_option, "own"),
+        (with_home.clone(), with_option, "engine/ossc/models"),
+        (with_home, &[&url], "hf/ossc/models"),
+        (machine.run().env("HF_HOME", "/usr/share"), &[&url], ".cache/ossc/models"),
+    ] {
+        let folder = load(&machine, start, words)?;
+        ensure!(
+            folder.ancestors().nth(2) == Some(place(expected).as_path()),
+            "{folder:?} is not in {expected}"
+        );
+        fs::remove_dir_all(place(expected))?;
+    }
+    let printed = expect(agent(&machine, &["cache", "dir"])?.env("HF_HOME", "hf"), exit::OK)?;
+    ensure!(Path::new(printed.trim_end()) == place("hf/ossc/models"), "{printed}");
+    expect(agent(&machine, &["cache", "dir"])?.env("OSSC_CACHE_DIR", "$DISK"), exit::USAGE).map(drop)
+}
+
+#[test]
+fn a_copy_in_the_old_place_serves_until_the_source_changes() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let (server, go) = (machine.site.origin().server(), machine.home().join("go"));
+    put(&machine, "dropped.txt", "only in the first version");
+    let old = load(&machine, machine.run(), &[&url])?;
+    let disk = Scratch::mounted(FileSystem::Tmpfs, 64 << 20)?;
+    user::allow_writes(disk.path())?;
+    let moved = machine.run().env("OSSC_CACHE_DIR", disk.path());
+    server.log().clear();
+    ensure!(load(&machine, moved.clone().arg("--offline"), &[&url])? == old);
+    let running = serve(moved.clone().env("WAIT_FOR", &go), &[&url]).spawn()?;
+    wait_for_line(&running, "read")?;
+    expect(&mut agent(&machine, &["cache", "rm", &url])?, exit::LOCAL)?;
+    fs::write(&go, "")?;
+    ensure!(running.wait()?.output.lines().next().map(Path::new) == Some(old.as_path()));
+    expect_no_fetch(&machine)?;
+    server.delete(&format!("{PREFIX}dropped.txt"));
+    ensure!(load(&machine, moved, &[&url])?.starts_with(disk.path()), "the new version is in the old place");
+    Ok(())
+}
+
+#[test]
+fn the_folder_of_an_earlier_release_is_listed_used_and_removed() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let hash =
+        xxhash_rust::xxh3::xxh3_64(format!("{} {url}", machine.site.origin().server().endpoint()).as_bytes());
+    let legacy =
+        machine.home().join(format!(".cache/ossc/models/s3--test-bucket--models--test--{hash:016x}"));
+    expect(agent(&machine, &["download", &url])?.arg(&legacy), exit::OK)?;
+    machine.site.origin().server().log().clear();
+    ensure!(load(&machine, machine.run().env("OSSC_CACHE_DIR", "~/new"), &[&url])? == legacy);
+    expect_no_fetch(&machine)?;
+    expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?;
+    let listed = entries(&machine)?;
+    ensure!(listed.len() == 1 && listed[0]["url"] == url && listed[0]["complete"] == true, "{listed:?}");
+    expect(agent(&machine, &["cache", "rm", "--dry-run"])?.arg(&legacy), exit::OK)?;
+    expect(&mut agent(&machine, &["cache", "rm", &url])?, exit::OK)?;
+    ensure!(!legacy.exists(), "the folder stays");
+    Ok(())
+}
+
+#[test]
+fn a_run_fetches_nothing_after_a_download_into_the_cache() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    // vLLM reads the first form of the weights, and transformers the second.
+    for name in ["consolidated.safetensors", "model.safetensors", "optimizer.pt"] {
+        put(&machine, name, name);
+    }
+    let index = "consolidated.safetensors.index.json";
+    put(&machine, index, r#"{"weight_map": {"a": "consolidated.safetensors"}}"#);
+    let folder = fill(&mut agent(&machine, &["download", &url])?)?;
+    ensure!(folder.join("model.safetensors").exists() && !folder.join("optimizer.pt").exists());
+    expect(&mut agent(&machine, &["verify", &url])?, exit::OK)?;
+    machine.site.origin().server().log().clear();
+    ensure!(fill(&mut agent(&machine, &["download", &url])?)? == folder);
+    ensure!(folder.join(index).exists(), "vLLM lacks its index");
+    ensure!(load(&machine, machine.run().arg("--offline"), &[&url])? == folder);
+    machine.site.origin().server().set_refusing(true)?;
+    ensure!(load(&machine, machine.run(), &[&url])? == folder);
+    machine.site.origin().server().set_refusing(false)?;
+    let own = load(&machine, machine.run(), &[&url])?;
+    ensure!(own != folder && !own.join("model.safetensors").exists(), "{own:?} has another choice");
+    expect_no_fetch(&machine)?;
+    let report = expect(&mut agent(&machine, &["verify", &url])?, exit::OK)?;
+    ensure!(report.contains(&*own.to_string_lossy()), "{report}");
+    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
+    ensure!(entries(&machine)?.len() == 2 && folder.join("model.safetensors").exists());
+    expect(&mut agent(&machine, &["download", &url])?, exit::OK)?;
+    ensure!(machine.home().join("test/optimizer.pt").exists(), "the default target has changed");
+    Ok(())
+}
+
+#[test]
+fn the_cache_of_an_image_serves_any_user_also_if_it_is_read_only_slow() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let built = machine.site.disk().path().join("built");
+    let download = machine.run_as_root().subcommand("download").env("OSSC_CACHE_DIR", &built);
+    download.arg(&url).arg("--cache").arg("--fsync").run()?.expect_status(exit::OK)?;
+    run(Command::new("chmod").args(["-R", "a+rX"]).arg(&built))?;
+    // The files of a layer get new inodes.
+    let image = Scratch::mounted(FileSystem::Tmpfs, 64 << 20)?;
+    let cache = image.path().join("models");
+    run(Command::new("cp").arg("-a").args([&built, &cache]))?;
+    machine.site.origin().server().log().clear();
+    for mode in ["remount,ro", "remount,rw"] {
+        run(Command::new("mount").args(["-o", mode]).arg(image.path()))?;
+        for start in [machine.run(), machine.run_as_root()]
+            .into_iter()
+            .flat_map(|it| [it.clone(), it.arg("--offline")])
+        {
+            let folder = load(&machine, start.env("OSSC_CACHE_DIR", &cache), &[&url]).context(mode)?;
+            ensure!(folder.starts_with(&cache), "{mode}: {folder:?}");
+        }
+        expect_no_fetch(&machine)?;
+    }
+    // Another user could have chosen the files.
+    run(Command::new("chmod").args(["-R", "a+rwX"]).arg(&built))?;
+    run(Command::new("chown").args(["-R", "4711"]).arg(&built))?;
+    let folder = load(&machine, machine.run().env("OSSC_CACHE_DIR", &built), &[&url])?;
+    ensure!(folder.metadata()?.uid() == user::ID, "{folder:?}");
+    Ok(())
+}
+
+#[test]
+fn a_full_disk_names_the_models_that_could_go() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let large = "s3://test-bucket/large";
+    machine.site.origin().server().put("large/model.bin", Object::synthetic(1, 1 << 30).without_crc64());
+    load(&machine, machine.run(), &[&url, "--download-dir=~/engine"])?;
+    let mut download = agent(&machine, &["download", "--cache", large])?;
+    let of_download = expect(download.env("HF_HUB_CACHE", "engine"), exit::LOCAL)?;
+    let of_run = serve(machine.run(), &[large, "--download-dir=~/engine"]).run()?.log_text();
+    machine.wait_until_idle()?;
+    for text in [of_download, of_run] {
+        ensure!(text.contains(&format!("cache rm URL` removes an unused model: {url} (")), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn status_and_verify_take_the_url() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    expect(&mut agent(&machine, &["status", &url])?, NO_AGENT)?;
+    expect(&mut agent(&machine, &["verify", &url])?, exit::LOCAL)?;
+    let folder = load(&machine, machine.run(), &[&url])?;
+    let report = expect(&mut agent(&machine, &["verify", "--deep", &url])?, exit::OK)?;
+    ensure!(report.contains(&format!("2 of 2 files in {}", folder.display())), "{report}");
+    put(&machine, "config.json", "{}");
+    ensure!(!agent(&machine, &["verify", &url])?.output()?.status.success(), "a file is missing");
+    fs::remove_dir_all(machine.home().join(".cache"))?;
+
+    // With privileges, `run` is an agent.
+    let go = machine.home().join("go");
+    let running = serve(machine.run_as_root().env("WAIT_FOR", &go), &[&url]).spawn()?;
+    running.wait_for(FILES_VISIBLE)?;
+    wait_for_line(&running, "read")?;
+    let mut status = Command::new(Build::UnderTest.binary()?);
+    let text =
+        expect(status.args(["status", "--json", &url]).env_clear().env("HOME", machine.home()), exit::OK)?;
+    ensure!(text.contains(&url), "{text}");
+    fs::write(&go, "")?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()
+}
