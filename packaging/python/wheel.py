@@ -25,6 +25,8 @@ Requires-Python: >=3.8
 Description-Content-Type: text/markdown
 
 `ossc-agent download oss://BUCKET/PREFIX/ DIR`, or `s3://...`, downloads a model as any user. `ossc-agent --help` shows the rest.
+
+In Python, `ossc_agent.download(url)` returns the folder of a model, and `ossc_agent.start(url)` loads it in the background.
 """
 
 WHEEL = """\
@@ -38,7 +40,8 @@ def main(program, version, epoch, out, architecture, *licences):
     platforms = PLATFORMS.format(architecture)
     here = pathlib.Path(__file__).parent
     about = f"ossc_agent-{version}.dist-info"
-    files = {f"ossc_agent/{path.name}": path.read_bytes() for path in sorted(here.glob("ossc_agent/*.py"))}
+    package = [*sorted(here.glob("ossc_agent/*.py")), here / "ossc_agent/py.typed"]
+    files = {f"ossc_agent/{path.name}": path.read_bytes() for path in package}
     scripts = f"ossc_agent-{version}.data/scripts/ossc-agent"
     files[scripts] = pathlib.Path(program).read_bytes()
     licences = {pathlib.Path(path).name: pathlib.Path(path).read_bytes() for path in licences}

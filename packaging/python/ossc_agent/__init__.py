@@ -1,15 +1,36 @@
-"""The program ossc-agent, installed by pip. See https://github.com/ossc/ossc."""
+"""Downloads models from object stores and hubs with the program ossc-agent. See https://github.com/ossc/ossc.
 
-import importlib.metadata
-import pathlib
+    folder = ossc_agent.download("s3://my-bucket/qwen3")
 
+    load = ossc_agent.start("s3://my-bucket/qwen3")
+    import transformers
+    model = transformers.AutoModelForCausalLM.from_pretrained(load.wait())
+"""
 
-def find_program() -> str:
-    """Returns the path of the program that belongs to this package."""
-    installed = [file.locate() for file in importlib.metadata.files("ossc-agent") or [] if file.name == "ossc-agent"]
-    # `pip install --target` moves the program, but not its path in the list of files.
-    beside = pathlib.Path(__file__).resolve().parents[1] / "bin" / "ossc-agent"
-    for path in [*installed, beside]:
-        if pathlib.Path(path).is_file():
-            return str(path)
-    raise FileNotFoundError("the program ossc-agent is missing: install the package again with pip")
+from ._errors import (
+    Cancelled,
+    Error,
+    IncompleteError,
+    RefusedError,
+    SettingsError,
+    StorageError,
+    UnreachableError,
+)
+from ._load import Load, download, start
+from ._program import find_program
+from ._progress import Progress
+
+__all__ = [
+    "Cancelled",
+    "Error",
+    "IncompleteError",
+    "Load",
+    "Progress",
+    "RefusedError",
+    "SettingsError",
+    "StorageError",
+    "UnreachableError",
+    "download",
+    "find_program",
+    "start",
+]

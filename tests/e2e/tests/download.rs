@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent download`. It needs no privileges, shows only complete files, and loses nothing when it is killed.
 //! An agent goes on with its files, and a Python wheel installs the program.
 
+mod python;
 pub(crate) mod small;
 mod without_reader;
 
@@ -17,7 +18,6 @@ use e2e::cluster::Cluster;
 use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, Origin, shards};
 use e2e::process::Process;
-use e2e::python;
 use e2e::scratch::{FileSystem, Scratch, run, unshare_mount_namespace};
 use e2e::test_node::TestNode;
 use nix::sys::signal::Signal;
@@ -312,42 +312,6 @@ fn an_agent_resumes_the_download_of_another_user() -> anyhow::Result<()> {
     site.verify_files()?;
     let more = origin.bytes_sent() - sent;
     ensure!(more < origin.size() * 2 / 3, "{more} bytes were sent after a download of more than half");
-    Ok(())
-}
-
-#[test]
-fn pip_installs_the_program_slow() -> anyhow::Result<()> {
-    let origin = Origin::start(Config::default(), model())?;
-    let scratch = Scratch::directory()?;
-    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
-    // Debug information would take a minute to pack.
-    let small = scratch.path().join("ossc-agent");
-    run(Command::new("strip").arg("-o").args([&small, &Build::UnderTest.binary()?]))?;
-    let mut pack = Command::new(python::interpreter()?);
-    pack.arg(packaging.join("python/wheel.py")).arg(small).args(["0.1.0", "0"]);
-    let wheel = pack
-        .arg(scratch.path())
-        .arg(std::env::consts::ARCH)
-        .arg(packaging.join("../LICENSE-MIT"))
-        .output()?;
-    ensure!(wheel.status.success(), "{wheel:?}");
-    let wheel = String::from_utf8(wheel.stdout)?;
-    let venv = scratch.path().join("venv");
-    run(Command::new(python::interpreter()?).args(["-m", "venv", "--without-pip"]).arg(&venv))?;
-    let mut pip = Command::new(python::interpreter()?);
-    pip.args(["-m", "pip", "--python"]).arg(&venv).args(["install", "--no-index", wheel.trim()]);
-    run(&mut pip)?;
-    let program = venv.join("bin/ossc-agent");
-    ensure!(fs::metadata(&program)?.permissions().mode() & 0o111 == 0o111);
-    for (start, folder) in
-        [(vec![program], "one"), (vec![venv.join("bin/python"), "-m".into(), "ossc_agent".into()], "two")]
-    {
-        let dir = scratch.path().join(folder);
-        let mut download = Command::new(&start[0]);
-        download.args(&start[1..]).env_clear().envs(origin.environment());
-        expect(&download.args(["download", &origin.path()]).arg(&dir).output()?, exit::OK)?;
-        verify(&origin, &dir)?;
-    }
     Ok(())
 }
 

@@ -1,0 +1,209 @@
+"""Runs `ossc-agent download --json` as a child process, and follows its output."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import fcntl
+import json
+import logging
+import math
+import os
+import subprocess
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import IO
+
+from ._errors import error_of
+from ._program import find_program
+from ._progress import Bar, Progress, has_screen
+
+_LOG = logging.getLogger("ossc_agent")
+_LEVELS = {"WARN": logging.WARNING, "INFO": logging.INFO}
+_REDRAW_SECONDS = 0.1
+# The program waits a second for blocks in flight. A kill loses only those.
+_STOP_SECONDS = 10
+
+# The folders in the cache that this process has got, with the descriptors that mark them as in use.
+_reserved: dict[str, int] = {}
+
+
+def _reserve(folder: str) -> None:
+    """Keeps `ossc-agent cache` and newer versions from removing a folder while this process lives."""
+    # Only a folder of the cache has that file.
+    with contextlib.suppress(OSError):
+        if folder not in _reserved:
+            _reserved[folder] = os.open(f"{folder}.version", os.O_RDONLY)
+            fcntl.flock(_reserved[folder], fcntl.LOCK_SH)
+
+
+class Load:
+    """A download in the background, made by `start`. The end of a `with` block or of Python stops it."""
+
+    def __init__(self, command: Sequence[str], env: Mapping[str, str], progress: bool | None) -> None:
+        self._has_bar = progress
+        self._progress = Progress(0, 0)
+        self._folder: str | None = None
+        self._messages: list[str] = []
+        self._ended = threading.Event()
+        self._owner = os.getpid()
+        self._working_dir = os.getcwd()
+        self._process = subprocess.Popen(
+            command,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            encoding="utf-8",
+            errors="replace",
+        )
+        atexit.register(self.cancel)
+        threading.Thread(target=self._follow, args=[self._process.stdout], name="ossc-agent", daemon=True).start()
+
+    @property
+    def progress(self) -> Progress:
+        """The bytes that are there, and those of the whole model."""
+        return self._progress
+
+    def done(self) -> bool:
+        """Whether the load has ended, so that `wait` returns or raises at once."""
+        return self._ended.is_set()
+
+    def wait(self, timeout: float | None = None) -> str:
+        """Returns the folder when all its files are complete, and shows the progress until then.
+
+        Raises a subclass of `Error` if the load has failed, and `TimeoutError` after `timeout` seconds, while the load
+        goes on. KeyboardInterrupt, or any other exception of a signal handler, stops the load.
+        """
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        has_bar = has_screen() if self._has_bar is None else self._has_bar
+        bar = Bar()
+        try:
+            while True:
+                has_ended = self._ended.wait(min(_REDRAW_SECONDS, deadline - time.monotonic()))
+                if has_bar:
+                    bar.draw(self._progress)
+                if has_ended or time.monotonic() >= deadline:
+                    break
+        except BaseException:
+            self.cancel()
+            raise
+        finally:
+            bar.close()
+        if not has_ended:
+            raise TimeoutError(f"the model is not complete after {timeout} s; its load goes on")
+        if self._folder is None:
+            raise error_of(self._process.returncode, "\n".join(self._messages).strip())
+        return self._folder
+
+    def cancel(self) -> None:
+        """Stops the load, and waits for its end. The next load of the URL keeps the fetched bytes."""
+        # A forked process inherits the handler for the exit, but not the thread.
+        if os.getpid() != self._owner:
+            return
+        self._process.terminate()
+        if not self._ended.wait(_STOP_SECONDS):
+            self._process.kill()
+            self._process.wait()
+
+    def __enter__(self) -> Load:  # noqa: PYI034 (typing.Self needs Python 3.11)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.cancel()
+
+    def _follow(self, output: IO[str]) -> None:
+        try:
+            with output:
+                for line in output:
+                    self._take(line.rstrip("\n"))
+        finally:
+            self._process.wait()
+            atexit.unregister(self.cancel)
+            self._ended.set()
+
+    def _take(self, line: str) -> None:
+        """Takes a line of the log, of the progress, or of an error that precedes the log."""
+        try:
+            fields = json.loads(line)
+        except ValueError:
+            fields = None
+        if not isinstance(fields, dict):
+            self._messages.append(line)
+        elif fields.get("event") == "agent_failed":
+            self._messages = [fields["message"]]
+        elif "level" in fields:
+            level, message = fields.pop("level"), fields.pop("message", "")
+            details = [f"{name}={value}" for name, value in fields.items() if name not in ("timestamp", "target")]
+            default = logging.ERROR if level == "ERROR" else logging.DEBUG
+            _LOG.log(_LEVELS.get(level, default), "%s (%s)", message, " ".join(details))
+        elif "total" in fields:
+            self._progress = Progress(fields["ready"], fields["total"])
+            if fields["model_dir"] is not None:
+                self._folder = os.path.normpath(os.path.join(self._working_dir, fields["model_dir"]))
+                _reserve(self._folder)
+
+
+def start(
+    url: str,
+    local_dir: str | os.PathLike[str] | None = None,
+    *,
+    include: str | Sequence[str] = (),
+    exclude: str | Sequence[str] = (),
+    endpoint: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    args: Sequence[str] = (),
+    progress: bool | None = None,
+) -> Load:
+    """Starts to download a model, and returns at once. `Load.wait` returns its folder.
+
+    Args:
+        url: The model, such as `s3://BUCKET/PREFIX`, `oss://BUCKET/PREFIX` or `hf://ORG/NAME`.
+        local_dir: The folder for the files. By default, the cache of `ossc-agent run`, or that of the hub's client.
+        include: Patterns of the only files to load.
+        exclude: Patterns of files to leave out.
+        endpoint: The address of the store.
+        cache_dir: The cache for the URL of a store, in place of `OSSC_CACHE_DIR`.
+        env: Further variables for the program, such as keys.
+        args: Further options of `ossc-agent download`.
+        progress: Whether `Load.wait` draws a bar. By default, it does in a terminal and in a notebook.
+    """
+    command = [find_program(), "download", url, "--json", "--log-format=json"]
+    command.append("--cache" if local_dir is None else f"--model-dir={os.fspath(local_dir)}")
+    for option, patterns in [("--include", include), ("--exclude", exclude)]:
+        command += [f"{option}={pattern}" for pattern in ([patterns] if isinstance(patterns, str) else patterns)]
+    if endpoint is not None:
+        command.append(f"--endpoint={endpoint}")
+    variables = {**os.environ, **(env or {})}
+    if cache_dir is not None:
+        variables["OSSC_CACHE_DIR"] = os.fspath(cache_dir)
+    return Load([*command, *args], variables, progress)
+
+
+def download(
+    url: str,
+    local_dir: str | os.PathLike[str] | None = None,
+    *,
+    include: str | Sequence[str] = (),
+    exclude: str | Sequence[str] = (),
+    endpoint: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    args: Sequence[str] = (),
+    progress: bool | None = None,
+) -> str:
+    """Downloads a model, and returns its folder. Has the arguments of `start`, and the exceptions of `Load.wait`."""
+    with start(
+        url,
+        local_dir,
+        include=include,
+        exclude=exclude,
+        endpoint=endpoint,
+        cache_dir=cache_dir,
+        env=env,
+        args=args,
+        progress=progress,
+    ) as load:
+        return load.wait()
