@@ -17,7 +17,7 @@ use super::dependents::{self, Evidence, Need, RemainingPrograms, has_joined_prog
 use super::reexec::{self, StartKind};
 use super::start_mode::{READY_LINE, RUN_VARIABLES, StartMode};
 use super::{Error, Outcome};
-use ossc_config::{Config, Waiter};
+use ossc_config::{Config, WaitMode};
 use ossc_load::Destination;
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
 use ossc_sys::signals::{CaughtSignal, Signals};
@@ -234,7 +234,7 @@ impl<'a> LoadCommand<'a> {
 
 /// Whether `run` has started this agent, so that its caller takes it for the program.
 fn is_of_run(config: &Config) -> bool {
-    config.waiter != Waiter::Service
+    config.wait_mode != WaitMode::Service
 }
 
 /// Waits for the exit status that the launcher sends. A launcher that sends none was killed.

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use ossc_base::ByteSize;
 use ossc_config::Config;
-use ossc_status::{DiskBottleneck, LoadProgress};
+use ossc_fetch::LoadProgress;
+use ossc_status::DiskBottleneck;
 use ossc_sys::{file, memory};
 
 /// Least time between two samples that are compared.

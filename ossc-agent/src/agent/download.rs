@@ -1,5 +1,6 @@
 //! Runs a download as the work of a process: event loop, signals and progress bar.
 
+use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -8,8 +9,9 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use super::disk::DiskBottleneckDetector;
 use super::{Error, Outcome};
 use ossc_config::Config;
+use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, DownloadObserver, Target};
-use ossc_status::{LoadProgress, ProgressReporter};
+use ossc_status::ProgressReporter;
 use ossc_sys::{signals, start_state};
 
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
@@ -103,5 +105,9 @@ impl DownloadObserver for StopSignals {
             _ = self.terminate.recv() => Signal::SIGTERM,
         });
         None
+    }
+
+    async fn is_served(model_dir: &Path) -> bool {
+        ossc_status::Client::new(model_dir).status().await.is_ok()
     }
 }

@@ -28,8 +28,9 @@ use super::warmup::Warmup;
 use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
+use ossc_fetch::LoadProgress;
 use ossc_load::IdleTimeouts;
-use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
+use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
 /// Interval of progress updates; a progress bar looks live at this rate.
@@ -349,5 +350,5 @@ impl<'a> Load<'a> {
 
 fn progress(parts: &LoadParts) -> LoadProgress {
     let held = parts.protection.as_ref().map_or(0, |protection| protection.gate().snapshot().held);
-    LoadProgress::of(&parts.fetcher, held)
+    LoadProgress { held, ..parts.fetcher.load_progress() }
 }

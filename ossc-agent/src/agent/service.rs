@@ -17,9 +17,9 @@ use std::{fs, io};
 
 use ossc_base::ByteSize;
 use ossc_config::Config;
+use ossc_fetch::LoadProgress;
 use ossc_keeper::RestoredFds;
 use ossc_modeldir::{File, Inode, ModelFiles};
-use ossc_status::LoadProgress;
 use ossc_sys::{process, systemd};
 
 const GROUP: &str = "ossc-group";

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use ossc_base::ByteSize;
-use ossc_config::{ChosenVersion, Config};
+use ossc_config::{ChosenVersion, LoadSpec};
 
 /// Target of the log lines that `run` shows at every log level.
 pub const RUN_TARGET: &str = "ossc_agent::run";
@@ -38,8 +38,8 @@ impl StartMode {
     }
 
     /// Logs how many bytes of the model go where, and `when`.
-    pub fn announce_load(self, config: &Config, bytes: u64, when: impl Display) {
-        let (size, url, folder) = (ByteSize(bytes), config.urls(), config.folder().display());
+    pub fn announce_load(self, spec: &LoadSpec, bytes: u64, when: impl Display) {
+        let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
         self.announce(format_args!("downloading {size} of {url} into {folder} {when}"));
     }
 

@@ -77,7 +77,8 @@ pub(super) async fn prepare(
     let layout = layout?;
     // The store may not be reachable then.
     let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
-    let of_client = config.waiter.policy().holds_locks.then(|| IdleTimeouts::for_client(config).within_file);
+    let of_client =
+        config.wait_mode.policy().holds_locks.then(|| IdleTimeouts::for_client(config).within_file);
     let reader_timeout = of_client.or(config.fetch.reader_timeout);
     let fetch = FetchOptions {
         settings: ossc_fetch::Config { is_paused: is_from_copy, reader_timeout, ..config.fetch.clone() },

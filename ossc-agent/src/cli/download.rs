@@ -15,10 +15,10 @@ use crate::agent::{self, Outcome};
 use crate::run::cached_model;
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
+use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download as Downloaded, Target, dry_run};
 use ossc_load::unverified_note;
 use ossc_load::update::Preview;
-use ossc_status::LoadProgress;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.

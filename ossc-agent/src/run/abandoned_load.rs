@@ -66,7 +66,7 @@ impl ShownFiles {
         let blobs = config
             .hub_cache
             .as_ref()
-            .filter(|_| config.waiter.policy().holds_locks)
+            .filter(|_| config.wait_mode.policy().holds_locks)
             .map(|it| it.folder.join("blobs"));
         Self { model_dir, paths: tree.files.into_iter().map(|(path, _)| path).collect(), blobs }
     }

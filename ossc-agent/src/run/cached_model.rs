@@ -8,9 +8,9 @@ use crate::agent::{self, Outcome};
 use crate::error::Error;
 use ossc_base::{total_size, version_of};
 use ossc_config::{Config, UrlCache, Weights};
+use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
 use ossc_modeldir::recorded_objects;
-use ossc_status::LoadProgress;
 
 /// Downloads the version that the source has, unless a place of the cache has it. `show` replaces the progress bar.
 pub(crate) fn download(
@@ -27,8 +27,8 @@ pub(crate) fn download(
         progress.files.total = version.objects.len();
         return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
     }
-    config.files.model_dir = model_dir;
-    config.version = Some(version_of(&version.objects));
+    config.load.files.model_dir = model_dir;
+    config.load.version = Some(version_of(&version.objects));
     let result = agent::download::download(&config, Target::ModelDir, show);
     VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
     result
@@ -38,7 +38,7 @@ pub(crate) fn download(
 pub(crate) fn select_newest(config: &mut Config) -> Result<(), Error> {
     let Some(cache) = config.url_cache.take() else { return Ok(()) };
     let newest = url_version::all_dirs(&cache).into_iter().next();
-    config.files.model_dir = newest.ok_or(Error::NotCached { url: config.url() })?.path;
+    config.load.files.model_dir = newest.ok_or(Error::NotCached { url: config.url() })?.path;
     let objects = recorded_objects(&config.files.model_dir).unwrap_or_default();
     let has = |start| {
         objects.iter().any(|object| object.name.starts_with(start) && object.name.ends_with(".safetensors"))
@@ -55,6 +55,6 @@ pub(crate) fn select_newest(config: &mut Config) -> Result<(), Error> {
 /// `--include` replaces the choice, as it does for `run`.
 fn choose_weights(config: &mut Config, weights: Weights) {
     if config.sources.iter().all(|source| source.include.is_empty()) {
-        config.weights = Some(weights);
+        config.load.weights = Some(weights);
     }
 }

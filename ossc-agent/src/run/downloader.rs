@@ -14,10 +14,10 @@ use crate::agent::{RUN_TARGET, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_config::{Config, Environment, HubCache, Waiter};
+use ossc_config::{Config, Environment, HubCache, WaitMode};
 use ossc_hub_cache::BlobLocks;
 use ossc_load::download::{Download, DownloadObserver, Target};
-use ossc_load::{Listing, unverified_note};
+use ossc_load::{Listing, LoadSpec, unverified_note};
 use ossc_sys::{procfs, standard_error};
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
@@ -68,8 +68,8 @@ pub(super) fn has_processes(program: u32) -> bool {
 }
 
 /// The work of the downloader for the process `program`. Logs its error.
-pub(super) fn download(config: Config, program: u32) {
-    let config = Config { waiter: Waiter::DownloadLocks, ..config };
+pub(super) fn download(mut config: Config, program: u32) {
+    config.load.wait_mode = WaitMode::DownloadLocks;
     match config.hub_cache.as_ref().map(|cache| download_behind_locks(&config, cache, program)) {
         None | Some(Ok(())) => {}
         Some(Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))) => {
@@ -121,7 +121,7 @@ struct Downloader<'a> {
 }
 
 impl DownloadObserver for Downloader<'_> {
-    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+    fn claim(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>) -> Result<(), LoadError> {
         let missing = objects.len();
         *objects = self.locks.take(std::mem::take(objects))?;
         let is_left_to_client = objects.len() < missing;
@@ -137,14 +137,14 @@ impl DownloadObserver for Downloader<'_> {
         if self.is_announced {
             return Ok(());
         }
-        let (url, bytes) = (config.url(), ossc_base::total_size(&*objects));
+        let (url, bytes) = (spec.url(), ossc_base::total_size(&*objects));
         if objects.is_empty() && is_left_to_client {
             StartMode::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
         } else if objects.is_empty() {
             StartMode::Present.announce(format_args!("nothing to download of {url}"));
         } else {
             StartMode::Locks.announce_load(
-                config,
+                spec,
                 bytes,
                 "while the program starts; it waits for each file that it needs",
             );

@@ -20,7 +20,7 @@ use crate::agent::dependents::join_load;
 use crate::agent::{self, ListenFds, Outcome, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
-use ossc_config::{Config, Environment, HubClient, OnChange, Waiter};
+use ossc_config::{Config, Environment, HubClient, OnChange, WaitMode};
 use ossc_load::Destination;
 use ossc_modeldir::UsageLock;
 use ossc_status::Terminal;
@@ -51,12 +51,12 @@ impl Launch {
         let strategy = Facts::of(&self.config, privileges).choose();
         // Beside the downloader for the library, this process may still have to download first.
         if let Strategy::Load(waiter) | Strategy::Sudo(waiter) = strategy
-            && waiter != Waiter::Preload
+            && waiter != WaitMode::Preload
         {
-            self.config.waiter = waiter;
+            self.config.load.wait_mode = waiter;
         }
         let unprivileged = match strategy {
-            Strategy::Load(Waiter::Kernel(_) | Waiter::AgentLocks) => return self.with_agent(),
+            Strategy::Load(WaitMode::Kernel(_) | WaitMode::AgentLocks) => return self.with_agent(),
             Strategy::Sudo(_) => return self.with_sudo(),
             _ => self.without_agent(strategy, advice),
         };
@@ -77,7 +77,7 @@ impl Launch {
     /// Provides a model besides the first one, which alone may get an agent.
     pub(crate) fn provide(&self) -> Result<(), Error> {
         let strategy = Facts::of(&self.config, Privileges::None).choose();
-        if !matches!(strategy, Strategy::Load(Waiter::Launcher(_))) {
+        if !matches!(strategy, Strategy::Load(WaitMode::Launcher(_))) {
             return self.without_agent(strategy, FIRST_ONLY).map(drop);
         }
         // In a child, because a process can install the signal handlers of a load only once.
@@ -91,7 +91,7 @@ impl Launch {
     /// The work of the downloader for the process `program`.
     pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
         if self.config.hub_client() != HubClient::Locking {
-            let strategy = Strategy::Load(self.config.waiter);
+            let strategy = Strategy::Load(self.config.wait_mode);
             return Ok(self.without_agent(strategy, FIRST_ONLY)?.unwrap_or(Outcome::Complete));
         }
         downloader::download(self.config, program);
@@ -99,21 +99,23 @@ impl Launch {
     }
 
     /// The work of the downloader for the preloaded library of the process `program`.
-    pub(crate) fn download_for_library(self, program: u32) -> Result<Outcome, Error> {
+    pub(crate) fn download_for_library(mut self, program: u32) -> Result<Outcome, Error> {
         let of_user = Environment::from_process()
             .state_home()
             .filter(|_| self.config.state_dir == *ossc_config::DEFAULT_STATE_DIR);
-        let state_dir = of_user.map_or(self.config.state_dir, |home| home.join("ossc"));
-        let config = Config { waiter: Waiter::Preload, state_dir, ..self.config };
-        preload::downloader::download(config, program).map(|()| Outcome::Complete)
+        if let Some(home) = of_user {
+            self.config.load.state_dir = home.join("ossc");
+        }
+        self.config.load.wait_mode = WaitMode::Preload;
+        preload::downloader::download(self.config, program).map(|()| Outcome::Complete)
     }
 
     /// The work of the agent that sudo has started for the process `launcher`.
     pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
         let config = &mut self.config;
-        config.waiter = Facts::of(config, Privileges::Own).behind_agent();
-        config.caller = Environment::from_process().sudo_caller();
-        config.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
+        config.load.wait_mode = Facts::of(config, Privileges::Own).behind_agent();
+        config.load.caller = Environment::from_process().sudo_caller();
+        config.load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
         if !config.is_takeover_deadline_given {
             // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
             config.takeover_deadline =
@@ -148,12 +150,12 @@ impl Launch {
                 join();
                 return Ok(None);
             }
-            Strategy::Load(Waiter::DownloadLocks) => {
+            Strategy::Load(WaitMode::DownloadLocks) => {
                 // First, because the downloader of this `run` does not count as another load.
                 join();
                 return downloader::start(self.model).or_else(|error| self.fall_back(error)).map(|()| None);
             }
-            Strategy::Load(Waiter::Preload) => {
+            Strategy::Load(WaitMode::Preload) => {
                 self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
             }
             Strategy::Load(_) | Strategy::Sudo(_) => Err(advice.to_owned()),

@@ -23,7 +23,7 @@ use ossc_config::{Config, HubClient};
 use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::update::{self, Loader};
-use ossc_load::{Destination, listing};
+use ossc_load::{Destination, LoadSpec, listing};
 use ossc_modeldir::{Error as DirError, FileRole, is_weights};
 use ossc_origin::Observers;
 
@@ -208,10 +208,10 @@ impl Listed<'_> {
 }
 
 impl DownloadObserver for Listed<'_> {
-    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+    fn claim(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>) -> Result<(), LoadError> {
         self.objects.clone_from(objects);
         let Some(advice) = self.advice.take() else { return Ok(()) };
-        let (url, model_dir) = (config.url(), &config.files.model_dir);
+        let (url, model_dir) = (spec.url(), &spec.files.model_dir);
         if is_loaded_by_other_user(model_dir) {
             return Ok(());
         }
@@ -222,7 +222,7 @@ impl DownloadObserver for Listed<'_> {
         } else {
             let bytes = ossc_base::total_size(&*objects);
             StartMode::DownloadFirst.announce_load(
-                config,
+                spec,
                 bytes,
                 format_args!("before the program starts; {advice}"),
             );

@@ -1,15 +1,15 @@
 //! Chooses how the program of `run` waits for its model. Pure.
 
-use ossc_config::{Config, HubClient, OnChange, Targets, Waiter};
+use ossc_config::{Config, HubClient, OnChange, Targets, WaitMode};
 use ossc_load::other_users::is_loaded_by_other_user;
 
 /// What the launcher does before it starts the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Strategy {
     /// It loads the model, or starts a downloader for that. If the preloaded library cannot serve, it downloads first.
-    Load(Waiter),
+    Load(WaitMode),
     /// It starts an agent through sudo.
-    Sudo(Waiter),
+    Sudo(WaitMode),
     /// Nothing, because another user is loading the files.
     Join,
     /// It checks the local files, and sends no request.
@@ -76,10 +76,10 @@ impl Facts {
     }
 
     /// How the program waits if an agent loads its model. After a kill, locks leave no link to an incomplete file.
-    pub(super) fn behind_agent(self) -> Waiter {
+    pub(super) fn behind_agent(self) -> WaitMode {
         match (self.client, self.demand) {
-            (HubClient::Locking, Demand::Download | Demand::Agent) => Waiter::AgentLocks,
-            (client, _) => Waiter::Kernel(client),
+            (HubClient::Locking, Demand::Download | Demand::Agent) => WaitMode::AgentLocks,
+            (client, _) => WaitMode::Kernel(client),
         }
     }
 
@@ -93,23 +93,23 @@ impl Facts {
                 is_offline: false,
                 is_loaded_by_other_user: false,
                 ..
-            } => Strategy::Load(Waiter::DownloadLocks),
+            } => Strategy::Load(WaitMode::DownloadLocks),
             Self { privileges: Privileges::Own, .. } => Strategy::Load(self.behind_agent()),
             Self { privileges: Privileges::Sudo, .. } => Strategy::Sudo(self.behind_agent()),
             Self { is_offline: true, .. } => Strategy::Offline,
             Self { client, is_loaded_by_other_user: true, .. } if client.is_online() => Strategy::Join,
-            Self { client: HubClient::Locking, .. } => Strategy::Load(Waiter::DownloadLocks),
+            Self { client: HubClient::Locking, .. } => Strategy::Load(WaitMode::DownloadLocks),
             Self { client: HubClient::None, is_loaded_by_other_user: false, .. } => {
-                Strategy::Load(Waiter::Preload)
+                Strategy::Load(WaitMode::Preload)
             }
-            Self { client, .. } => Strategy::Load(Waiter::Launcher(client)),
+            Self { client, .. } => Strategy::Load(WaitMode::Launcher(client)),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand as D, HubClient as C, Privileges as P, Strategy::*, Waiter::*, *};
+    use super::{Demand as D, HubClient as C, Privileges as P, Strategy::*, WaitMode::*, *};
 
     #[test]
     fn the_strategy_follows_from_the_facts() {

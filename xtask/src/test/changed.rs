@@ -50,7 +50,8 @@ const RULES: &[(&str, &[&str])] = &[
     ),
     ("xtask dist --try", &["packaging", "xtask/src/dist"]),
 ];
-const RUN: &[&str] = &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub"];
+const RUN: &[&str] =
+    &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub", ":spec"];
 /// What holds readers, or decides what they find after a stop.
 const PROTECTION: &[&str] = &[
     ":bpf",

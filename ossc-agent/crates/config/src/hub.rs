@@ -41,7 +41,7 @@ impl Config {
         subcommand: Subcommand,
     ) -> (HubClient, Option<Weights>) {
         let env = &program.env;
-        let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
+        let (Some(found), Some(source)) = (self.find_hub_cache(env), self.load.sources.first_mut()) else {
             return (HubClient::None, None);
         };
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
@@ -66,9 +66,9 @@ impl Config {
             && !has_own_client
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
         let cache = HubCache { has_own_client, has_no_symlinks, caller: own_env.sudo_caller(), ..found };
-        self.files.model_dir = cache.model_dir();
-        self.hub_cache = Some(cache);
-        self.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
+        self.load.files.model_dir = cache.model_dir();
+        self.load.hub_cache = Some(cache);
+        self.load.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {
@@ -94,7 +94,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Flags, Waiter, model_dir, resolve};
+    use crate::{Flags, WaitMode, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {
@@ -116,11 +116,11 @@ mod tests {
             matches!(&config.sources[0].credentials, CredentialSource::Token(token, _) if *token == Secret::new("t"))
         );
         let folder = Path::new("/home/u/.cache/huggingface/hub/models--a--b");
-        assert_eq!(config.hub_cache.unwrap().folder, folder);
-        assert_eq!(config.files.model_dir, folder.join("ossc"));
+        assert_eq!(config.load.hub_cache.unwrap().folder, folder);
+        assert_eq!(config.load.files.model_dir, folder.join("ossc"));
         let own = resolved(Flags::default(), &[("OSSC_FROM", "hf://a/b/x"), ("MODEL_DIR", "/m")]);
         assert_eq!(
-            (own.hub_cache, own.files.model_dir, own.sources[0].prefix.as_str()),
+            (own.load.hub_cache, own.load.files.model_dir, own.load.sources[0].prefix.as_str()),
             (None, "/m".into(), "x")
         );
         let env = [("HOME", "/home/u")].into();
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn modelscope_sends_files_from_the_region_of_its_clients_settings() {
-        let region = |pairs: &[(&str, &str)]| resolved(Flags::default(), pairs).sources.remove(0).region;
+        let region = |pairs: &[(&str, &str)]| resolved(Flags::default(), pairs).load.sources.remove(0).region;
         let (from, near) = (("OSSC_FROM", "ms://a/b"), ("INTRA_CLOUD_ACCELERATION_REGION", "cn-beijing"));
         assert_eq!(region(&[from, near]).as_deref(), Some("cn-beijing"));
         assert_eq!(region(&[from, near, ("OSSC_REGION", "cn-hangzhou")]).as_deref(), Some("cn-hangzhou"));
@@ -146,7 +146,7 @@ mod tests {
         let chosen = resolved(flags.clone(), &[("OSSC_INCLUDE", "*.bin")]);
         assert_eq!(chosen.sources[0].include, ["*.bin"]);
         let other = resolved(flags, &[("OSSC_FROM", "hf://c/d")]);
-        assert_eq!((other.sources[0].bucket.as_str(), other.named_by), ("c/d", None));
+        assert_eq!((other.load.sources[0].bucket.as_str(), other.named_by), ("c/d", None));
         let alone = resolved(Flags::default(), &[("OSSC_FROM", "hf://c/d")]);
         assert!(crate::secret_variables_of(&alone).contains(&c"HF_TOKEN"));
     }
@@ -154,11 +154,15 @@ mod tests {
     #[test]
     fn only_run_goes_offline_with_its_program() {
         let command: Vec<_> = ["env", "HF_HUB_OFFLINE=1", "vllm", "serve", "a/b"].map(Into::into).into();
-        for (subcommand, waiter) in
-            [(Subcommand::Service, Waiter::Service), (Subcommand::Run, Waiter::Launcher(HubClient::Offline))]
-        {
+        for (subcommand, mode) in [
+            (Subcommand::Service, WaitMode::Service),
+            (Subcommand::Run, WaitMode::Launcher(HubClient::Offline)),
+        ] {
             let config = resolved(Flags { command: command.clone(), subcommand, ..Flags::default() }, &[]);
-            assert_eq!((config.offline, config.waiter, config.weights), (subcommand.is_run(), waiter, None));
+            assert_eq!(
+                (config.offline, config.wait_mode, config.load.weights),
+                (subcommand.is_run(), mode, None)
+            );
         }
     }
 
@@ -170,7 +174,7 @@ mod tests {
                 subcommand: Subcommand::Run,
                 ..Flags::default()
             };
-            let folder = resolved(flags, &[("OSSC_FROM", "hf://a/b")]).hub_cache.unwrap().folder;
+            let folder = resolved(flags, &[("OSSC_FROM", "hf://a/b")]).load.hub_cache.unwrap().folder;
             assert_eq!(folder, Path::new("/root/.cache/huggingface/hub/models--a--b"), "{line}");
         }
     }
@@ -207,6 +211,7 @@ mod tests {
             let flags = Flags { from: vec![format!("{}://a/b", hub.scheme)], ..Flags::default() };
             resolve(&flags, &pairs.iter().copied().chain([("HOME", "/home/u")]).collect())
                 .unwrap()
+                .load
                 .sources
                 .remove(0)
                 .credentials

@@ -16,7 +16,6 @@ use std::path::Path;
 use nix::unistd::User;
 
 use self::arguments::Arguments;
-pub use self::engines::Weights;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
 pub(super) use self::local_copy::LocalCopy;
 pub use self::preload::Preload;
@@ -24,6 +23,7 @@ use super::{Environment, Flags, source_url};
 use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_origin::Variables as _;
+use ossc_spec::Weights;
 
 /// How a PROGRAM reads models of a hub.
 #[derive(Default)]

@@ -11,7 +11,6 @@ mod flags;
 #[path = "../../../../tests/fuzz/targets/config.rs"]
 pub mod fuzzing;
 mod hub;
-mod hub_cache;
 mod hub_command;
 mod layer;
 mod lenient;
@@ -23,14 +22,12 @@ mod settings;
 mod source;
 mod source_url;
 mod url_cache;
-mod waiter;
 
 pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
-pub use hub_cache::{HubCache, is_commit};
-pub use hub_command::{Preload, Weights};
-pub use ossc_origin::Hub;
+pub use hub_command::Preload;
+pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, WaitMode, Weights, is_commit};
 pub use resolve::{DEFAULT_STATE_DIR, model_dir, resolve, resolve_json, state_dir, warmup};
 pub use settings::{
     Addressing, Config, DEFAULT_CONFIG_PATH, EvictionLimits, Log, LogFormat, LogLevel, OnChange,
@@ -39,7 +36,6 @@ pub use settings::{
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;
 pub use url_cache::{ChosenVersion, UrlCache};
-pub use waiter::{HubClient, Policy, Waiter};
 
 #[cfg(test)]
 mod tests;

@@ -6,19 +6,21 @@ use ossc_peer::Security;
 
 /// Normalizes all paths of a configuration.
 pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<(), Error> {
-    let mut paths =
-        vec![("MODEL_DIR", &mut config.files.model_dir), ("state directory", &mut config.state_dir)];
-    paths.extend(config.copy_dir.iter_mut().map(|path| ("copy directory", path)));
+    let mut paths = vec![
+        ("MODEL_DIR", &mut config.load.files.model_dir),
+        ("state directory", &mut config.load.state_dir),
+    ];
+    paths.extend(config.load.copy_dir.iter_mut().map(|path| ("copy directory", path)));
     paths.extend(config.log.path.iter_mut().map(|path| ("log path", path)));
     paths.extend(config.audit_path.iter_mut().map(|path| ("audit path", path)));
     paths.extend(config.targets.cgroups.iter_mut().map(|path| ("--cgroup", path)));
-    for source in &mut config.sources {
+    for source in &mut config.load.sources {
         paths.extend(source.ca_file.iter_mut().map(|path| ("CA file", path)));
         if let CredentialSource::Oidc(role) = &mut source.credentials {
             paths.push(("OIDC token file", &mut role.token_file));
         }
     }
-    if let Some(peers) = &mut config.peers {
+    if let Some(peers) = &mut config.load.peers {
         if let Some(files) = &mut peers.manifest {
             paths.push(("peers manifest", &mut files.manifest));
             paths.push(("peers manifest key", &mut files.public_key));

@@ -246,7 +246,7 @@ mod tests {
                 ["agent", "--insecure-peers", "--peers-listen=[::1]:1", "--from=hf://a/b", "--model-dir=/m"];
             let flags = Command::parse_from([&words, flags].concat()).flags;
             crate::resolve(&flags, &Environment::from([("OSSC_PEERS", variable)]))
-                .map(|config| config.peers.unwrap().seeds)
+                .map(|config| config.load.peers.unwrap().seeds)
         };
         let of_flag = seeds(&[&format!("--peers={text}")], "");
         assert_eq!(seeds(&[], text).ok().as_ref(), of_flag.as_ref().ok(), "{text}");

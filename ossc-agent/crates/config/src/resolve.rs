@@ -12,9 +12,9 @@ use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
 use super::{
-    ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient, Log,
-    LogFormat, LogLevel, SecretVariables, Subcommand, Targets, UrlCache, Volume, Waiter, Weights,
-    config_file, hub, paths, source, source_url,
+    ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient,
+    LoadSpec, Log, LogFormat, LogLevel, SecretVariables, Subcommand, Targets, UrlCache, Volume, WaitMode,
+    Weights, config_file, hub, paths, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -60,7 +60,7 @@ pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config
 
 /// Refuses a load that could write into a directory that is its source, and limits the reads of one.
 fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> Result<(), Error> {
-    for source in &mut config.sources {
+    for source in &mut config.load.sources {
         let Some(path) = source.path() else { continue };
         // Other programs have a variable of that name, too.
         if let Some(text) = env.get("OSS_PATH").filter(|text| {
@@ -71,8 +71,8 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
         }
         let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
-            if has_no_target { PathBuf::from(&source.prefix) } else { config.files.model_dir.clone() };
-        let mut written = [&model_dir].into_iter().chain(&config.copy_dir);
+            if has_no_target { PathBuf::from(&source.prefix) } else { config.load.files.model_dir.clone() };
+        let mut written = [&model_dir].into_iter().chain(&config.load.copy_dir);
         if let Some(written) = written.find(|it| !source.keep_apart(it)) {
             let wanted = format!(
                 "the load would write into its source {}; name a directory outside of it",
@@ -84,7 +84,7 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
     if config.sources.iter().all(|source| source.path().is_some()) {
         let most = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
             .unwrap_or(NonZeroU32::MIN);
-        config.fetch.max_connections = config.fetch.max_connections.min(most);
+        config.load.fetch.max_connections = config.fetch.max_connections.min(most);
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         refusal_timeout: if is_volume { Volume::REFUSAL_TIMEOUT } else { Duration::ZERO },
         ..fetch(settings)?
     };
-    let reader_timeout_of_flag = flags
+    let client_timeout = flags
         .reader_timeout_sec
         .filter(|_| flags.subcommand.is_run())
         .map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
@@ -146,7 +146,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     } else {
         settings.model_dir.clone()
     };
-    let mut config = Config {
+    let load = LoadSpec {
         sources,
         files: ossc_modeldir::Config {
             model_dir: model_dir.clone().unwrap_or_default(),
@@ -154,14 +154,33 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         },
         hub_cache: None,
         cached_copy: None,
-        model_count: *model_count,
-        named_by: named_by.clone(),
         weights: None,
         // The first model has the address.
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?.filter(|_| flags.model_index == 0),
         fetch,
-        targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
+        offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
+        other_copies: env
+            .get_raw(Volume::COPIES_VARIABLE)
+            .filter(|_| flags.subcommand == Subcommand::Service)
+            .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
+        keep_edited: settings.keep_edited,
+        force_update: settings.force_update,
+        in_memory: settings.in_memory,
+        copy_dir: settings.copy_dir.clone(),
+        client_timeout,
+        sync_at_exit: settings.fsync,
+        // `--on-change restart` asks for later versions.
+        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(crate::OnChange::Restart)),
+        wait_mode: if is_download { WaitMode::User } else { WaitMode::Service },
+        caller: env.sudo_caller().filter(|_| is_download),
+        is_volume,
+    };
+    let mut config = Config {
+        load,
+        model_count: *model_count,
+        named_by: named_by.clone(),
+        targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
         // Longer than a service manager takes to restart an agent, shorter than a person waits before asking why.
         takeover_deadline: seconds(settings.takeover_deadline_sec, 120),
         is_takeover_deadline_given: settings.takeover_deadline_sec.is_some(),
@@ -179,33 +198,18 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             )?
             .map(NonZeroU64::get),
         },
-        offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
         volume: env.get(Volume::VERSION_VARIABLE).map(|version| Volume {
             version: version.to_owned(),
             folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned),
         }),
-        other_copies: env
-            .get_raw(Volume::COPIES_VARIABLE)
-            .filter(|_| flags.subcommand == Subcommand::Service)
-            .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
-        keep_edited: settings.keep_edited,
-        force_update: settings.force_update,
-        in_memory: settings.in_memory,
-        copy_dir: settings.copy_dir.clone(),
         warm_page_cache: !settings.no_warm,
-        reader_timeout_of_flag,
         // Naming targets turns observation on, whatever the file says.
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),
         exit_when_complete: settings.exit_when_complete,
-        sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         command_with_url: None,
         url_cache,
-        // `--on-change restart` asks for later versions.
-        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(crate::OnChange::Restart)),
         preload: program.preload,
-        waiter: if is_download { Waiter::User } else { Waiter::Service },
-        caller: env.sudo_caller().filter(|_| is_download),
         log: log(settings),
         status_address: status_address(settings)?,
         status_hosts: status_hosts(settings)?,
@@ -226,14 +230,14 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             flags.subcommand,
         );
     } else if config.volume.is_none() {
-        config.cached_copy = config.find_hub_cache(env);
+        config.load.cached_copy = config.find_hub_cache(env);
     }
     if flags.subcommand.is_run() {
-        config.waiter = Waiter::Launcher(client);
+        config.load.wait_mode = WaitMode::Launcher(client);
     }
     let of_run = config.hub_client();
     if of_run != HubClient::None {
-        retry_soon(&mut config.fetch, settings);
+        retry_soon(&mut config.load.fetch, settings);
     }
     if of_run.is_online() && config.on_change == crate::OnChange::default() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
@@ -261,7 +265,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         );
     }
     let is_anonymous = |settings: &Flags| settings.credentials.as_deref() == Some("anonymous");
-    for (other, source) in further.iter().zip(config.sources.iter().skip(1)) {
+    for (other, source) in further.iter().zip(config.load.sources.iter().skip(1)) {
         if is_anonymous(other) && !is_anonymous(settings) {
             let url = source.url();
             config.warnings.push(format!(
@@ -277,7 +281,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
         config.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
         if config.sources.iter().all(|source| source.include.is_empty()) {
-            config.weights = Some(program.weights.clone());
+            config.load.weights = Some(program.weights.clone());
         }
     }
     Ok(config)
@@ -286,9 +290,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 /// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
 /// choice of one GGUF model that the PROGRAM names.
 fn choose_for_command(config: &mut Config, weights: Weights) {
-    let [source] = &mut config.sources[..] else { return };
+    let [source] = &mut config.load.sources[..] else { return };
     if matches!(weights, Weights::Gguf { .. }) && config.named_by.is_some() || source.include.is_empty() {
-        config.weights = Some(weights);
+        config.load.weights = Some(weights);
         if source.include.is_empty() {
             // Without a pattern, the listing has only one format of the weights.
             source.include.push("*".to_owned());
@@ -320,7 +324,7 @@ pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     let named = directory(flags.model_dir.as_ref(), "MODEL_DIR", "modelDir", flags, env)?;
     let of_hub = match &named {
         Some(path) => hub::model_dir_of_url(path, env),
-        None => resolve(flags, env).ok().and_then(|config| Some(config.hub_cache?.model_dir())),
+        None => resolve(flags, env).ok().and_then(|config| Some(config.load.hub_cache?.model_dir())),
     };
     if let Some(model_dir) = of_hub {
         return Ok(model_dir);

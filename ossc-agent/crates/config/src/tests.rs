@@ -349,7 +349,7 @@ fn credentials_file_precedence() {
         ("{}", Flags::default(), &unit, &of_unit),
         (r#"{"credentials": "file"}"#, Flags::default(), &unit, &of_unit),
     ] {
-        match with_file(json, flags, env).unwrap().sources.remove(0).credentials {
+        match with_file(json, flags, env).unwrap().load.sources.remove(0).credentials {
             CredentialSource::File(path) => assert_eq!(path, wanted),
             other => panic!("{wanted:?}: {other:?}"),
         }
@@ -428,7 +428,7 @@ fn peers_need_a_listen_address_and_security() {
     assert!(matches!(error, Error::InsecurePeers { .. }), "{error}");
     let psk =
         of(&format!(r#"{{"peers": {{{listen}, "pskFile": "/k", "seeds": ["n:1"], "odd": 1}}}}"#)).unwrap();
-    let peers = psk.peers.unwrap();
+    let peers = psk.load.peers.unwrap();
     assert!(matches!(peers.security, ossc_peer::Security::Psk(file) if file == Path::new("/k")));
     assert_eq!((peers.seeds, peers.cluster.as_str()), (vec!["n:1".to_owned()], "ossc"));
     assert!(psk.warnings.iter().any(|remark| remark.contains("'peers.odd'")), "{:?}", psk.warnings);
@@ -451,6 +451,6 @@ fn a_node_may_have_the_name_of_its_host() {
         .with("OSSC_PEERS_LISTEN", "0.0.0.0:7600")
         .with("OSSC_PEERS_PSK_FILE", "/psk")
         .with("OSSC_PEERS_NODE", "cn-hangzhou.10.0.0.1");
-    let peers = resolve(&Flags::default(), &env).unwrap().peers.unwrap();
+    let peers = resolve(&Flags::default(), &env).unwrap().load.peers.unwrap();
     assert_eq!(peers.node.unwrap().as_str(), "cn-hangzhou-10-0-0-1");
 }

@@ -279,7 +279,7 @@ mod tests {
             let settings = json!({"endpoint": "http://minio:9000", "credentialsDir": credentials.path(), "models": [model]});
             let settings: Settings = serde_json::from_value(settings).unwrap();
             let source =
-                AgentSpec::of_model(&settings.models[0], &settings).resolve().unwrap().sources.remove(0);
+                AgentSpec::of_model(&settings.models[0], &settings).resolve().unwrap().load.sources.remove(0);
             assert_eq!((&*source.endpoint, &*source.credentials.name()), (endpoint, keys));
         }
     }

@@ -314,7 +314,8 @@ mod tests {
                 true,
             ),
         ] {
-            let bucket = open("other", &[("from", from)], secret).unwrap().1.config.sources.pop().unwrap();
+            let bucket =
+                open("other", &[("from", from)], secret).unwrap().1.config.load.sources.pop().unwrap();
             let is_anonymous = matches!(bucket.credentials, CredentialSource::Anonymous);
             assert_eq!((bucket.endpoint.as_str(), !is_anonymous), (endpoint, has_keys), "{from}");
         }

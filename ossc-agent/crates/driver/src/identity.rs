@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn credentials(inline: &Inline) -> CredentialSource {
-        inline.source.connect().unwrap().config.sources.pop().unwrap().credentials
+        inline.source.connect().unwrap().config.load.sources.pop().unwrap().credentials
     }
 
     #[test]

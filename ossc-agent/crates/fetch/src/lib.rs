@@ -16,6 +16,7 @@ mod context;
 mod copy;
 mod error;
 mod hashers;
+mod load_progress;
 mod nic_balancer;
 mod parts;
 mod peer_source;
@@ -46,6 +47,7 @@ use tokio::sync::mpsc::UnboundedSender;
 pub use config::Config;
 pub use context::DESCRIPTOR_RATIO;
 pub use error::{FetchError, LastFailure, StartError};
+pub use load_progress::LoadProgress;
 pub use progress::{
     BlockState, ConnectionStats, Event, FetchStats, FileCounts, FileState, NicStats, PriorityStats, Progress,
 };

@@ -18,7 +18,7 @@ use super::folder::Folder;
 use super::{links, partial_files, paths, placement};
 use crate::error::{Error, Result};
 use ossc_base::Object;
-use ossc_config::HubCache;
+use ossc_spec::HubCache;
 
 /// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,18 +17,18 @@ pub(super) use self::repository::is_setting;
 use self::repository::{CONSOLIDATED_INDEX, Repository, is_consolidated};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, SourceId};
-use ossc_config::{Config, Weights};
 use ossc_origin::{Client, Listing};
+use ossc_spec::{LoadSpec, Weights};
 
 /// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into `snapshot` first.
 pub(super) async fn exclude_unread(
-    config: &Config,
+    spec: &LoadSpec,
     client: &Client,
     listing: &mut Listing,
     snapshot: Option<PathBuf>,
 ) -> Result<()> {
-    let Some(weights) = &config.weights else {
-        for (id, source) in (0..).map(SourceId).zip(&config.sources) {
+    let Some(weights) = &spec.weights else {
+        for (id, source) in (0..).map(SourceId).zip(&spec.sources) {
             if source.is_hub() && source.include.is_empty() && source.exclude.is_empty() {
                 keep_one_quantization(listing, id);
             }
@@ -39,7 +39,7 @@ pub(super) async fn exclude_unread(
         keep_one_quantization(listing, SourceId::default());
     }
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
-    if config.hub_cache.is_none() {
+    if spec.hub_cache.is_none() {
         chosen = bucket::files_to_copy(&listing.objects, chosen);
         // Such a copy also serves an engine that reads Mistral's form.
         if *weights == Weights::AllSafetensors && chosen.iter().any(|name| is_consolidated(name)) {

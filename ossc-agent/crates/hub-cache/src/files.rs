@@ -20,8 +20,8 @@ use super::stale_files::{self, LoadedFiles};
 use super::{leftovers, links, model_dir, partial_files, paths, placement};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_config::{Config, Hub, HubCache, HubClient};
 use ossc_modeldir::{Condition, File, FileRole, ModelFiles, series_of};
+use ossc_spec::{Hub, HubCache, HubClient, LoadSpec};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
@@ -52,36 +52,36 @@ impl HubFiles {
     /// Moves the objects that the load does not need to the excluded ones. None: engines do not look for the model in the
     /// cache of a hub's clients.
     pub async fn select(
-        config: &Config,
+        spec: &LoadSpec,
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>> {
-        let Some(cache) = &config.hub_cache else {
-            return choice::exclude_unread(config, client, listing, None).await.map(|()| None);
+        let Some(cache) = &spec.hub_cache else {
+            return choice::exclude_unread(spec, client, listing, None).await.map(|()| None);
         };
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let of_program = config.hub_client();
+        let of_program = spec.hub_client();
         let snapshot = (of_program == HubClient::Locking).then(|| paths::snapshot_dir(cache, &commit));
-        choice::exclude_unread(config, client, listing, snapshot).await?;
+        choice::exclude_unread(spec, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let lacks_weights =
-            config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
+            spec.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
         let mut hub = Self { last_commits, client: of_program, lacks_weights, ..Self::new(cache, commit) };
         hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
         if of_program.is_online() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
             listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
         }
-        if config.weights.is_some() && of_program != HubClient::Offline && !listing.objects.is_empty() {
+        if spec.weights.is_some() && of_program != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
             let is_shared =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             hub.of_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
         }
-        hub.exclude_duplicates(config, &mut listing.objects, &mut listing.excluded);
+        hub.exclude_duplicates(spec, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
     }
 
@@ -142,10 +142,10 @@ impl HubFiles {
         self.downloaded.extend(exclude(objects, excluded, is_there));
     }
 
-    fn exclude_duplicates(&mut self, config: &Config, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+    fn exclude_duplicates(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         // A start from the copy on a disk knows only the names of the files that were loaded.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
-        if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() && shares_blobs {
+        if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
             let is_duplicate =
                 |object: &Object| paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob));
@@ -155,8 +155,8 @@ impl HubFiles {
 
     /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, the client takes the
     /// snapshot for incomplete when it is offline.
-    pub fn add_tool_files(&mut self, config: &Config, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
-        let Some(source) = config.sources.first().filter(|source| source.include.is_empty()) else { return };
+    pub fn add_tool_files(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+        let Some(source) = spec.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
             ossc_origin::is_default_excluded(&object.name)
                 && !ossc_origin::is_excluded(&object.name, &source.exclude)
@@ -170,7 +170,7 @@ impl HubFiles {
             return excluded.extend(added);
         }
         objects.extend(added);
-        self.exclude_duplicates(config, objects, excluded);
+        self.exclude_duplicates(spec, objects, excluded);
     }
 
     /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but

@@ -18,8 +18,8 @@ use nix::sys::stat::Mode;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
 
-use ossc_config::HubCache;
 use ossc_modeldir::Owner;
+use ossc_spec::HubCache;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{file, small_file, user_path};

@@ -11,8 +11,8 @@ use std::{fs, io};
 
 use super::folder::{Folder, rename_to_new};
 use super::paths::{self, BLOBS, SNAPSHOTS};
-use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
+use ossc_spec::{Hub, HubCache};
 
 /// Follows the name of a hidden file in `blobs`. No client continues such a file, because the name is not that of a blob.
 const PARKED: &str = ".hidden.incomplete";

@@ -8,7 +8,7 @@ use super::folder::Folder;
 use super::paths::{self, BLOBS, LOADED, cached_commit, change};
 use crate::error::Result;
 use ossc_base::Object;
-use ossc_config::{Hub, HubCache, is_commit};
+use ossc_spec::{Hub, HubCache, is_commit};
 
 /// Removes the links to blobs and to files of the model directory that are gone, because clients take them for a damaged cache.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {

@@ -10,7 +10,7 @@ use super::folder::{self, Folder};
 use super::leftovers::restore_hidden_files;
 use super::paths::{LOADED, SNAPSHOTS, failed, is_mounted, is_plain};
 use crate::error::Result;
-use ossc_config::{Hub, HubCache};
+use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so

@@ -19,8 +19,8 @@ use super::model_dir::open_model_dir;
 use super::paths;
 use crate::error::Result;
 use ossc_base::{BlockIndex, ByteSize, Object};
-use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{File, FileRecord, ModelFiles, Staging};
+use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::{AlignedBuffer, FreeSpace};
 use ossc_sys::procfs::fd_path;
 

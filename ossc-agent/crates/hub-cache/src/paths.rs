@@ -10,7 +10,7 @@ use super::folder::Folder;
 use super::index;
 use crate::error::{Error, Result};
 use ossc_base::Object;
-use ossc_config::{Hub, HubCache, is_commit};
+use ossc_spec::{Hub, HubCache, is_commit};
 
 /// Folder with an entry for each version of a file.
 pub(super) const BLOBS: &str = "blobs";

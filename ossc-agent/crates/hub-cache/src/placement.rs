@@ -24,8 +24,8 @@ use super::reference;
 use super::stale_files::is_unedited;
 use crate::error::Result;
 use ossc_base::{Object, error_chain};
-use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles, STATE_DIR, Staging};
+use ossc_spec::{Hub, HubCache};
 
 /// Mode bits (inode(7)). The files of a load are read-only until they are handed over.
 const OWNER_WRITE: u32 = 0o200;

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::folder::Folder;
 use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, change, has_reference, is_plain};
 use crate::error::Result;
-use ossc_config::{Hub, HubCache, is_commit};
+use ossc_spec::{Hub, HubCache, is_commit};
 
 /// File with the lines branch, earlier commit and new commit, during an update. A new branch has an empty second line.
 const UPDATE: &str = ".ossc-update";

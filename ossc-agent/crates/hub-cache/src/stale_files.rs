@@ -15,8 +15,8 @@ use super::folder::Folder;
 use super::paths::{self, failed};
 use crate::error::Result;
 use ossc_base::Object;
-use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
+use ossc_spec::{Hub, HubCache};
 
 /// The list, in the folder of the model.
 const LIST: &str = ".ossc-files";

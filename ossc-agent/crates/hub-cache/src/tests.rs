@@ -13,7 +13,7 @@ use super::reference::{Reference, set_commit};
 use super::*;
 use ossc_base::Object;
 use ossc_base::{ETag, Polynomial, SourceId, error_chain};
-use ossc_config::{Hub, HubCache};
+use ossc_spec::{Hub, HubCache};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 

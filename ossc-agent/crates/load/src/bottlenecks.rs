@@ -10,7 +10,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 
 use ossc_base::ByteSize;
-use ossc_config::Config;
+use ossc_spec::LoadSpec;
 use ossc_sys::file::FileSystem;
 use ossc_sys::memory;
 
@@ -25,13 +25,13 @@ pub type Bottleneck = (String, &'static str);
 
 /// The bottlenecks of a load into `dir` whose files lack so many bytes. A disk that `is_measured` needs no warning of its speed.
 #[must_use]
-pub fn find(config: &Config, dir: &Path, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
+pub fn find(spec: &LoadSpec, dir: &Path, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
     if total < LARGE {
         return Vec::new();
     }
     let is_on_disk =
-        !config.in_memory && File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
+        !spec.in_memory && File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
     let mut found = Vec::new();
     if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
         found = of_disk(missing, memory::dirty_limit().filter(|_| !is_measured));
@@ -44,7 +44,7 @@ pub fn find(config: &Config, dir: &Path, missing: &[u64], is_measured: bool) -> 
     };
     let nics: BTreeSet<_> =
         getifaddrs().into_iter().flatten().filter(is_usable).map(|nic| nic.interface_name).collect();
-    if nics.len() > 1 && config.fetch.nics.is_empty() && config.sources.iter().any(|it| it.path().is_none()) {
+    if nics.len() > 1 && spec.fetch.nics.is_empty() && spec.sources.iter().any(|it| it.path().is_none()) {
         let seen = format!(
             "the routing table chooses among the NICs {}, usually only one",
             Vec::from_iter(nics).join(", ")

@@ -16,10 +16,10 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 use crate::error::Result;
 
 use ossc_base::error_chain;
-use ossc_config::{Config, HubCache};
 use ossc_hub_cache::HubFiles;
 pub use ossc_hub_cache::release_abandoned_cache as release_abandoned;
 use ossc_modeldir::{ModelFiles, Owner};
+use ossc_spec::{HubCache, LoadSpec};
 use ossc_sys::file::{open_beneath, open_with_flags};
 
 /// Folder of the state directory with the empty model directories of caches that take no load.
@@ -39,9 +39,9 @@ pub enum Destination {
 
 impl Destination {
     /// The destination that the settings name. Changes nothing.
-    pub fn of(config: &Config) -> Self {
-        let model_dir = config.files.model_dir.clone();
-        match config.hub_cache.clone() {
+    pub fn of(spec: &LoadSpec) -> Self {
+        let model_dir = spec.files.model_dir.clone();
+        match spec.hub_cache.clone() {
             Some(cache) => Self::HubCache { cache, model_dir },
             None => Self::Directory(model_dir),
         }
@@ -56,24 +56,24 @@ impl Destination {
     }
 
     /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the caller of sudo.
-    pub fn for_readers(config: &Config) -> Result<Self> {
-        match Self::of(config) {
+    pub fn for_readers(spec: &LoadSpec) -> Result<Self> {
+        match Self::of(spec) {
             Self::HubCache { cache, .. }
-                if !config.in_memory && ossc_hub_cache::check_loadable(&cache).is_err() =>
+                if !spec.in_memory && ossc_hub_cache::check_loadable(&cache).is_err() =>
             {
-                let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(ossc_hub_cache::id_of(&cache));
+                let model_dir = spec.state_dir.join(UNUSED_MODEL_DIRS).join(ossc_hub_cache::id_of(&cache));
                 Ok(Self::CompleteCache { cache, model_dir })
             }
             named @ (Self::Directory(_) | Self::HubCache { .. } | Self::CompleteCache { .. }) => {
-                named.create_for_caller(config);
+                named.create_for_caller(spec);
                 named.open().map(|_| named)
             }
         }
     }
 
     /// Creates a model directory as that of the caller of sudo, if there is one.
-    pub(super) fn create_for_caller(&self, config: &Config) {
-        if let (Self::Directory(model_dir), Some(caller)) = (self, config.caller)
+    pub(super) fn create_for_caller(&self, spec: &LoadSpec) {
+        if let (Self::Directory(model_dir), Some(caller)) = (self, spec.caller)
             && let Err(error) = create_for(caller, model_dir)
         {
             tracing::debug!(event = "model_dir_not_given", %error, "cannot create the model directory for its user");
@@ -149,9 +149,9 @@ impl Destination {
     }
 
     /// Removes what only a running program needs. After a model in memory, shows the `earlier` version again, or none.
-    pub fn close(self, config: &Config, earlier: Option<&str>) {
+    pub fn close(self, spec: &LoadSpec, earlier: Option<&str>) {
         let Some(cache) = self.cache() else { return };
-        if config.in_memory {
+        if spec.in_memory {
             if let Err(error) = ossc_hub_cache::restore_reference(cache, earlier) {
                 tracing::warn!(
                     event = "reference_not_restored",

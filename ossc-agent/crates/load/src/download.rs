@@ -21,12 +21,11 @@ use super::{
 };
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis};
-use ossc_config::Config;
-use ossc_fetch::FileCounts;
+use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, Condition, File, Gating, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
-use ossc_status::LoadProgress;
+use ossc_spec::{LoadSpec, WaitMode};
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
@@ -55,10 +54,10 @@ pub struct Download {
 pub trait DownloadObserver {
     /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
     /// a hub's clients, these are the objects that the cache lacks, one for each blob.
-    fn claim(&mut self, _config: &Config, _objects: &mut Vec<Object>) -> Result<()> {
+    fn claim(&mut self, _config: &LoadSpec, _objects: &mut Vec<Object>) -> Result<()> {
         Ok(())
     }
-    /// Before that.
+    /// Called after the listing, before [`Self::claim`].
     async fn listed(&mut self, _client: &Client, _listing: &Listing) {}
     /// The files are laid out. An update shows none of them before all are complete.
     fn started(&mut self, _load: &Load, _is_update: bool) {}
@@ -66,45 +65,49 @@ pub trait DownloadObserver {
     fn completed(&mut self, _object: &Object) {}
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
+    /// Whether an agent serves this model directory. An agent may stay for ever, so a download does not wait for it.
+    async fn is_served(_model_dir: &Path) -> bool {
+        false
+    }
 }
 
-/// Fetches the objects of `config` that are missing at its destination. What was fetched before an interruption or an error
+/// Fetches the objects of `spec` that are missing at its destination. What was fetched before an interruption or an error
 /// is kept, and the next download or agent continues with it. `on_progress` is called several times a second while files are fetched,
 /// and with `None` when that ends.
 ///
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
-pub async fn download(
-    config: &Config,
+pub async fn download<O: DownloadObserver>(
+    spec: &LoadSpec,
     target: Target,
-    observer: &mut impl DownloadObserver,
+    observer: &mut O,
     on_progress: &mut dyn FnMut(Option<&LoadProgress>),
 ) -> Result<Download> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
-    let policy = config.waiter.policy();
+    let policy = spec.wait_mode.policy();
     // A running program waits for the files of the first layout.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
     loop {
-        let Some(listed) = unless_ended(observer, &mut demanded, list(config, target, started)).await else {
+        let Some(listed) = unless_ended(observer, &mut demanded, list(spec, target, started)).await else {
             return Ok(Download::default());
         };
         let (client, destination, mut listing) = listed?;
         let offered = listing.objects.clone();
         observer.listed(&client, &listing).await;
-        observer.claim(config, &mut listing.objects)?;
+        observer.claim(spec, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
         for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
             listing.hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
             listing.excluded.push(object);
         }
-        let start = start(config, &destination, client, listing, started);
+        let start = start(spec, &destination, client, listing, started);
         let error = match unless_ended(observer, &mut demanded, start).await {
             Some(Ok(Start::Complete(download, objects))) => {
                 objects.iter().for_each(|object| observer.completed(object));
                 return Ok(download);
             }
             Some(Ok(Start::Running(running))) => {
-                match running.run(observer, on_progress, &demanded, config).await {
+                match running.run(observer, on_progress, &demanded, spec).await {
                     Err(Error::Overtaken { .. }) if restarts < MAX_RESTARTS => {
                         tracing::info!(
                             event = "download_overtaken",
@@ -128,7 +131,7 @@ pub async fn download(
         }
         let wait = async {
             policy.awaits_other_download
-                && other_users::wait_for_other_download(&error, destination.model_dir()).await
+                && other_users::wait_for_other_download(&error, destination.model_dir(), O::is_served).await
         };
         match unless_ended(observer, &mut demanded, wait).await {
             Some(true) => {}
@@ -142,9 +145,9 @@ pub async fn download(
 ///
 /// # Errors
 /// Those of the listing.
-pub async fn dry_run(config: &Config, target: Target) -> Result<update::Preview> {
-    let (client, destination, listing) = list(config, target, Instant::now()).await?;
-    Ok(update::preview(config, &destination, &client, &listing).await)
+pub async fn dry_run(spec: &LoadSpec, target: Target) -> Result<update::Preview> {
+    let (client, destination, listing) = list(spec, target, Instant::now()).await?;
+    Ok(update::preview(spec, &destination, &client, &listing).await)
 }
 
 /// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.
@@ -164,13 +167,15 @@ async fn unless_ended<T>(
 }
 
 /// Lists the objects, and resolves the destination.
-async fn list(config: &Config, target: Target, started: Instant) -> Result<(Client, Destination, Listing)> {
-    let client = super::connect(config, Observers::default())?;
-    let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
-    let destination = target::resolve(config, target, &mut listing.objects);
-    // The PROGRAM fetches what it needs of them.
-    if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
-        hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
+async fn list(spec: &LoadSpec, target: Target, started: Instant) -> Result<(Client, Destination, Listing)> {
+    let client = super::connect(spec, Observers::default())?;
+    let mut listing = listing::list(spec, &client, listing::initial_connections(spec)).await?;
+    let destination = target::resolve(spec, target, &mut listing.objects);
+    // A program fetches what it needs of them.
+    if spec.wait_mode == WaitMode::User
+        && let Some(hub) = &mut listing.hub
+    {
+        hub.add_tool_files(spec, &mut listing.objects, &mut listing.excluded);
     }
     listing.log(&destination, started);
     Ok((client, destination, listing))
@@ -186,7 +191,7 @@ enum Start {
 
 /// Compares the objects with the files that are there.
 async fn start(
-    config: &Config,
+    spec: &LoadSpec,
     destination: &Destination,
     client: Client,
     mut listing: Listing,
@@ -197,14 +202,14 @@ async fn start(
     let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
     let lacks_nothing = destination.moves_files() && listing.objects.is_empty();
     let needs_load = |condition| match condition {
-        Condition::Complete { durable, .. } => config.sync_at_exit && !durable,
+        Condition::Complete { durable, .. } => spec.sync_at_exit && !durable,
         condition => condition == Condition::Unsynced,
     };
     let is_cache = listing.hub.is_some();
     if is_cache {
-        update::check(config, destination, &client, &listing, Loader::Download).await?;
+        update::check(spec, destination, &client, &listing, Loader::Download).await?;
     }
-    let shard_check = ShardCheck::of(config, destination, &listing);
+    let shard_check = ShardCheck::of(spec, destination, &listing);
     let prepared = match Prepared::new(destination, &mut listing, needs_load) {
         // The cache may be read-only, or an agent may have it.
         Err(_) if lacks_nothing && !listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => {
@@ -215,7 +220,7 @@ async fn start(
     // Another user may have loaded them, so this works without the lock and without a write.
     let unverified = match destination {
         Destination::Directory(model_dir) => {
-            unverified_if_complete(config, &client, model_dir, &listing).await?
+            unverified_if_complete(spec, &client, model_dir, &listing).await?
         }
         Destination::HubCache { .. } | Destination::CompleteCache { .. } => {
             listing.objects.is_empty().then_some(0)
@@ -234,27 +239,27 @@ async fn start(
         return Ok(Start::Complete(download, listing.objects));
     }
     if !is_cache {
-        update::check(config, destination, &client, &listing, Loader::Download).await?;
-        destination.create_for_caller(config);
+        update::check(spec, destination, &client, &listing, Loader::Download).await?;
+        destination.create_for_caller(spec);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
     let start =
-        StartOptions { gating: Gating::Ungated, keep_edited: config.keep_edited, ..StartOptions::default() };
-    let layout = super::lay_out(config, prepared, listing, start, started).await?;
-    let of_client = config.hub_client().is_online().then(|| IdleTimeouts::for_client(config));
-    let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);
-    let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
+        StartOptions { gating: Gating::Ungated, keep_edited: spec.keep_edited, ..StartOptions::default() };
+    let layout = super::lay_out(spec, prepared, listing, start, started).await?;
+    let of_client = spec.hub_client().is_online().then(|| IdleTimeouts::for_client(spec));
+    let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(spec.fetch.reader_timeout);
+    let settings = ossc_fetch::Config { reader_timeout, ..spec.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
-    let load = layout.start(config, client.clone(), fetch, Ok::<_, Error>)?;
+    let load = layout.start(spec, client.clone(), fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
-    let sync = config.sync_at_exit || lacks_nothing;
+    let sync = spec.sync_at_exit || lacks_nothing;
     let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
     Ok(Start::Running(Box::new(RunningDownload { load, client, started, whole, sync, timeouts })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
 async fn unverified_if_complete(
-    config: &Config,
+    spec: &LoadSpec,
     client: &Client,
     model_dir: &Path,
     listing: &Listing,
@@ -262,7 +267,7 @@ async fn unverified_if_complete(
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
     let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
-    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects)
+    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
     else {
         return Ok(None);
     };
@@ -271,7 +276,7 @@ async fn unverified_if_complete(
     if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
-    let recorded = unverified_if_recorded(config, model_dir, listing);
+    let recorded = unverified_if_recorded(spec, model_dir, listing);
     if recorded.is_some() || other_users::is_writable(model_dir) {
         return Ok(recorded);
     }
@@ -284,14 +289,14 @@ async fn unverified_if_complete(
     super::layout::on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The same, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.
-fn unverified_if_recorded(config: &Config, model_dir: &Path, listing: &Listing) -> Option<usize> {
-    let found = ossc_modeldir::inspect(model_dir, config.key_prefix(), listing.objects.clone()).ok()?;
+/// The number of unverified files, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.
+fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
+    let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
     let count = |(object, file): (Object, Result<InspectedFile, _>)| {
         let file = file.ok()?;
         let Completeness::Complete { verified, durable } = file.state else { return None };
         let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
-        ((durable || !config.sync_at_exit) && is_current && file.is_visible())
+        ((durable || !spec.sync_at_exit) && is_current && file.is_visible())
             .then_some(usize::from(!verified && object.size > 0))
     };
     found.files.into_iter().map(count).sum()
@@ -329,20 +334,21 @@ impl RunningDownload {
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
         demanded: &[String],
-        config: &Config,
+        spec: &LoadSpec,
     ) -> Result<Download> {
         self.fetch_next(demanded);
-        let mut publisher = Publisher::new(&self.load, config);
+        let mut publisher = Publisher::new(&self.load, spec);
         observer.started(&self.load, publisher.is_update);
         on_progress(Some(&self.progress()));
-        let result = self.fetch(&mut publisher, observer, on_progress, config).await.map_err(|error| {
-            match self.load.model.is_overtaken() {
-                true => {
-                    Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
+        let result =
+            self.fetch(&mut publisher, observer, on_progress, spec).await.map_err(|error| {
+                match self.load.model.is_overtaken() {
+                    true => {
+                        Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
+                    }
+                    false => error,
                 }
-                false => error,
-            }
-        });
+            });
         on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();
@@ -401,7 +407,7 @@ impl RunningDownload {
         publisher: &mut Publisher,
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
-        config: &Config,
+        spec: &LoadSpec,
     ) -> Result<bool> {
         for file in self.load.pending.others() {
             publish(publisher, &self.load, file, observer)?;
@@ -430,7 +436,7 @@ impl RunningDownload {
                 }
             }
         }
-        for file in publisher.finish(&self.load, config, &self.client).await? {
+        for file in publisher.finish(&self.load, spec, &self.client).await? {
             observer.completed(file.object());
         }
         Ok(true)
@@ -452,6 +458,6 @@ impl RunningDownload {
     }
 
     fn progress(&self) -> LoadProgress {
-        LoadProgress::of(&self.load.fetcher, self.load.fetcher.progress().waiting_readers as u64)
+        self.load.fetcher.load_progress()
     }
 }

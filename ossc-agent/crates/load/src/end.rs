@@ -1,6 +1,6 @@
 //! The ways in which a load ends, and what each does with its files. Pure.
 
-use ossc_config::HubClient;
+use ossc_spec::HubClient;
 
 /// Why a load ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

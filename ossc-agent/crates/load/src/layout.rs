@@ -15,12 +15,12 @@ use crate::listing::locations;
 use crate::shards::ShardCheck;
 use crate::{Destination, Error, Listing, PendingFiles, Placement, Prepared, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
-use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, StartOptions};
 use ossc_origin::{AuditLog, Client};
 use ossc_peer::Peers;
+use ossc_spec::LoadSpec;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
@@ -33,7 +33,7 @@ pub fn runtime() -> Result<Runtime> {
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
 /// must ask the service manager for more time.
 pub async fn lay_out(
-    config: &Config,
+    spec: &LoadSpec,
     prepared: Prepared<'_>,
     mut listing: Listing,
     start: StartOptions,
@@ -42,42 +42,41 @@ pub async fn lay_out(
     let destination = prepared.destination;
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
-    let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
+    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size) <= limit;
     // A gate needs a descriptor of each file.
     if !has_descriptors && start.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
     // A file may take a second descriptor for its journal.
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
-    let shards = ShardCheck::of(config, destination, &listing);
+    let shards = ShardCheck::of(spec, destination, &listing);
     let start = match destination.open()? {
         None => start,
         // The cache of a hub only stages its files there.
         directory => StartOptions { directory, role: DirectoryRole::Staging, keep_edited: true, ..start },
     };
     if !listing.excluded.is_empty() {
-        let mixed =
-            update::compare(config, destination.model_dir(), &listing, update::Loader::Download).mixed;
+        let mixed = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download).mixed;
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
-    let replaces_commit = update::replaces_commit(config, &listing);
+    let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub } = listing;
     let keep_edited = start.keep_edited || is_recorded;
     let start = StartOptions {
         excluded,
         keep_edited,
         objects_from: if is_recorded { ObjectsFrom::Records } else { ObjectsFrom::Listing },
-        locations: locations(config),
+        locations: locations(spec),
         descriptors: kept.filter(|_| !has_descriptors),
-        owner: config.caller,
-        is_sparse: config.waiter.policy().is_sparse,
-        other_copies: config.other_copies.clone(),
+        owner: spec.caller,
+        is_sparse: spec.wait_mode.policy().is_sparse,
+        other_copies: spec.other_copies.clone(),
         ..start
     };
-    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.files };
+    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
     // Peers must not get bytes that a user of this machine has provided.
-    let cache = destination.cache().filter(|_| config.peers.is_none()).cloned();
-    let cached_copy = config.cached_copy.clone();
+    let cache = destination.cache().filter(|_| spec.peers.is_none()).cloned();
+    let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
         if let Some(cache) = &cached_copy {
             ossc_hub_cache::copy_cached_files(cache, model);
@@ -142,14 +141,14 @@ impl Layout {
     /// Starts the threads that fetch and verify the files, and passes the load to `show`. If either fails, undoes the layout.
     pub fn start<T, E: From<Error>>(
         self,
-        config: &Config,
+        spec: &LoadSpec,
         client: Client,
         options: FetchOptions,
         show: impl FnOnce(Load) -> Result<T, E>,
     ) -> Result<T, E> {
         let (model, destination, is_takeover) =
             (Arc::clone(&self.model), self.destination.clone(), options.is_takeover);
-        self.fetch(config, client, options).map_err(E::from).and_then(show).or_else(|error| {
+        self.fetch(spec, client, options).map_err(E::from).and_then(show).or_else(|error| {
             model.roll_back(|| ()).map_err(Error::from)?;
             if !is_takeover {
                 destination.release(Some(&model));
@@ -158,16 +157,16 @@ impl Layout {
         })
     }
 
-    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load> {
+    fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
         let Self { model, destination, shards, hub, has_descriptors } = self;
-        if !has_descriptors && config.peers.is_some() {
+        if !has_descriptors && spec.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",
                 "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
             );
         }
         let peers = match (options.peers != PeerUse::Off && has_descriptors)
-            .then(|| peer_bridge::start(config, &model, options.audit))
+            .then(|| peer_bridge::start(spec, &model, options.audit))
         {
             Some(Err(error)) if options.peers == PeerUse::Optional => {
                 tracing::warn!(
@@ -185,7 +184,7 @@ impl Layout {
         }
         let files = model.files().iter().filter(|file| file.lacks_bytes());
         let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
-        for (seen, advice) in crate::bottlenecks::find(config, model.model_dir(), &missing, false) {
+        for (seen, advice) in crate::bottlenecks::find(spec, model.model_dir(), &missing, false) {
             tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
         }
         let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
@@ -200,7 +199,7 @@ impl Layout {
         if let Some(hub) = &hub {
             hub.withdraw(&model)?;
         }
-        let policy = config.waiter.policy();
+        let policy = spec.wait_mode.policy();
         let placement = Placement { destination, model: Arc::clone(&model), hub, policy, locks: None };
         Ok(Load { model, placement, fetcher, peers, pending, events, sender, shards })
     }

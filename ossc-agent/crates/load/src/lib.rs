@@ -1,6 +1,7 @@
 //! The steps of every load: connect, list, lay out, fetch and verify.
 //!
-//! A load is told its [`Destination`], and knows no signals, environment or terminal. `agent` puts a gate in front of its files and shows them at once.
+//! A load is told a [`LoadSpec`] and its [`Destination`], and knows no command line, signals, environment or terminal.
+//! `agent` puts a gate in front of its files and shows them at once.
 //! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`], and end with [`Placement::finish`].
 
 pub mod bottlenecks;
@@ -32,3 +33,4 @@ pub use self::listing::{Listing, connect};
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
 pub use self::prepared::Prepared;
+pub use ossc_spec::LoadSpec;

@@ -17,10 +17,10 @@ pub use self::checksums::{add_checksums, head_objects};
 use super::{Destination, outage};
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis, total_size, version_of};
-use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile, Location};
 use ossc_origin::{Client, Observers};
+use ossc_spec::{HubClient, LoadSpec, is_commit};
 use ossc_sys::file::FileSystem;
 
 /// Connections that a node with peers opens ahead. The nodes divide those of one node, and may share a NAT.
@@ -65,25 +65,24 @@ impl Listing {
 }
 
 /// The complete model of an earlier load, if its source cannot have changed: a commit of a hub.
-pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>> {
+pub fn pinned_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     if !destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
         return Ok(None);
     }
-    Ok(complete_listing(config, destination)?.filter(|listing| listing.hub.is_some()))
+    Ok(complete_listing(spec, destination)?.filter(|listing| listing.hub.is_some()))
 }
 
 /// The model of an earlier load of the same URL, if it is complete.
-pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>> {
-    let Ok(listing) = recorded_listing(config, destination) else { return Ok(None) };
+pub fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
+    let Ok(listing) = recorded_listing(spec, destination) else { return Ok(None) };
     if listing.objects.is_empty() {
         return Ok(Some(listing));
     }
     if destination.cache().is_none() {
         // An unfinished update has recorded files of this URL, while programs still find the version of another one.
-        let loaded =
-            ossc_modeldir::loaded_files(destination.model_dir(), &locations(config), &listing.objects);
+        let loaded = ossc_modeldir::loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
         let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
-        if sources.len() < config.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
+        if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
             return Ok(None);
         }
     }
@@ -93,22 +92,22 @@ pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Op
         destination.cache().is_none()
             && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
     };
-    Ok((is_copied(config, destination, missing.clone())? || are_intact()).then_some(listing))
+    Ok((is_copied(spec, destination, missing.clone())? || are_intact()).then_some(listing))
 }
 
 /// The model as an earlier load has recorded it.
-pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing> {
+pub fn recorded_listing(spec: &LoadSpec, destination: &Destination) -> Result<Listing> {
     let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
-    let copy_dir = copy_dir(config, destination);
+    let copy_dir = copy_dir(spec, destination);
     let Some(cache) = destination.cache() else {
-        return Ok(listing(recorded_objects(config, destination.model_dir(), copy_dir)?, Vec::new(), None));
+        return Ok(listing(recorded_objects(spec, destination.model_dir(), copy_dir)?, Vec::new(), None));
     };
     let (model_dir, mut excluded) = (cache.model_dir(), Vec::new());
-    let mut objects = match model_dir.is_dir().then(|| recorded_objects(config, &model_dir, copy_dir)) {
+    let mut objects = match model_dir.is_dir().then(|| recorded_objects(spec, &model_dir, copy_dir)) {
         None | Some(Err(Error::NothingRecorded { .. })) => Vec::new(),
         Some(objects) => objects?,
     };
-    if config.sources.iter().all(|source| source.include.is_empty()) {
+    if spec.sources.iter().all(|source| source.include.is_empty()) {
         // Only a download has them, and the learned order belongs to the model without them.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
@@ -120,14 +119,14 @@ pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Li
 }
 
 /// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
-pub fn recorded_objects(config: &Config, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
+pub fn recorded_objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
-        let mut objects = match config.hub_cache {
+        let mut objects = match spec.hub_cache {
             // All revisions of a repository share its files, and the cache tells which ones a revision has.
             Some(_) => ossc_modeldir::recorded_objects(directory)?,
-            None => ossc_modeldir::objects_loaded_from(directory, &locations(config))?,
+            None => ossc_modeldir::objects_loaded_from(directory, &locations(spec))?,
         };
-        objects.retain(|object| object.key.starts_with(config.key_prefix()));
+        objects.retain(|object| object.key.starts_with(spec.key_prefix()));
         if !objects.is_empty() {
             return Ok(objects);
         }
@@ -146,8 +145,8 @@ pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Objec
 }
 
 /// Whether the copy on a disk has a complete file for each of these objects.
-pub fn is_copied(config: &Config, destination: &Destination, objects: Vec<Object>) -> Result<bool> {
-    match copy_dir(config, destination) {
+pub fn is_copied(spec: &LoadSpec, destination: &Destination, objects: Vec<Object>) -> Result<bool> {
+    match copy_dir(spec, destination) {
         _ if objects.is_empty() => Ok(true),
         Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
         None => Ok(false),
@@ -155,84 +154,84 @@ pub fn is_copied(config: &Config, destination: &Destination, objects: Vec<Object
 }
 
 /// The copy on a disk, if there is one. A model that is on a disk itself has none.
-pub(super) fn copy_dir<'a>(config: &'a Config, destination: &Destination) -> Option<&'a Path> {
+pub(super) fn copy_dir<'a>(spec: &'a LoadSpec, destination: &Destination) -> Option<&'a Path> {
     let is_on_disk =
         || File::open(destination.model_dir()).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
-    config.copy_dir.as_deref().filter(|copy_dir| copy_dir.exists() && !is_on_disk())
+    spec.copy_dir.as_deref().filter(|copy_dir| copy_dir.exists() && !is_on_disk())
 }
 
 /// Number of connections with which a load begins, from a near store and from a distant one.
-pub fn initial_connections(config: &Config) -> RangeInclusive<u32> {
-    match config.peers {
+pub fn initial_connections(spec: &LoadSpec) -> RangeInclusive<u32> {
+    match spec.peers {
         Some(_) => CONNECTIONS_AMONG_PEERS..=CONNECTIONS_AMONG_PEERS,
-        None => config.fetch.initial_connections()..=distant_connections(config, u64::MAX),
+        None => spec.fetch.initial_connections()..=distant_connections(spec, u64::MAX),
     }
 }
 
 /// Connections that are opened ahead to a distant store. They leave most descriptors to the files.
-fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
+fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     let most = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
-    config.fetch.distant_connections(object_bytes).min(most).max(config.fetch.initial_connections())
+    spec.fetch.distant_connections(object_bytes).min(most).max(spec.fetch.initial_connections())
 }
 
 /// The objects to load: those of the source, unless the program of `run` has another version, or needs its earlier copy.
-pub async fn list(config: &Config, client: &Client, connections: RangeInclusive<u32>) -> Result<Listing> {
+pub async fn list(spec: &LoadSpec, client: &Client, connections: RangeInclusive<u32>) -> Result<Listing> {
     // On the heap, because the futures of a download would nest deeper than the compiler allows.
-    let list = Box::pin(async { keep_version(config, list_source(config, client, connections).await?) });
-    if !config.waiter.policy().accepts_earlier_version {
+    let list = Box::pin(async { keep_version(spec, list_source(spec, client, connections).await?) });
+    if !spec.wait_mode.policy().accepts_earlier_version {
         return list.await;
     }
     let find_copy = || {
-        let destination = Destination::of(config);
-        destination.roll_back_abandoned(config);
-        complete_listing(config, &destination).ok().flatten()
+        let destination = Destination::of(spec);
+        destination.roll_back_abandoned(spec);
+        complete_listing(spec, &destination).ok().flatten()
     };
-    outage::list_or_copy(config, client, list, find_copy).await
+    outage::list_or_copy(spec, client, list, find_copy).await
 }
 
 /// Puts the recorded objects in the place of the listed ones, if only those are the version of the program.
-fn keep_version(config: &Config, mut listing: Listing) -> Result<Listing> {
-    let is_other = |objects: &[Object]| config.version.as_ref().is_some_and(|it| *it != version_of(objects));
+fn keep_version(spec: &LoadSpec, mut listing: Listing) -> Result<Listing> {
+    let is_other = |objects: &[Object]| spec.version.as_ref().is_some_and(|it| *it != version_of(objects));
     if is_other(&listing.objects) {
-        listing.objects = recorded_objects(config, &config.files.model_dir, None).unwrap_or_default();
+        listing.objects = recorded_objects(spec, &spec.files.model_dir, None).unwrap_or_default();
     }
-    if is_other(&listing.objects) { Err(Error::VersionChanged { url: config.urls() }) } else { Ok(listing) }
+    if is_other(&listing.objects) { Err(Error::VersionChanged { url: spec.urls() }) } else { Ok(listing) }
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
 pub async fn list_source(
-    config: &Config,
+    spec: &LoadSpec,
     client: &Client,
     connections: RangeInclusive<u32>,
 ) -> Result<Listing> {
     let (began, opened) = (Instant::now(), *connections.end());
     let select = async {
         let mut listing = client.list_and_connect(connections).await?;
-        Ok::<_, Error>((HubFiles::select(config, client, &mut listing).await?, listing))
+        Ok::<_, Error>((HubFiles::select(spec, client, &mut listing).await?, listing))
     };
-    let timeout = config.waiter.policy().listing_timeout.unwrap_or(Duration::MAX);
-    let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
+    let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
+    let timed_out = |_| Error::ListingTimeout { url: spec.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
     // Without ossc, an offline program reads the version that the cache has.
-    if config.hub_client() == HubClient::Offline
+    if spec.hub_client() == HubClient::Offline
         && hub.as_ref().is_some_and(|hub| {
             hub.replaces_version(&listing.objects, &listing.excluded) && hub.has_whole_version()
         })
-        && let Some(cached) = complete_listing(config, &Destination::of(config))?
+        && let Some(cached) = complete_listing(spec, &Destination::of(spec))?
     {
         tracing::warn!(
             event = "cached_version_kept",
             "the program reads the cache without asking the hub, which has a newer version; `ossc-agent download {}` loads it",
-            config.url()
+            spec.url()
         );
         return Ok(cached);
     }
     // Small objects need more connections, which are opened while the files are laid out.
-    if opened > 0 && config.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
+    if opened > 0 && spec.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
         let (bytes, count) = (total_size(&listing.objects), listing.objects.len());
-        let wanted = distant_connections(config, bytes / count.max(1) as u64)
-            .min(count.try_into().unwrap_or(u32::MAX));
+        let wanted =
+            distant_connections(spec, bytes / count.max(1) as u64).min(count.try_into().unwrap_or(u32::MAX));
         if wanted > opened {
             client.on_late_listing(wanted - opened);
         }
@@ -241,19 +240,19 @@ pub async fn list_source(
 }
 
 /// The client of all sources of the model.
-pub fn connect(config: &Config, observers: Observers) -> Result<Client> {
-    Ok(Client::for_sources(config.sources.iter(), observers)?)
+pub fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
+    Ok(Client::for_sources(spec.sources.iter(), observers)?)
 }
 
 /// The places of all sources of the model.
 #[must_use]
-pub fn locations(config: &Config) -> Vec<Location> {
+pub fn locations(spec: &LoadSpec) -> Vec<Location> {
     let of = |source: &ossc_origin::Config| Location {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),
         // `--offline` also opens what a release has loaded that records no URL.
-        needs_url: source.revision.is_some() && !config.offline,
+        needs_url: source.revision.is_some() && !spec.offline,
     };
-    config.sources.iter().map(of).collect()
+    spec.sources.iter().map(of).collect()
 }

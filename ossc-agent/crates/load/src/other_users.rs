@@ -51,9 +51,8 @@ pub(super) fn is_writable(model_dir: &Path) -> bool {
     is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
 }
 
-/// Whether another download has the model directory, which ends by itself. An agent may stay for ever, but one of another user
-/// cannot be asked, and counts until its load is complete.
-async fn has_other_download(model_dir: &Path) -> bool {
+/// Whether an unfinished load has the model directory, or a process that has no socket there.
+fn is_taken(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {
@@ -64,17 +63,22 @@ async fn has_other_download(model_dir: &Path) -> bool {
             entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
         })
     };
-    (is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket())
-        && ossc_status::Client::new(model_dir).status().await.is_err()
+    is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket()
 }
 
 /// Waits for the end of the download that has caused this error. Returns false if there is none.
-pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> bool {
+pub(super) async fn wait_for_other_download(
+    error: &Error,
+    model_dir: &Path,
+    is_served: impl AsyncFn(&Path) -> bool,
+) -> bool {
     let Error::ModelDir(error) = error else { return false };
-    if !has_other_download(model_dir).await {
+    // The agent of another user cannot be asked, and counts as a download until its load is complete.
+    let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
+    if !has_other_download().await {
         // The other one may have ended since. In a hub's cache, it also releases the lock between two of its steps.
         let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
-            && (!ossc_modeldir::is_locked(model_dir) || has_other_download(model_dir).await);
+            && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
         return has_ended;
     }
@@ -83,7 +87,7 @@ pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> 
         model_dir = %model_dir.display(),
         "another ossc-agent is loading into this directory; waiting for its end"
     );
-    while has_other_download(model_dir).await {
+    while has_other_download().await {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     true

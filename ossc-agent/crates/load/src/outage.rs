@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
 use ossc_base::error_chain;
-use ossc_config::Config;
 use ossc_origin::Client;
+use ossc_spec::LoadSpec;
 
 /// How long a source may give no answer while a complete copy is there. The program starts within 10 s, and a resolver has had its second
 /// try, which comes after 5 s (resolv.conf(5)).
@@ -29,14 +29,14 @@ pub async fn silence(client: &Client, time: Duration) {
 
 /// The result of `list`. If the source is down or provably has no whole model, the result of `find_copy` with a warning.
 pub async fn list_or_copy<T>(
-    config: &Config,
+    spec: &LoadSpec,
     client: &Client,
     list: impl Future<Output = Result<T>>,
     find_copy: impl Fn() -> Option<T>,
 ) -> Result<T> {
     let copy_during_silence = async {
         // A directory has its own timeout, and counts no answers.
-        if config.sources.iter().all(|source| source.path().is_none()) {
+        if spec.sources.iter().all(|source| source.path().is_none()) {
             silence(client, SILENCE).await;
             if let Some(copy) = find_copy() {
                 return copy;
@@ -53,7 +53,7 @@ pub async fn list_or_copy<T>(
             },
             listed => return listed,
         },
-        copy = copy_during_silence => (Error::ListingTimeout { url: config.urls(), seconds: SILENCE.as_secs() }, copy),
+        copy = copy_during_silence => (Error::ListingTimeout { url: spec.urls(), seconds: SILENCE.as_secs() }, copy),
     };
     let is_incomplete = matches!(cause, Error::IncompleteUpdate { .. });
     tracing::warn!(

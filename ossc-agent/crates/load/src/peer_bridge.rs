@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use ossc_base::{BlockIndex, FileId};
-use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_modeldir::ModelFiles;
 use ossc_origin::AuditLog;
 use ossc_peer::{BlockProvider, Peers};
+use ossc_spec::LoadSpec;
 
 /// Starts the exchange of blocks with peers, if it is configured. A complete model is served to peers, too.
 pub(super) fn start(
-    config: &Config,
+    spec: &LoadSpec,
     model: &Arc<ModelFiles>,
     audit: Option<AuditLog>,
 ) -> Result<Option<Peers>> {
-    let Some(peers) = &config.peers else { return Ok(None) };
-    let buckets: Vec<String> = config.sources.iter().map(ossc_origin::Config::bucket_id).collect();
-    Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), config.fetch.peer_slots(), audit)?))
+    let Some(peers) = &spec.peers else { return Ok(None) };
+    let buckets: Vec<String> = spec.sources.iter().map(ossc_origin::Config::bucket_id).collect();
+    Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), spec.fetch.peer_slots(), audit)?))
 }
 
 /// Fetches blocks for peers.

@@ -8,13 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, FileId};
-use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher, Progress};
 use ossc_modeldir::{File, ModelFiles};
-use ossc_status::RefusedFile;
-
-/// Most files in the status. Programs that wait for the load compare their number with that of the missing files.
-const MAX_IN_STATUS: usize = 1000;
+use ossc_spec::LoadSpec;
 
 /// How long a load waits while no byte arrives.
 #[derive(Debug, Clone, Copy)]
@@ -41,12 +37,12 @@ impl IdleTimeouts {
     /// again, so the load waits twice as long for such a link, and for a server that restarts. Only the flag of the reader timeout
     /// raises these times.
     #[must_use]
-    pub fn for_client(config: &Config) -> Self {
-        if let Some(timeout) = config.reader_timeout_of_flag {
+    pub fn for_client(spec: &LoadSpec) -> Self {
+        if let Some(timeout) = spec.client_timeout {
             return Self::all(timeout);
         }
         let seconds =
-            |count| Duration::from_secs(count).min(config.fetch.reader_timeout.unwrap_or(Duration::MAX));
+            |count| Duration::from_secs(count).min(spec.fetch.reader_timeout.unwrap_or(Duration::MAX));
         Self {
             refused: seconds(5),
             refused_within_file: seconds(30),
@@ -157,11 +153,9 @@ impl PendingFiles {
         self.model.file(file).map(|file| file.name().clone())
     }
 
-    /// The first refused files, for the status.
-    pub fn refused(&self) -> Vec<RefusedFile> {
-        let refused =
-            |(file, why): (&FileId, &String)| Some(RefusedFile { name: self.name(*file)?, why: why.clone() });
-        self.refused.iter().filter_map(refused).take(MAX_IN_STATUS).collect()
+    /// The names of the files that are refused or have failed, each with the reason.
+    pub fn refused(&self) -> impl Iterator<Item = (String, String)> {
+        self.refused.iter().filter_map(|(file, why)| Some((self.name(*file)?, why.clone())))
     }
 
     /// The error that ends the load, if all of the files are refused.

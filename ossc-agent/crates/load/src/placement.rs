@@ -11,9 +11,9 @@ use crate::destination::Destination;
 use crate::end::{End, Rest, Version};
 use crate::error::{Error, Result};
 use ossc_base::error_chain;
-use ossc_config::Policy;
 use ossc_hub_cache::{BlobLocks, HubFiles};
 use ossc_modeldir::{File, ModelFiles};
+use ossc_spec::Policy;
 
 /// The destination of a load whose files are laid out.
 pub struct Placement {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::{Destination, Load, update};
 use crate::error::Result;
-use ossc_config::Config;
 use ossc_modeldir::{File, FileRole, is_weights};
 use ossc_origin::Client;
+use ossc_spec::LoadSpec;
 
 /// The complete files that wait for their names.
 pub(super) struct Publisher {
@@ -23,7 +23,7 @@ pub(super) struct Publisher {
 
 impl Publisher {
     /// Also has the indexes fetched first.
-    pub(super) fn new(load: &Load, config: &Config) -> Self {
+    pub(super) fn new(load: &Load, spec: &LoadSpec) -> Self {
         let mut first = Vec::new();
         let is_update = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
@@ -41,7 +41,7 @@ impl Publisher {
             load.fetcher.plan_first(index.id());
         }
         let hidden_weights = load.model.files().iter().filter(|file| is_hidden_weights(file)).count();
-        let missing_weights = update::shares_files(config, &load.model).then_some(hidden_weights);
+        let missing_weights = update::shares_files(spec, &load.model).then_some(hidden_weights);
         Self { first, waiting: Vec::new(), is_update, missing_weights }
     }
 
@@ -60,18 +60,18 @@ impl Publisher {
     pub(super) async fn finish(
         &mut self,
         load: &Load,
-        config: &Config,
+        spec: &LoadSpec,
         client: &Client,
     ) -> Result<Vec<Arc<File>>> {
         let mut awaited = Vec::new();
         if self.missing_weights.is_some() && !self.is_update {
-            update::check_shown(config, client, &load.model).await?;
+            update::check_shown(spec, client, &load.model).await?;
             awaited = self.show_waiting(load)?;
         }
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
-            update::check_unchanged(config, client, &load.model).await?;
+            update::check_unchanged(spec, client, &load.model).await?;
             if let Some(hub) = &load.placement.hub {
                 load.model.sync_update()?;
                 hub.remove_outdated(&load.model)?;

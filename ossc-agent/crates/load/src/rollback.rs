@@ -7,8 +7,8 @@
 use std::collections::HashSet;
 
 use ossc_base::error_chain;
-use ossc_config::Config;
 use ossc_modeldir::{ModelFiles, NewFiles, all_files, loaded_files, roll_back_update, series_of};
+use ossc_spec::LoadSpec;
 
 use super::{Destination, Error, listing};
 use crate::error::Result;
@@ -48,19 +48,19 @@ impl Destination {
 
     /// Rolls back the update of an earlier load, for a start that uses what is there. Only `--offline` does that while a program that has
     /// read the update is alive.
-    pub fn roll_back_abandoned(&self, config: &Config) {
-        if let Some(pid) = self.living_reader(&[]).filter(|_| !config.offline) {
+    pub fn roll_back_abandoned(&self, spec: &LoadSpec) {
+        if let Some(pid) = self.living_reader(&[]).filter(|_| !spec.offline) {
             return log_reader(pid);
         }
-        log_failure(roll_back_update(self.model_dir(), config.key_prefix(), NewFiles::Discard).map(drop));
+        log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Discard).map(drop));
     }
 
     /// Prepares the files for a program that starts offline, without an agent. Fails if they are not those of a complete load of this URL, or have
     /// only some shards of a series.
-    pub fn check_offline(&self, config: &Config) -> Result<()> {
+    pub fn check_offline(&self, spec: &LoadSpec) -> Result<()> {
         let Self::Directory(model_dir) = self else { return Ok(()) };
-        let objects = listing::recorded_objects(config, model_dir, None).unwrap_or_default();
-        let loaded = loaded_files(model_dir, &listing::locations(config), &objects).unwrap_or_default();
+        let objects = listing::recorded_objects(spec, model_dir, None).unwrap_or_default();
+        let loaded = loaded_files(model_dir, &listing::locations(spec), &objects).unwrap_or_default();
         let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
         // Another program may have filled a directory that has no records.
         let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
@@ -68,7 +68,7 @@ impl Destination {
             return Err(Error::NothingRecorded { model_dir: model_dir.clone() });
         }
         // The state may be another user's, or that of a running update.
-        let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {
+        let Ok(false) = roll_back_update(model_dir, spec.key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
         // A copy of the directory has other inodes, and a user may have edited a file.

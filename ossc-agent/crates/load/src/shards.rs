@@ -13,9 +13,9 @@ use super::{Destination, Listing};
 use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_config::{Config, Hub};
 use ossc_modeldir::{FileRole, ModelFiles, is_weights, series_of, split_folder};
 use ossc_origin::summarize_names;
+use ossc_spec::{Hub, LoadSpec};
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
 pub(super) const MAX_INDEX_BYTES: u64 = 40 << 20;
@@ -53,13 +53,13 @@ pub struct ShardCheck {
 }
 
 impl ShardCheck {
-    pub(super) fn of(config: &Config, destination: &Destination, listing: &Listing) -> Self {
-        if !applies(config, listing) || names_objects(config, listing) {
+    pub(super) fn of(spec: &LoadSpec, destination: &Destination, listing: &Listing) -> Self {
+        if !applies(spec, listing) || names_objects(spec, listing) {
             return Self::default();
         }
         let name = |object: &Object| object.name.clone();
         Self {
-            url: config.urls(),
+            url: spec.urls(),
             model_dir: destination.visible_dir(listing.hub.as_ref()),
             only_warns: listing.hub.is_some(),
             indexes: listing.all_objects().filter(|object| is_index(object)).map(name).collect(),
@@ -121,14 +121,14 @@ impl ShardCheck {
 }
 
 /// Whether this load is the one that decides which version programs find.
-pub(super) fn applies(config: &Config, listing: &Listing) -> bool {
+pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
-    !(has_commits && config.hub_client().is_online()) && config.volume.is_none() && !listing.is_recorded
+    !(has_commits && spec.hub_client().is_online()) && !spec.is_volume && !listing.is_recorded
 }
 
 /// Whether each source is a single object, so that the listing lacks the files beside it.
-pub(super) fn names_objects(config: &Config, listing: &Listing) -> bool {
-    let is_named = |object: &Object| config.sources.iter().any(|source| source.prefix == object.key);
+pub(super) fn names_objects(spec: &LoadSpec, listing: &Listing) -> bool {
+    let is_named = |object: &Object| spec.sources.iter().any(|source| source.prefix == object.key);
     listing.hub.is_none() && listing.objects.iter().all(is_named)
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::Destination;
 use ossc_base::Object;
-use ossc_config::Config;
+use ossc_spec::LoadSpec;
 
 /// What the command line says about the place of a download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,9 +18,9 @@ pub enum Target {
 }
 
 /// The destination of a download. A single object gets the name of a target that is a file.
-pub(super) fn resolve(config: &Config, kind: Target, objects: &mut [Object]) -> Destination {
-    let (Some(source), target) = (config.sources.first(), &config.files.model_dir) else {
-        return Destination::of(config);
+pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> Destination {
+    let (Some(source), target) = (spec.sources.first(), &spec.files.model_dir) else {
+        return Destination::of(spec);
     };
     let single = match objects {
         [object] if object.key == source.prefix => Some(object),
@@ -37,7 +37,7 @@ pub(super) fn resolve(config: &Config, kind: Target, objects: &mut [Object]) -> 
         let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
         return Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned());
     }
-    Destination::of(config)
+    Destination::of(spec)
 }
 
 /// The last part of a target that stands for a file: it is one, or it does not exist and has the extension of the object.

@@ -16,9 +16,9 @@ use super::{Destination, Listing, listing, shards};
 use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_config::Config;
 use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, is_weights, series_of};
 use ossc_origin::Client;
+use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
 
 /// Sizes of the text that git has in place of a large file (the specification of Git LFS): 124 bytes, and the digits of the size.
@@ -53,25 +53,25 @@ pub(super) struct Comparison {
 /// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A truncated file of a
 /// share also ends a first load.
 pub async fn check(
-    config: &Config,
+    spec: &LoadSpec,
     destination: &Destination,
     client: &Client,
     listing: &Listing,
     loader: Loader,
 ) -> Result<()> {
     // A share lists a file while it is written, and its headers are near.
-    let is_share = config.sources.iter().any(|source| source.path().is_some());
+    let is_share = spec.sources.iter().any(|source| source.path().is_some());
     if is_share
-        && !config.force_update
+        && !spec.force_update
         && let Some(fault) = truncated::find(client, destination.model_dir(), listing.objects.iter()).await
     {
-        return Err(refusal(config, &fault, destination.model_dir()));
+        return Err(refusal(spec, &fault, destination.model_dir()));
     }
-    if !shards::applies(config, listing) || listing.hub.is_some() && !replaces_commit(config, listing) {
+    if !shards::applies(spec, listing) || listing.hub.is_some() && !replaces_commit(spec, listing) {
         return Ok(());
     }
-    let directories = [Some(destination.model_dir()), listing::copy_dir(config, destination)];
-    let mut found = directories.into_iter().flatten().map(|dir| compare(config, dir, listing, loader));
+    let directories = [Some(destination.model_dir()), listing::copy_dir(spec, destination)];
+    let mut found = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
     let Some(Comparison { mut update, directory, intact, outdated, .. }) =
         found.find(|it| it.update.has_weights())
     else {
@@ -92,7 +92,7 @@ pub async fn check(
             update.contents.insert(object.name.clone(), bytes);
         }
     }
-    if !config.force_update {
+    if !spec.force_update {
         let mut fault = update.find_fault();
         if fault.is_none() && is_replacement && !is_share {
             // Retrained weights have the size of the loaded ones, and need no request.
@@ -100,7 +100,7 @@ pub async fn check(
             fault = truncated::find(client, destination.model_dir(), resized).await;
         }
         if let Some(fault) = fault {
-            return Err(refusal(config, &fault, &directory));
+            return Err(refusal(spec, &fault, &directory));
         }
     }
     if !is_replacement || listing.hub.is_some() {
@@ -125,9 +125,9 @@ pub async fn check(
 
 /// Lists the source again, before the old version goes. Fails if an upload has changed weights, an index or a configuration
 /// meanwhile, because those that it had not reached at the first listing are of the version before.
-pub(super) async fn check_unchanged(config: &Config, client: &Client, model: &ModelFiles) -> Result<()> {
+pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     // A hub lists one commit.
-    if config.force_update || config.sources.iter().all(|source| source.is_hub()) {
+    if spec.force_update || spec.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
     }
     let listing = client.list_with_archived().await?;
@@ -137,19 +137,19 @@ pub(super) async fn check_unchanged(config: &Config, client: &Client, model: &Mo
             && current.get(&it.key) != Some(&&it.etag)
     };
     // A version in a directory of its own stays as it is, unless a file that it has taken from the one before was outdated.
-    let files = model.files().iter().filter(|file| config.version.is_none() || file.has_other_name());
+    let files = model.files().iter().filter(|file| spec.version.is_none() || file.has_other_name());
     files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
-        Err(refusal(config, &format!("{} has changed during the update", object.name), model.model_dir()))
+        Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
     })
 }
 
 /// Lists the source again, if an agent has completed an update that it already shows. After a refusal the update is unfinished. A source
 /// that does not answer ends no program.
-pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -> Result<()> {
+pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
-        && (model.has_previous_version() || shares_files(config, model))
+        && (model.has_previous_version() || shares_files(spec, model))
         && let Ok(Err(refusal @ Error::IncompleteUpdate { .. })) =
-            tokio::time::timeout(SECOND_LISTING_TIMEOUT, check_unchanged(config, client, model)).await
+            tokio::time::timeout(SECOND_LISTING_TIMEOUT, check_unchanged(spec, client, model)).await
     {
         model.revoke_update()?;
         return Err(refusal);
@@ -158,33 +158,33 @@ pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -
 }
 
 /// Whether the version of a program has files of an earlier one, which an upload may not have reached at the time of the listing.
-pub(super) fn shares_files(config: &Config, model: &ModelFiles) -> bool {
-    config.version.is_some() && model.files().iter().any(|file| file.has_other_name())
+pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
+    spec.version.is_some() && model.files().iter().any(|file| file.has_other_name())
 }
 
-fn refusal(config: &Config, cause: &str, directory: &Path) -> Error {
+fn refusal(spec: &LoadSpec, cause: &str, directory: &Path) -> Error {
     Error::IncompleteUpdate {
-        url: config.urls(),
+        url: spec.urls(),
         missing: escape_control(cause),
         model_dir: directory.to_owned(),
     }
 }
 
 /// Whether the load changes the version that programs find in the cache of a hub.
-pub(super) fn replaces_commit(config: &Config, listing: &Listing) -> bool {
-    shards::applies(config, listing)
+pub(super) fn replaces_commit(spec: &LoadSpec, listing: &Listing) -> bool {
+    shards::applies(spec, listing)
         && listing.hub.as_ref().is_some_and(|hub| hub.replaces_version(&listing.objects, &listing.excluded))
 }
 
 /// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
-pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
+pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
     let name = |object: &Object| object.name.clone();
     let sized = |object: &Object| (name(object), object.size);
     let mut update = Update {
         listed: listing.all_objects().filter(shards::is_uploaded).map(sized).collect(),
         excluded: listing.excluded.iter().filter(shards::is_uploaded).map(sized).collect(),
         fetched: listing.all_objects().map(name).collect(),
-        names_objects: shards::names_objects(config, listing),
+        names_objects: shards::names_objects(spec, listing),
         ..Update::default()
     };
     let (mut intact, mut outdated) = (HashMap::new(), Vec::new());
@@ -210,7 +210,7 @@ pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, load
     }
     let listed: HashMap<_, _> =
         listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
-    let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects)
+    let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
         .unwrap_or_default();
     loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
     for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
@@ -241,9 +241,9 @@ pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, load
 }
 
 /// The complete copy of the same URL, for a program that starts although [`check`] has failed with `refusal`.
-pub fn keep_loaded_version(config: &Config, destination: &Destination, refusal: Error) -> Result<Listing> {
-    destination.roll_back_abandoned(config);
-    let Some(complete) = listing::complete_listing(config, destination)? else { return Err(refusal) };
+pub fn keep_loaded_version(spec: &LoadSpec, destination: &Destination, refusal: Error) -> Result<Listing> {
+    destination.roll_back_abandoned(spec);
+    let Some(complete) = listing::complete_listing(spec, destination)? else { return Err(refusal) };
     tracing::warn!(
         event = "incomplete_update_skipped",
         "using the complete model of an earlier load: {refusal}"
@@ -264,14 +264,14 @@ pub struct Preview {
 
 /// Compares a listing with the destination of a download.
 pub(super) async fn preview(
-    config: &Config,
+    spec: &LoadSpec,
     destination: &Destination,
     client: &Client,
     listing: &Listing,
 ) -> Preview {
-    let refusal = check(config, destination, client, listing, Loader::Download).await.err();
-    let update = compare(config, destination.model_dir(), listing, Loader::Download).update;
-    let removes = listing.hub.is_none() || replaces_commit(config, listing);
+    let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
+    let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
+    let removes = listing.hub.is_none() || replaces_commit(spec, listing);
     let removed = update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect();
     let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
     Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed, refusal }

@@ -34,7 +34,7 @@ use ossc_base::{BlockSize, Object};
 use ossc_sys::file;
 
 /// Location and block size of the model files.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Config {
     /// Directory in which the files become visible.
     pub model_dir: PathBuf,

@@ -23,6 +23,9 @@ use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
 use ossc_telemetry::metrics;
 
+/// Most refused files in the status. Programs that wait for the load compare their number with that of the
+/// missing files.
+const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Samples kept: five minutes.
@@ -145,7 +148,8 @@ impl StatusCollector {
     }
 
     /// Replaces the list of files that cannot be fetched.
-    pub fn set_refused_files(&self, files: Vec<RefusedFile>) {
+    pub fn set_refused_files(&self, files: impl Iterator<Item = (String, String)>) {
+        let files = files.take(MAX_REFUSED_FILES).map(|(name, why)| RefusedFile { name, why }).collect();
         *lock(&self.refused) = files;
     }
 

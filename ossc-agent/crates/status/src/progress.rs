@@ -8,54 +8,13 @@ use indicatif::{HumanDuration, ProgressBar};
 
 use super::Terminal;
 use ossc_base::{ByteSize, per_second};
-use ossc_fetch::{Fetcher, FileCounts, Progress};
+use ossc_fetch::LoadProgress;
 use ossc_sys::standard_error;
 
 /// Interval between two log lines: short enough to see a stall, long enough for a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Least progress for a line. Less than this is the small files of a model, whose rate says nothing.
 const LOG_STEP_BYTES: u64 = 1 << 20;
-
-/// Progress of a load.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LoadProgress {
-    /// Bytes of the model that are ready.
-    pub ready: u64,
-    /// Bytes of the model.
-    pub total: u64,
-    /// Bytes received from the store in this run.
-    pub fetched: u64,
-    /// Bytes read from the copy on a disk.
-    pub copied: u64,
-    /// Bytes of blocks that are not ready yet. On a slow link, the first blocks take a minute.
-    pub in_flight: u64,
-    /// Files of the model.
-    pub files: FileCounts,
-    /// Readers held at this moment.
-    pub held: u64,
-}
-
-impl LoadProgress {
-    /// The progress of a fetcher, while `held` readers wait.
-    #[must_use]
-    pub fn of(fetcher: &Fetcher, held: u64) -> Self {
-        let Progress { bytes_ready: ready, bytes_total: total, bytes_in_flight: in_flight, counts, .. } =
-            fetcher.progress();
-        let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
-        Self { ready, total, fetched, copied, in_flight, files: fetcher.file_counts(), held }
-    }
-
-    /// Bytes that arrived in this run, from any source.
-    fn received(&self) -> u64 {
-        self.fetched.saturating_add(self.copied).saturating_add(self.in_flight)
-    }
-
-    /// Bytes of the model that this machine has.
-    #[must_use]
-    pub fn present(&self) -> u64 {
-        self.ready.saturating_add(self.in_flight).min(self.total)
-    }
-}
 
 /// Shows progress until it is finished.
 #[derive(Debug)]

@@ -113,7 +113,7 @@ impl<'a> Load<'a> {
         Ok(Some(if self.parts.model.is_complete() {
             End::Complete
         } else if self.command.has_succeeded()
-            && self.parts.pending.refused().is_empty()
+            && self.parts.pending.refused().next().is_none()
             && self.refusal.is_none()
         {
             End::Unneeded

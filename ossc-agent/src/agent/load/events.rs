@@ -12,9 +12,9 @@ use crate::agent::protection::ReaderProtection;
 use crate::agent::{Outcome, reexec};
 use ossc_config::OnChange;
 use ossc_fetch::Event;
+use ossc_fetch::LoadProgress;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
-use ossc_status::LoadProgress;
 use ossc_sys::signals::CaughtSignal;
 use ossc_telemetry::spans;
 

@@ -21,7 +21,7 @@ use ossc_base::{Object, error_chain, version_of};
 use ossc_config::Config;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_load::other_users::is_unfinished;
-use ossc_load::{Listing, Load};
+use ossc_load::{Listing, Load, LoadSpec};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
 use ossc_sys::{procfs, unix_socket};
@@ -72,7 +72,7 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
                 return Ok(());
             }
             if program.has_started() {
-                config.version = Some(version);
+                config.load.version = Some(version);
             }
         };
         finish(result, program.has_started())
@@ -197,8 +197,8 @@ impl DownloadObserver for Downloader<'_> {
     }
 
     /// The layout would wait for the lock of a load in another container, whose process it cannot see.
-    fn claim(&mut self, config: &Config, _: &mut Vec<Object>) -> Result<(), LoadError> {
-        let path = config.files.model_dir.clone();
+    fn claim(&mut self, spec: &LoadSpec, _: &mut Vec<Object>) -> Result<(), LoadError> {
+        let path = spec.files.model_dir.clone();
         if UsageLock::is_held(&path) { Err(Busy { path, pid: None }.into()) } else { Ok(()) }
     }
 

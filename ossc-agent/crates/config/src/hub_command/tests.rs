@@ -115,7 +115,7 @@ fn each_model_of_run_has_its_own_configuration() {
         for (index, folder) in ["models--a--b", "models--c--d"].into_iter().enumerate() {
             let config = resolve(from, line, index, "").unwrap();
             assert_eq!((config.model_count, config.sources.len()), (2, 1));
-            assert!(config.hub_cache.unwrap().folder.ends_with(folder));
+            assert!(config.load.hub_cache.unwrap().folder.ends_with(folder));
         }
         assert!(resolve(from, line, 2, "").unwrap_err().is_no_model());
     }

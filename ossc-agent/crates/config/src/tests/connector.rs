@@ -109,7 +109,11 @@ fn empty_connector_settings_are_unset() {
             (LogLevel::Info, EvictionLimits::default()),
             "{json}"
         );
-        assert_eq!((config.sources[0].region.clone(), config.fetch.nics), (None, Vec::new()), "{json}");
+        assert_eq!(
+            (config.load.sources[0].region.clone(), config.load.fetch.nics),
+            (None, Vec::new()),
+            "{json}"
+        );
     }
 }
 
@@ -135,7 +139,7 @@ fn ineffective_connector_settings_cause_warnings() {
 #[test]
 fn credentials_file_of_the_connector_variable_is_used() {
     let env = Environment::from(base_env()).with("OSS_AUTHORIZATION_FILE_PATH", "/run/secrets/oss");
-    match resolve(&Flags::default(), &env).unwrap().sources.remove(0).credentials {
+    match resolve(&Flags::default(), &env).unwrap().load.sources.remove(0).credentials {
         CredentialSource::File(path) => assert_eq!(path, Path::new("/run/secrets/oss")),
         other => panic!("{other:?}"),
     }
@@ -148,7 +152,7 @@ fn credentials_file_in_home_is_used() {
     std::fs::create_dir(path.parent().unwrap()).unwrap();
     std::fs::write(&path, "").unwrap();
     let env = Environment::from(base_env()).with("HOME", home.path().to_str().unwrap());
-    match resolve(&Flags::default(), &env).unwrap().sources.remove(0).credentials {
+    match resolve(&Flags::default(), &env).unwrap().load.sources.remove(0).credentials {
         CredentialSource::File(found) => assert_eq!(found, path),
         other => panic!("{other:?}"),
     }

@@ -28,7 +28,7 @@ fn the_placeholders_of_the_example_are_ignored() {
         assert!(config.url() == "hf://a/b/" && config.hub_cache.is_some(), "{config:?}");
     }
     assert!(resolved(EXAMPLE, false, "cat", "").unwrap_err().is_no_model());
-    let model_dir = |file: &str, from| resolved(file, false, "", from).unwrap().files.model_dir;
+    let model_dir = |file: &str, from| resolved(file, false, "", from).unwrap().load.files.model_dir;
     assert_eq!(model_dir(EXAMPLE, "oss://models/"), Path::new("/srv/model"));
     assert_eq!(model_dir(&EXAMPLE.replace("/srv/model", "/edited"), "hf://a/b"), Path::new("/edited"));
 }
@@ -38,7 +38,7 @@ fn run_retries_soon_for_a_hub_unless_a_setting_says_otherwise() {
     let retries = |subcommand, request_tries, retry_pause_sec| {
         let command = ["vllm", "serve", "a/b"].map(Into::into).into();
         let flags = Flags { subcommand, command, request_tries, retry_pause_sec, ..Flags::default() };
-        let fetch = resolve::resolve(&flags, &Environment::from([("HOME", "/home/u")])).unwrap().fetch;
+        let fetch = resolve::resolve(&flags, &Environment::from([("HOME", "/home/u")])).unwrap().load.fetch;
         (fetch.tries.get(), fetch.retry_pause.as_secs())
     };
     assert_eq!(retries(Subcommand::Service, None, None), (8, 30));

@@ -11,7 +11,7 @@ fn env(pairs: &[(&str, &str)]) -> Environment {
 }
 
 fn of(pairs: &[(&str, &str)]) -> ossc_origin::Config {
-    with_file("{}", Flags::default(), &env(pairs)).unwrap().sources.remove(0)
+    with_file("{}", Flags::default(), &env(pairs)).unwrap().load.sources.remove(0)
 }
 
 /// Name of the source's variant.
@@ -74,7 +74,7 @@ fn settings_of_one_store_do_not_reach_another() {
     assert_eq!(config.sources[0].endpoint, "https://storage.googleapis.com");
     let file = r#"{"ossPath": "oss://file/", "endpoint": "http://oss:1", "region": "cn-beijing", "credentialsFile": "/c"}"#;
     let off = [("AWS_EC2_METADATA_DISABLED", "true")];
-    let config = with_file(file, Flags::default(), &env(&off)).unwrap().sources.remove(0);
+    let config = with_file(file, Flags::default(), &env(&off)).unwrap().load.sources.remove(0);
     assert_eq!((config.bucket.as_str(), config.endpoint.as_str(), config.region), ("models", "", None));
     assert!(matches!(config.credentials, CredentialSource::Anonymous));
 }
@@ -182,7 +182,7 @@ fn old_and_new_names_of_a_setting_are_one() {
     let file = r#"{"ossPath": "oss://file/", "endpoint": "e"}"#;
     let bucket = |json, flags, pairs: &[(&str, &str)]| {
         let env = [("MODEL_DIR", "/m")].iter().chain(pairs).copied().collect();
-        with_file(json, flags, &env).unwrap().sources.remove(0).bucket
+        with_file(json, flags, &env).unwrap().load.sources.remove(0).bucket
     };
     assert_eq!(bucket(file, Flags::default(), &[]), "file");
     assert_eq!(bucket(file, Flags::default(), &[("OSS_PATH", "oss://old")]), "old");
@@ -205,7 +205,7 @@ fn the_endpoint_of_oss_in_a_file_is_for_no_other_store() {
     ] {
         let env = [("OSSC_FROM", from), ("HOME", "/home/u")].into();
         assert_eq!(
-            with_file(file, Flags::default(), &env).unwrap().sources.remove(0).endpoint,
+            with_file(file, Flags::default(), &env).unwrap().load.sources.remove(0).endpoint,
             endpoint,
             "{from}"
         );

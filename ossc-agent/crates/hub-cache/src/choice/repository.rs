@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::gguf::{self, without_part};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object};
-use ossc_config::Weights;
 use ossc_modeldir::split_folder;
 use ossc_origin::Client;
+use ossc_spec::Weights;
 
 /// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3 has 9 MB,
 /// and the `tokenizer.json` of Gemma 3 has 33 MB.

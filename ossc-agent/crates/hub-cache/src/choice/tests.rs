@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use super::repository::{MAX_DOCUMENT_BYTES, Reader};
 use super::*;
 use ossc_base::{ETag, Polynomial};
-use ossc_config::Weights;
+use ossc_spec::Weights;
 
 /// Every document of the repository has this text.
 impl Reader for &str {

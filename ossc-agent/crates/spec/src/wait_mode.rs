@@ -1,7 +1,8 @@
 //! Who waits for a load, and how.
 //!
-//! A load has one [`Waiter`]. `resolve` sets the one that needs no privileges, and `run` may choose another before the load begins. The
-//! crates below `run` read only its [`Policy`], so a further way to wait is one more row of [`Waiter::policy`].
+//! A load has one [`WaitMode`]. `config` sets the one that needs no privileges, and `run` may choose another before the
+//! load begins. The crates below `run` read only its [`Policy`], so a further way to wait is one more row of
+//! [`WaitMode::policy`].
 
 use std::time::Duration;
 
@@ -31,9 +32,10 @@ impl HubClient {
 }
 
 /// Who waits for a load, and how.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waiter {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WaitMode {
     /// The user of `download`, for its end.
+    #[default]
     User,
     /// Any program, in the kernel, behind an agent without a subcommand.
     Service,
@@ -49,7 +51,7 @@ pub enum Waiter {
     Launcher(HubClient),
 }
 
-/// What a [`Waiter`] means for a load.
+/// What a [`WaitMode`] means for a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
     /// The client of the program.
@@ -68,38 +70,46 @@ pub struct Policy {
     pub accepts_earlier_version: bool,
 }
 
-impl Waiter {
+impl WaitMode {
     /// The table of all ways to wait.
     #[must_use]
     pub fn policy(self) -> Policy {
-        let (client, holds_locks, is_sparse, delays_program) = match self {
-            Self::User | Self::Service | Self::Preload => (HubClient::None, false, false, false),
-            Self::Kernel(client) => (client, false, false, true),
-            Self::AgentLocks => (HubClient::Locking, true, true, true),
-            Self::DownloadLocks => (HubClient::Locking, true, true, false),
-            Self::Launcher(client) => (client, false, client != HubClient::None, true),
-        };
-        let listing_timeout = (delays_program && client != HubClient::None).then_some(LISTING_TIMEOUT);
-        Policy {
-            client,
-            holds_locks,
-            is_sparse,
-            listing_timeout,
-            awaits_other_download: self == Self::User,
-            has_running_program: !matches!(self, Self::User | Self::Launcher(_)),
-            accepts_earlier_version: client == HubClient::None && !matches!(self, Self::User | Self::Service),
+        match self {
+            Self::Kernel(client) => Policy {
+                client,
+                holds_locks: false,
+                is_sparse: false,
+                listing_timeout: (client != HubClient::None).then_some(LISTING_TIMEOUT),
+                awaits_other_download: false,
+                has_running_program: true,
+                accepts_earlier_version: client == HubClient::None,
+            },
+            Self::Preload => Self::Kernel(HubClient::None).policy(),
+            Self::Service => Policy { accepts_earlier_version: false, ..Self::Preload.policy() },
+            Self::User => {
+                Policy { awaits_other_download: true, has_running_program: false, ..Self::Service.policy() }
+            }
+            Self::AgentLocks => {
+                Policy { holds_locks: true, is_sparse: true, ..Self::Kernel(HubClient::Locking).policy() }
+            }
+            Self::DownloadLocks => Policy { listing_timeout: None, ..Self::AgentLocks.policy() },
+            Self::Launcher(client) => Policy {
+                is_sparse: client != HubClient::None,
+                has_running_program: false,
+                ..Self::Kernel(client).policy()
+            },
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{HubClient as C, Waiter as W, *};
+    use super::{HubClient as C, WaitMode as W, *};
 
     #[test]
-    fn each_waiter_has_its_policy() {
+    fn each_mode_has_its_policy() {
         // Client, locks, sparse files, limit of the listing in seconds, waits for another download, a program runs.
-        for (waiter, expected) in [
+        for (mode, expected) in [
             (W::User, (C::None, false, false, None, true, false)),
             (W::Service, (C::None, false, false, None, false, true)),
             (W::Kernel(C::None), (C::None, false, false, None, false, true)),
@@ -120,12 +130,12 @@ mod tests {
                 awaits_other_download,
                 has_running_program,
                 ..
-            } = waiter.policy();
+            } = mode.policy();
             let seconds = listing_timeout.map(|timeout| timeout.as_secs());
             assert_eq!(
                 (client, holds_locks, is_sparse, seconds, awaits_other_download, has_running_program),
                 expected,
-                "{waiter:?}"
+                "{mode:?}"
             );
         }
     }

@@ -1,0 +1,62 @@
+//! The progress of a load as its users see it.
+
+use crate::Fetcher;
+use crate::progress::{FileCounts, Progress};
+
+/// Progress of a load.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LoadProgress {
+    /// Bytes of the model that are ready.
+    pub ready: u64,
+    /// Bytes of the model.
+    pub total: u64,
+    /// Bytes received from the store in this run.
+    pub fetched: u64,
+    /// Bytes read from the copy on a disk.
+    pub copied: u64,
+    /// Bytes of blocks that are not ready yet. On a slow link, the first blocks take a minute.
+    pub in_flight: u64,
+    /// Files of the model.
+    pub files: FileCounts,
+    /// Readers held at this moment.
+    pub held: u64,
+}
+
+impl LoadProgress {
+    /// Bytes that arrived in this run, from any source.
+    #[must_use]
+    pub fn received(&self) -> u64 {
+        self.fetched.saturating_add(self.copied).saturating_add(self.in_flight)
+    }
+
+    /// Bytes of the model that this machine has.
+    #[must_use]
+    pub fn present(&self) -> u64 {
+        self.ready.saturating_add(self.in_flight).min(self.total)
+    }
+}
+
+impl Fetcher {
+    /// The progress of the load, in which readers are held if they wait for this fetcher.
+    #[must_use]
+    pub fn load_progress(&self) -> LoadProgress {
+        let Progress {
+            bytes_ready: ready,
+            bytes_total: total,
+            bytes_in_flight: in_flight,
+            counts,
+            waiting_readers,
+            ..
+        } = self.progress();
+        let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
+        LoadProgress {
+            ready,
+            total,
+            fetched,
+            copied,
+            in_flight,
+            files: self.file_counts(),
+            held: waiting_readers as u64,
+        }
+    }
+}

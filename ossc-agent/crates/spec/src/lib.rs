@@ -1,0 +1,15 @@
+//! Describes a load: its sources, its destination, and who waits for it.
+//!
+//! These are plain values without I/O. `config` makes them from flags, variables and a file, and `load` and `hub-cache`
+//! read them, so neither of these knows a command line.
+
+mod hub_cache;
+mod load_spec;
+mod wait_mode;
+mod weights;
+
+pub use self::hub_cache::{HubCache, is_commit};
+pub use self::load_spec::LoadSpec;
+pub use self::wait_mode::{HubClient, Policy, WaitMode};
+pub use self::weights::Weights;
+pub use ossc_origin::Hub;

@@ -1,0 +1,91 @@
+//! The settings of one load.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::hub_cache::HubCache;
+use crate::wait_mode::{HubClient, WaitMode};
+use crate::weights::Weights;
+
+/// All that a load is told. With only `sources` and `files` set, it describes a plain download into a directory.
+#[derive(Debug, Clone, Default)]
+pub struct LoadSpec {
+    /// Location and settings of each source of the model, by `SourceId`. There is at least one.
+    pub sources: Vec<ossc_origin::Config>,
+    /// Model directory as the settings name it, and block size. A load asks its destination for the directory.
+    pub files: ossc_modeldir::Config,
+    /// Where engines look for the model by its name, if the model directory is there.
+    pub hub_cache: Option<HubCache>,
+    /// The weights that the program reads from the cache of a hub, or from the copy of its URL; None = the choice of
+    /// files does not depend on a program.
+    pub weights: Option<Weights>,
+    /// Who waits for the load, and how.
+    pub wait_mode: WaitMode,
+    /// Threads, connections, source addresses.
+    pub fetch: ossc_fetch::Config,
+    /// Sharing blocks with other nodes; None = off.
+    pub peers: Option<ossc_peer::Config>,
+    /// Directory for what outlives a run besides the model: learned orders, sockets.
+    pub state_dir: PathBuf,
+    /// Start from the files on disk without requests to the store.
+    pub offline: bool,
+    /// The version that the program of `run` reads (`ossc_base::version_of`). The load lays out no other.
+    pub version: Option<String>,
+    /// The CSI driver has chosen the objects, so the load does not check that they are a whole model.
+    pub is_volume: bool,
+    /// Model directories in which the CSI driver has other versions from the same source.
+    pub other_copies: Vec<PathBuf>,
+    /// For a model directory: the model's folder in the cache of its hub's clients, whose equal files are copied.
+    pub cached_copy: Option<HubCache>,
+    /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are
+    /// renamed.
+    pub keep_edited: bool,
+    /// Replace a loaded model without evidence that the source has a whole one.
+    pub force_update: bool,
+    /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.
+    pub in_memory: bool,
+    /// Directory on a disk for a copy of a model in memory; None = no copy.
+    pub copy_dir: Option<PathBuf>,
+    /// How long the hub's client of a program waits while no byte arrives; None = its defaults. The reader timeout in
+    /// `fetch` can only shorten those, because it may be meant for the readers of a service.
+    pub client_timeout: Option<Duration>,
+    /// Before the load ends, wait until the disk has stored all complete files.
+    pub sync_at_exit: bool,
+    /// The user who has called sudo, and gets the files.
+    pub caller: Option<ossc_modeldir::Owner>,
+}
+
+impl LoadSpec {
+    /// URL of the first source, for the fields of logs and reports that have only one.
+    #[must_use]
+    pub fn url(&self) -> String {
+        self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
+    }
+
+    /// The client of a hub through which the program reads the model.
+    pub fn hub_client(&self) -> HubClient {
+        self.wait_mode.policy().client
+    }
+
+    /// URLs of all sources, with a blank between them, as in `OSSC_FROM`.
+    #[must_use]
+    pub fn urls(&self) -> String {
+        self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
+    }
+
+    /// The folder that gets the model: its folder in the cache of a hub, or the model directory.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        self.hub_cache.as_ref().map_or(&self.files.model_dir, |cache| &cache.folder)
+    }
+
+    /// The beginning that the keys of all objects have.
+    #[must_use]
+    pub fn key_prefix(&self) -> &str {
+        let all = self.sources.first().map_or("", |source| source.prefix.as_str());
+        let mut starts = (0..=all.len()).rev().filter_map(|length| all.get(..length));
+        starts
+            .find(|start| self.sources.iter().all(|source| source.prefix.starts_with(start)))
+            .unwrap_or_default()
+    }
+}
