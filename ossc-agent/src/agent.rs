@@ -189,10 +189,10 @@ fn load(
         rotation.reopen_on_hangup()?;
         download::catch_file_signals()?;
         let observers = ossc_origin::Observers { audit: rotation.audit(), spans: spans.clone() };
-        let parts = startup::prepare(config, destination, inherited, observers);
-        let parts = service::extend_start_timeout(parts).await?;
+        let prepare = startup::prepare(config, destination, inherited, observers);
+        let (load, parts) = service::extend_start_timeout(prepare).await?;
         *is_visible = true;
-        load::run(config, launcher, parts).await
+        load::run(config, launcher, load, parts).await
     });
     rotation.flush_audit();
     if let Some(spans) = &spans {

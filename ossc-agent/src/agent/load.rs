@@ -23,18 +23,15 @@ use super::header_prefetch::{HeaderPrefetch, opens_wait};
 use super::load_parts::LoadParts;
 use super::protection::ReaderProtection;
 use super::service::ServiceNotifier;
-use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
 use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
 use ossc_fetch::LoadProgress;
-use ossc_load::IdleTimeouts;
+use ossc_load::{IdleTimeouts, Load, LoadEvent};
 use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
-/// Interval of progress updates; a progress bar looks live at this rate.
-const TICK: Duration = Duration::from_millis(250);
 /// Interval of writes of the ready files. Until then, committed blocks are in the journals.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for blocks in flight: less than the 10 s that container runtimes give before SIGKILL.
@@ -76,13 +73,13 @@ enum Exit {
     Restart,
 }
 
-/// A load in progress.
-struct Load<'a> {
+/// The driver of a load in the agent.
+struct AgentLoop<'a> {
     config: &'a Config,
+    load: Load,
     parts: LoadParts,
     command: LoadCommand<'a>,
-    /// Requests of operators to end the load, and to evict files.
-    cancelled: UnboundedReceiver<()>,
+    /// Requests of operators to evict files.
     evictions: UnboundedReceiver<EvictRequest>,
     evictor: Evictor,
     headers: HeaderPrefetch,
@@ -94,7 +91,6 @@ struct Load<'a> {
     view: Arc<StatusCollector>,
     reporter: ProgressReporter,
     service: ServiceNotifier,
-    tick: Interval,
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
@@ -119,14 +115,19 @@ struct Load<'a> {
 }
 
 /// Runs the load until an event ends it, and shuts it down.
-pub(super) async fn run(config: &Config, launcher: Option<u32>, parts: LoadParts) -> Result<LoadEnd, Error> {
-    let (mut load, _server) = Load::start(config, launcher, parts);
+pub(super) async fn run(
+    config: &Config,
+    launcher: Option<u32>,
+    load: Load,
+    parts: LoadParts,
+) -> Result<LoadEnd, Error> {
+    let (mut agent, _server) = AgentLoop::start(config, launcher, load, parts);
     let exit = loop {
-        load.check_completion().await;
-        if let Some(exit) = load.advance() {
+        agent.check_completion().await;
+        if let Some(exit) = agent.advance() {
             break exit;
         }
-        if let Some(exit) = load.handle_next_event().await {
+        if let Some(exit) = agent.handle_next_event().await {
             break exit;
         }
     };
@@ -134,19 +135,19 @@ pub(super) async fn run(config: &Config, launcher: Option<u32>, parts: LoadParts
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
             // The kernel needs some time for this, and the shutdown as well.
-            load.parts.probes.detach();
-            let is_model_unneeded = load.is_model_unneeded && outcome != Outcome::Complete;
-            load.shut_down(false).await.0?;
+            agent.parts.probes.detach();
+            let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
+            agent.shut_down(false).await.0?;
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
-            load.shut_down(false).await.0?;
+            agent.shut_down(false).await.0?;
             Err(error)
         }
-        Exit::Fallback(cause) => Ok(load.fall_back_to_client(&cause).await),
+        Exit::Fallback(cause) => Ok(agent.fall_back_to_client(&cause).await),
         Exit::Restart => {
-            let command = load.command.pid();
-            load.stop_for_restart().await;
+            let command = agent.command.pid();
+            agent.stop_for_restart().await;
             Ok(LoadEnd::ObjectChanged { command })
         }
     }
@@ -169,55 +170,55 @@ async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Opt
     }
 }
 
-impl<'a> Load<'a> {
+impl<'a> AgentLoop<'a> {
     /// Starts everything that needs visible files. The load continues until the status server is dropped.
-    fn start(config: &'a Config, launcher: Option<u32>, mut parts: LoadParts) -> (Self, Option<Server>) {
-        let (cancel, cancelled) = unbounded_channel();
+    fn start(
+        config: &'a Config,
+        launcher: Option<u32>,
+        load: Load,
+        mut parts: LoadParts,
+    ) -> (Self, Option<Server>) {
         let (evict, evictions) = unbounded_channel();
-        let evictor = Evictor::start(config, &parts.model);
-        let commands = OperatorCommands { cancel, evict };
-        let (view, server) = super::status_server::serve(config, &mut parts, &evictor, commands);
+        let evictor = Evictor::start(config, &load.model);
+        let (view, server) = super::status_server::serve(config, &load, &mut parts, &evictor, evict);
         let headers = HeaderPrefetch::start(
-            &parts.model,
-            &parts.fetcher,
+            &load.model,
+            &load.fetcher,
             &parts.learner,
             opens_wait(parts.protection.as_ref()),
         );
-        parts.fetcher.start_background();
+        load.fetcher.start_background();
         tracing::info!(
             event = "files_visible",
-            files = parts.model.files().len(),
-            model_dir = %parts.placement.destination.model_dir().display(),
+            files = load.model.files().len(),
+            model_dir = %load.placement.destination.model_dir().display(),
             ms = millis(parts.started.elapsed()),
             "files visible"
         );
-        let (model, learner) = (&parts.model, &parts.learner);
+        let (model, learner) = (&load.model, &parts.learner);
         if config.observe {
             let protection = parts.protection.as_ref();
             parts.probes.watch(model, learner, protection.is_some() && !opens_wait(protection));
         } else {
             tracing::info!(event = "probes_disabled", "eBPF probes disabled by the configuration");
         }
-        let every = |period| {
-            let mut interval = interval(period);
-            interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            interval
-        };
-        let mut load = Self {
-            reporter: ProgressReporter::start(&progress(&parts)),
+        let mut persist = interval(PERSIST_EVERY);
+        persist.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let progress = progress(&load, &parts);
+        let mut agent = Self {
+            reporter: ProgressReporter::start(&progress),
             checkpointer: Checkpointer::new(Arc::clone(model)),
-            copy: DiskCopy::start(config, model, &parts.fetcher),
-            service: ServiceNotifier::ready(&progress(&parts)),
+            copy: DiskCopy::start(config, model, &load.fetcher),
+            service: ServiceNotifier::ready(&progress),
             warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
             command: LoadCommand::new(
                 config,
                 launcher,
-                parts.placement.holds_locks(),
-                progress(&parts).total.saturating_sub(parts.initial_bytes_ready),
+                load.placement.holds_locks(),
+                progress.total.saturating_sub(parts.initial_bytes_ready),
             ),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
-            tick: every(TICK),
-            persist: every(PERSIST_EVERY),
+            persist,
             complete_at: None,
             known_readers: Vec::new(),
             missing_shards: None,
@@ -230,17 +231,17 @@ impl<'a> Load<'a> {
             shutdown_mode: ShutdownMode::FailReaders,
             is_model_unneeded: true,
             config,
+            load,
             parts,
-            cancelled,
             evictions,
             evictor,
             headers,
             view,
         };
-        if load.is_complete() {
-            load.schedule_unstage();
+        if agent.is_complete() {
+            agent.schedule_unstage();
         }
-        (load, server)
+        (agent, server)
     }
 
     /// Does what is due before the next event. Returns why the load ends, if it does.
@@ -266,10 +267,8 @@ impl<'a> Load<'a> {
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
-                self.parts
-                    .pending
-                    .give_up_if_idle(&self.parts.fetcher, IdleTimeouts::for_client(self.config));
-                let error = self.parts.pending.completion_error()?;
+                self.load.pending.give_up_if_idle(&self.load.fetcher, IdleTimeouts::for_client(self.config));
+                let error = self.load.pending.completion_error()?;
                 return Some(if status.success() {
                     Exit::Failed(error.into())
                 } else {
@@ -289,7 +288,7 @@ impl<'a> Load<'a> {
         if self.is_finished() {
             return Some(self.missing_shards.take().map_or(Exit::Ended(Outcome::Complete), Exit::Failed));
         }
-        self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()))
+        self.load.pending.completion_error().map(|error| Exit::Failed(error.into()))
     }
 
     /// Drops the capabilities that only the set-up needs: the probes are attached, and the command was started. An agent
@@ -318,37 +317,39 @@ impl<'a> Load<'a> {
             caught = self.parts.signals.next() => return self.on_signal(caught),
             status = self.command.exited() => self.command.on_exit(status),
             () = self.parts.probes.attached() => {}
-            Some(event) = self.parts.events.recv() => self.on_fetch(event),
-            ready = self.headers.next() => self.headers.on_ready(&self.parts.model, &self.parts.fetcher, ready),
+            event = self.load.next_event() => match event {
+                LoadEvent::Fetch(event) => self.on_fetch(event),
+                LoadEvent::Tick => self.on_tick(),
+                LoadEvent::Cancelled => {
+                    tracing::info!(event = "load_cancelled", "load cancelled by an operator");
+                    // A cancellation has the outcome of Ctrl-C.
+                    return Some(Exit::Ended(self.stop_outcome(Signal::SIGINT)));
+                }
+            },
+            ready = self.headers.next() => self.headers.on_ready(&self.load.model, &self.load.fetcher, ready),
             () = keeper_ended(self.parts.protection.as_ref(), self.next_keeper_at) => self.replace_keeper(),
             () = wait_until(self.unstage_at) => self.unstage(),
             () = wait_until(restart_at) => return self.on_restart_due(),
-            Some(()) = self.cancelled.recv() => {
-                tracing::info!(event = "load_cancelled", "load cancelled by an operator");
-                // The same as Ctrl-C.
-                return Some(Exit::Ended(self.stop_outcome(Signal::SIGINT)));
-            }
             Some(evict) = self.evictions.recv() => {
                 self.evictor.request(evict);
                 self.evict_next();
             }
             done = self.evictor.job_result() => {
-                let kept = self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.parts.fetcher);
+                let kept = self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.load.fetcher);
                 self.place_files(kept.as_slice());
                 self.evict_next();
             }
-            _ = self.tick.tick() => self.on_tick(),
             _ = self.persist.tick() => self.on_persist(),
         }
         None
     }
 
     fn progress(&self) -> LoadProgress {
-        progress(&self.parts)
+        progress(&self.load, &self.parts)
     }
 }
 
-fn progress(parts: &LoadParts) -> LoadProgress {
+fn progress(load: &Load, parts: &LoadParts) -> LoadProgress {
     let held = parts.protection.as_ref().map_or(0, |protection| protection.gate().snapshot().held);
-    LoadProgress { held, ..parts.fetcher.load_progress() }
+    LoadProgress { held, ..load.progress() }
 }

@@ -1,36 +1,24 @@
-//! The parts of a running load. `startup` creates them, `load` uses them, and `status_server` shows their state.
+//! The parts that the agent adds to a running load.
+//!
+//! `startup` creates them, `load` uses them, and `status_server` shows their state.
 
 use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use tokio::sync::mpsc::UnboundedReceiver;
-
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
-use ossc_fetch::Fetcher;
-use ossc_load::shards::ShardCheck;
-use ossc_load::{PendingFiles, Placement};
-use ossc_modeldir::ModelFiles;
-use ossc_peer::Peers;
 use ossc_sys::signals::Signals;
 use ossc_telemetry::metrics;
 use ossc_telemetry::spans::TraceExporter;
 
-/// The parts of a load whose files are visible.
+/// The parts beside a load whose files are visible.
 pub(super) struct LoadParts {
-    pub(super) model: Arc<ModelFiles>,
-    pub(super) placement: Placement,
-    /// Files that the fetcher will report as complete or failed.
-    pub(super) pending: PendingFiles,
-    pub(super) shards: ShardCheck,
     /// The source of new files, until it is listed for the second time.
     pub(super) source: Option<ossc_origin::Client>,
-    pub(super) fetcher: Fetcher,
-    pub(super) peers: Option<Peers>,
     pub(super) learner: Arc<AccessLearner>,
     pub(super) probes: ProbeSession,
     /// `None` if every file was complete from the start.
@@ -39,7 +27,6 @@ pub(super) struct LoadParts {
     pub(super) downloaded: Vec<(String, u64, File)>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
-    pub(super) events: UnboundedReceiver<ossc_fetch::Event>,
     /// Received since before the first file was visible.
     pub(super) signals: Signals,
     /// Metrics of the requests to the object store.

@@ -30,7 +30,7 @@ pub(super) async fn prepare(
     destination: &Destination,
     inherited: Option<Inherited>,
     observers: ossc_origin::Observers,
-) -> Result<LoadParts, Error> {
+) -> Result<(Load, LoadParts), Error> {
     let started = Instant::now();
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
@@ -99,30 +99,23 @@ pub(super) async fn prepare(
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
         load.placement.show_gated()?;
         let downloaded = load.placement.open_other_files();
-        let Load { model, placement, fetcher, peers, pending, events, sender, shards } = load;
-        if let Some(peers) = &peers {
+        if let Some(peers) = &load.peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
         let visible_since = SystemTime::now();
-        let comparison = Comparison::start(&model, &fetcher, protection.as_ref(), sender)?;
-        model.create_link();
+        let comparison =
+            Comparison::start(&load.model, &load.fetcher, protection.as_ref(), load.event_sender.clone())?;
+        load.model.create_link();
         if let Some(spans) = &spans {
             spans.record_step("show", publish_started, []);
         }
-        Ok(LoadParts {
-            model,
-            placement,
-            pending,
-            shards,
+        let parts = LoadParts {
             source,
-            fetcher,
-            peers,
             learner,
             probes,
             protection,
             downloaded,
             comparison,
-            events,
             signals,
             requests,
             status_listener,
@@ -130,7 +123,8 @@ pub(super) async fn prepare(
             started,
             spans,
             visible_since,
-        })
+        };
+        Ok((load, parts))
     })
 }
 

@@ -10,6 +10,7 @@ use super::Error;
 use super::evictor::Evictor;
 use super::load_parts::LoadParts;
 use ossc_config::Config;
+use ossc_load::Load;
 use ossc_status::{
     EvictRequest, LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names,
 };
@@ -24,23 +25,15 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     Ok(Some(listener))
 }
 
-/// Channels for the commands of an operator to the loop of `load`.
-pub(super) struct OperatorCommands {
-    /// Ends the load.
-    pub(super) cancel: UnboundedSender<()>,
-    /// Evicts a file.
-    pub(super) evict: UnboundedSender<EvictRequest>,
-}
-
-/// Starts the server. The load continues if this fails.
+/// Starts the server. The load continues if this fails. `evict` gets the requests of operators to evict files.
 pub(super) fn serve(
     config: &Config,
-    load: &mut LoadParts,
+    load: &Load,
+    parts: &mut LoadParts,
     evictor: &Evictor,
-    commands: OperatorCommands,
+    evict: UnboundedSender<EvictRequest>,
 ) -> (Arc<StatusCollector>, Option<Server>) {
     let model_dir = load.model.model_dir();
-    let protection = load.protection.as_ref();
     let info = LoadInfo {
         source: config.urls(),
         model_dir: model_dir.display().to_string(),
@@ -50,21 +43,22 @@ pub(super) fn serve(
     let components = LoadComponents {
         model: Arc::clone(&load.model),
         fetcher: load.fetcher.clone(),
-        requests: load.requests.clone(),
-        prefetch_hits: load.learner.prefetch_metrics(),
+        requests: parts.requests.clone(),
+        prefetch_hits: parts.learner.prefetch_metrics(),
         evictions: evictor.metrics(),
-        positions: load.learner.positions(),
+        positions: parts.learner.positions(),
         peers: load.peers.clone(),
     };
     let hosts = config.status_hosts.iter().cloned().chain(own_host_names()).collect();
-    let collector = Arc::new(StatusCollector::new(info, components, load.initial_bytes_ready, load.started));
-    if let Some(protection) = protection {
+    let collector =
+        Arc::new(StatusCollector::new(info, components, parts.initial_bytes_ready, parts.started));
+    if let Some(protection) = &parts.protection {
         protection.show(&collector);
     }
     let state = ServerState {
         view: Arc::clone(&collector),
-        cancel: config.command.is_empty().then_some(commands.cancel),
-        evict: commands.evict,
+        cancel: config.command.is_empty().then(|| load.cancel_sender.clone()),
+        evict,
         hosts,
     };
     let failed = |error: &std::io::Error| {
@@ -74,6 +68,6 @@ pub(super) fn serve(
             "cannot start the status server; the load continues without it"
         );
     };
-    let server = Server::start(state, model_dir, load.status_listener.take());
+    let server = Server::start(state, model_dir, parts.status_listener.take());
     (collector, server.inspect_err(failed).ok())
 }

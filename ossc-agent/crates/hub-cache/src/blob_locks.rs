@@ -26,6 +26,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_MODE: u32 = 0o664;
 
 /// The locks of the blobs that are being fetched.
+#[derive(Debug)]
 pub struct BlobLocks {
     cache: HubCache,
     /// The commit that is loaded.
@@ -40,6 +41,7 @@ pub struct BlobLocks {
     last_wait: Option<Instant>,
 }
 
+#[derive(Debug)]
 struct Lock {
     _file: File,
     /// Name of the model's file, until the client has asked for it.
@@ -146,6 +148,7 @@ impl BlobLocks {
 }
 
 /// `.locks/models--ORG--NAME` of a cache.
+#[derive(Debug)]
 struct LockFolder {
     folder: Folder,
     /// Locked by the process that downloads the model.

@@ -38,6 +38,7 @@ const MAX_TEXT_BYTES: u64 = 4096;
 const MAX_DEPTH: usize = 64;
 
 /// A folder of the cache. It is found through its descriptor, wherever its name leads meanwhile.
+#[derive(Debug)]
 pub(super) struct Folder {
     file: File,
     /// See [`HubCache::has_user_umask`].

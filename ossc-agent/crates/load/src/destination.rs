@@ -1,7 +1,7 @@
 //! The place to which the files of a load go.
 //!
 //! It is resolved once, before the load. The types give the order of the steps: `Prepared::new` takes it and returns what
-//! `lay_out` takes, and a running load has a `Placement`, whose `finish` consumes it. Each step names every variant.
+//! `lay_out` takes, and `finish` consumes a running `Load`. Each step names every variant.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 

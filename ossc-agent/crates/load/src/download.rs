@@ -9,15 +9,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::{MissedTickBehavior, interval};
-
 use super::publisher::Publisher;
 use super::shards::ShardCheck;
 pub use super::target::Target;
 use super::update::{self, Loader};
 use super::{
-    Destination, End, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, Prepared, listing, other_users,
-    target,
+    Destination, End, FetchOptions, IdleTimeouts, Listing, Load, LoadEvent, PeerUse, Prepared, listing,
+    other_users, target,
 };
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis};
@@ -27,8 +25,6 @@ use ossc_modeldir::{Completeness, Condition, File, Gating, InspectedFile, Loaded
 use ossc_origin::{Client, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// Interval of progress updates; a progress bar looks live at this rate.
-const TICK: Duration = Duration::from_millis(250);
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a download begins again after the load of another node has replaced its files.
@@ -39,7 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A download that did not fail.
 #[derive(Debug, Default)]
 pub struct Download {
-    /// False if its observer has ended it.
+    /// False if it was cancelled, or its observer has ended it.
     pub is_complete: bool,
     /// The directory in which programs find the files.
     pub model_dir: PathBuf,
@@ -336,10 +332,10 @@ impl RunningDownload {
         demanded: &[String],
         spec: &LoadSpec,
     ) -> Result<Download> {
-        self.fetch_next(demanded);
+        self.load.prioritize(demanded);
         let mut publisher = Publisher::new(&self.load, spec);
         observer.started(&self.load, publisher.is_update);
-        on_progress(Some(&self.progress()));
+        on_progress(Some(&self.load.progress()));
         let result =
             self.fetch(&mut publisher, observer, on_progress, spec).await.map_err(|error| {
                 match self.load.model.is_overtaken() {
@@ -350,9 +346,7 @@ impl RunningDownload {
                 }
             });
         on_progress(None);
-        if let Some(peers) = &self.load.peers {
-            peers.drain();
-        }
+        self.load.drain_peers();
         self.load.fetcher.drain(DRAIN_TIMEOUT);
         // The last blocks may have completed a file. After an error, the next load publishes it.
         while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
@@ -361,14 +355,11 @@ impl RunningDownload {
                 .on_event(event)
                 .map(|file| publish(&mut publisher, &self.load, &file, observer));
         }
-        if let Some(peers) = &self.load.peers {
-            if matches!(result, Ok(true)) {
-                peers.serve_last_blocks().await;
-            }
-            peers.finish_uploads().await;
-            peers.shutdown();
+        if let (Ok(true), Some(peers)) = (&result, &self.load.peers) {
+            peers.serve_last_blocks().await;
         }
-        let mut progress = self.progress();
+        self.load.stop_peers().await;
+        let mut progress = self.load.progress();
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.model.cancel_sync();
         }
@@ -377,10 +368,12 @@ impl RunningDownload {
             Ok(false) => End::Stopped,
             Err(_) => End::Fallback,
         };
-        let Load { model, placement, shards, .. } = self.load;
-        let (model_dir, moves_files) =
-            (placement.destination.visible_dir(placement.hub.as_ref()), placement.destination.moves_files());
-        let finished = placement.finish(end, &[]);
+        let Load { model, placement, shards, .. } = &mut self.load;
+        let model = Arc::clone(model);
+        let shards = std::mem::take(shards);
+        let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
+        let moves_files = placement.destination.moves_files();
+        let finished = self.load.finish(end, &[]);
         let is_complete = result?;
         finished?;
         if is_complete {
@@ -413,8 +406,6 @@ impl RunningDownload {
             publish(publisher, &self.load, file, observer)?;
         }
         self.load.fetcher.start_background();
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
                 return Err(error);
@@ -422,42 +413,26 @@ impl RunningDownload {
             tokio::select! {
                 biased;
                 names = observer.next_demand() => match names {
-                    Some(names) => self.fetch_next(&names),
+                    Some(names) => self.load.prioritize(&names),
                     None => return Ok(false),
                 },
-                Some(event) = self.load.events.recv() => {
-                    if let Some(file) = self.load.pending.on_event(event) {
-                        publish(publisher, &self.load, &file, observer)?;
+                event = self.load.next_event() => match event {
+                    LoadEvent::Cancelled => return Ok(false),
+                    LoadEvent::Fetch(event) => {
+                        if let Some(file) = self.load.pending.on_event(event) {
+                            publish(publisher, &self.load, &file, observer)?;
+                        }
                     }
-                }
-                _ = tick.tick() => {
-                    self.load.pending.check(&self.load.fetcher, self.timeouts)?;
-                    on_progress(Some(&self.progress()).filter(|progress| !progress.files.is_load_complete()));
-                }
+                    LoadEvent::Tick => {
+                        self.load.pending.check(&self.load.fetcher, self.timeouts)?;
+                        on_progress(Some(&self.load.progress()).filter(|it| !it.files.is_load_complete()));
+                    }
+                },
             }
         }
         for file in publisher.finish(&self.load, spec, &self.client).await? {
             observer.completed(file.object());
         }
         Ok(true)
-    }
-
-    /// Fetches these files before all others, in this order.
-    fn fetch_next(&mut self, names: &[String]) {
-        let identical = |name: &String| {
-            let duplicate =
-                self.load.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
-            self.load.model.files().iter().find(|file| file.object().etag == duplicate.etag)
-        };
-        // Each call puts its file in front of all others.
-        for file in
-            names.iter().rev().filter_map(|name| self.load.model.find(name).or_else(|| identical(name)))
-        {
-            self.load.fetcher.plan_first(file.id());
-        }
-    }
-
-    fn progress(&self) -> LoadProgress {
-        self.load.fetcher.load_progress()
     }
 }

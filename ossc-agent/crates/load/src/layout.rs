@@ -4,26 +4,28 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::error::Result;
 use crate::listing::locations;
 use crate::shards::ShardCheck;
-use crate::{Destination, Error, Listing, PendingFiles, Placement, Prepared, peer_bridge, update};
+use crate::{Destination, Error, Listing, Load, PendingFiles, Placement, Prepared, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
-use ossc_fetch::{Event, Fetcher};
+use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, StartOptions};
 use ossc_origin::{AuditLog, Client};
-use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
+/// Interval of progress updates; a progress bar looks live at this rate.
+const TICK: Duration = Duration::from_millis(250);
 
 /// The event loop of a command that has no readers.
 pub fn runtime() -> Result<Runtime> {
@@ -104,6 +106,7 @@ pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send
 }
 
 /// Files that are laid out. The new ones are hidden.
+#[derive(Debug)]
 pub struct Layout {
     /// The files.
     pub model: Arc<ModelFiles>,
@@ -187,9 +190,15 @@ impl Layout {
         for (seen, advice) in crate::bottlenecks::find(spec, model.model_dir(), &missing, false) {
             tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
         }
-        let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
-        let fetcher =
-            Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;
+        let pending = PendingFiles::of(&model);
+        let (event_sender, events) = unbounded_channel();
+        let fetcher = Fetcher::start(
+            &options.settings,
+            Arc::clone(&model),
+            client,
+            peers.clone(),
+            event_sender.clone(),
+        )?;
         if let Some(peers) = &peers {
             peers.set_block_provider(Arc::new(peer_bridge::PeerFetchBridge {
                 model: Arc::clone(&model),
@@ -201,23 +210,23 @@ impl Layout {
         }
         let policy = spec.wait_mode.policy();
         let placement = Placement { destination, model: Arc::clone(&model), hub, policy, locks: None };
-        Ok(Load { model, placement, fetcher, peers, pending, events, sender, shards })
+        let (cancel_sender, cancellations) = unbounded_channel();
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Ok(Load {
+            model,
+            placement,
+            fetcher,
+            peers,
+            pending,
+            shards,
+            event_sender,
+            cancel_sender,
+            events,
+            cancellations,
+            tick,
+        })
     }
-}
-
-/// A load whose fetch threads run.
-#[expect(missing_docs, reason = "the types explain the fields")]
-pub struct Load {
-    pub model: Arc<ModelFiles>,
-    pub placement: Placement,
-    pub fetcher: Fetcher,
-    pub peers: Option<Peers>,
-    /// The files that `events` will report as complete or failed.
-    pub pending: PendingFiles,
-    pub events: UnboundedReceiver<Event>,
-    pub sender: UnboundedSender<Event>,
-    /// To be run when every file is complete.
-    pub shards: ShardCheck,
 }
 
 /// Number of complete files that were compared with no checksum of their source.

@@ -1,14 +1,18 @@
 //! The steps of every load: connect, list, lay out, fetch and verify.
 //!
-//! A load is told a [`LoadSpec`] and its [`Destination`], and knows no command line, signals, environment or terminal.
-//! `agent` puts a gate in front of its files and shows them at once.
-//! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`], and end with [`Placement::finish`].
+//! A [`LoadSpec`] goes in. [`lay_out`] and [`Layout::start`] make a [`Load`] of it, the handle that has progress,
+//! priorities, cancellation and the end. [`download::download`] does all steps, and shows each file when it is
+//! verified. The agent puts a gate in front of the files, and shows them at once.
+//!
+//! This crate knows no command line, signals, environment or terminal. Its caller provides a tokio runtime, and catches
+//! SIGIO and SIGXFSZ, which operations on files may cause. A load raises the soft limit of open descriptors.
 
 pub mod bottlenecks;
 mod destination;
 pub mod download;
 mod end;
 mod error;
+mod handle;
 mod layout;
 pub mod listing;
 pub mod other_users;
@@ -26,9 +30,8 @@ pub mod update;
 pub use self::destination::{Destination, release_abandoned};
 pub use self::end::End;
 pub use self::error::Error;
-pub use self::layout::{
-    FetchOptions, Layout, Load, PeerUse, count_unverified, lay_out, runtime, unverified_note,
-};
+pub use self::handle::{Load, LoadEvent};
+pub use self::layout::{FetchOptions, Layout, PeerUse, count_unverified, lay_out, runtime, unverified_note};
 pub use self::listing::{Listing, connect};
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;

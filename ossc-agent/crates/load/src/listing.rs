@@ -27,6 +27,7 @@ use ossc_sys::file::FileSystem;
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
+#[derive(Debug)]
 pub struct Listing {
     /// Objects to load.
     pub objects: Vec<Object>,

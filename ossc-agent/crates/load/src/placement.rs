@@ -1,6 +1,4 @@
 //! Puts the files of a running load into their destination, and ends the load.
-//!
-//! An agent and a download both end by [`Placement::finish`].
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -16,6 +14,7 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_spec::Policy;
 
 /// The destination of a load whose files are laid out.
+#[derive(Debug)]
 pub struct Placement {
     /// Where programs find the files.
     pub destination: Destination,
@@ -93,9 +92,8 @@ impl Placement {
         }
     }
 
-    /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` have read its files. The locks of
-    /// a hub's client are released last.
-    pub fn finish(self, end: End, readers: &[u32]) -> Result<()> {
+    /// Does with the files what this end asks for. The locks of a hub's client are released last.
+    pub(super) fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         let (Self { destination, model, .. }, (version, rest)) = (&self, end.steps(self.policy.client));
         let saved = model.persist();
         match version {

@@ -8,6 +8,7 @@ use crate::listing::Listing;
 use ossc_modeldir::Condition;
 
 /// A destination whose model directory has the files of earlier loads that a listing needs.
+#[derive(Debug)]
 pub struct Prepared<'a> {
     pub(super) destination: &'a Destination,
     /// Whether anything was written.

@@ -12,6 +12,7 @@ use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
 /// The complete files that wait for their names.
+#[derive(Debug)]
 pub(super) struct Publisher {
     /// Files that become visible before all others, and are not yet.
     first: Vec<Arc<File>>,

@@ -4,17 +4,16 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use super::Load;
+use super::AgentLoop;
 use crate::agent::Outcome;
 use crate::agent::copy::DiskCopy;
-use crate::agent::load_parts::LoadParts;
 use ossc_base::{ByteSize, millis};
 use ossc_load::{count_unverified, unverified_note, update};
 
-impl Load<'_> {
+impl AgentLoop<'_> {
     /// Whether every file was complete once. Some may be evicted since.
     pub(super) fn is_complete(&self) -> bool {
-        self.parts.pending.count() == 0
+        self.load.pending.count() == 0
     }
 
     /// Whether the agent ends when the load is complete.
@@ -33,8 +32,7 @@ impl Load<'_> {
 
     /// Whether readers need the agent for files that are evicted, or that are incomplete and can be loaded.
     pub(super) fn is_awaited(&self) -> bool {
-        let LoadParts { model, pending, .. } = &self.parts;
-        !model.is_complete() && pending.completion_error().is_none()
+        !self.load.model.is_complete() && self.load.pending.completion_error().is_none()
     }
 
     pub(super) fn is_copied(&self) -> bool {
@@ -56,15 +54,15 @@ impl Load<'_> {
     /// Lists the source for the second time, if this load is a complete update.
     pub(super) async fn check_source(&mut self) {
         if let Some(client) = self.parts.source.take() {
-            self.refusal = update::check_shown(self.config, &client, &self.parts.model).await.err();
+            self.refusal = update::check_shown(self.config, &client, &self.load.model).await.err();
         }
     }
 
     /// Makes the version of a complete load final, unless the disk has yet to store an update.
     pub(super) fn confirm_if_stored(&mut self) {
-        if self.is_complete() && !self.is_confirmed && !self.parts.model.awaits_sync() {
+        if self.is_complete() && !self.is_confirmed && !self.load.model.awaits_sync() {
             self.is_confirmed = true;
-            self.parts.placement.confirm();
+            self.load.placement.confirm();
         }
     }
 
@@ -78,17 +76,17 @@ impl Load<'_> {
             return;
         }
         // `verify` reads the ready files. The next checkpoint repeats a write that fails, and reports it.
-        self.parts.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
+        self.load.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
         self.complete_at = Some(Instant::now());
         self.confirm_if_stored();
-        self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
+        self.missing_shards = self.load.shards.run(Some(&self.load.model)).err().map(Into::into);
         if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
             tracing::warn!(event = "shards_missing", "{error}");
         }
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();
-        let unverified = count_unverified(&self.parts.model);
+        let unverified = count_unverified(&self.load.model);
         tracing::info!(
             event = "load_completed",
             files = progress.files.total,
@@ -103,7 +101,7 @@ impl Load<'_> {
             spans.record_step("complete", self.parts.visible_since, []);
         }
         self.end_spans(&progress);
-        if let Some(peers) = &self.parts.peers {
+        if let Some(peers) = &self.load.peers {
             peers.log_stats();
         }
         // Saved now, in case this process is killed later.

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{DRAIN_TIMEOUT, Load, LoadEnd, ShutdownMode};
+use super::{AgentLoop, DRAIN_TIMEOUT, LoadEnd, ShutdownMode};
 use crate::agent::command::LoadCommand;
-use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{Error, StartMode};
 use ossc_base::error_chain;
@@ -20,20 +19,18 @@ use ossc_sys::signals::Signals;
 /// in all, and in these, the keeper must have ended as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<'a> Load<'a> {
+impl<'a> AgentLoop<'a> {
     /// Saves the progress and changes nothing else, as if this process had died: the keeper holds the readers.
     pub(super) async fn stop_for_restart(mut self) {
         self.end_spans(&self.progress());
         self.evictor.finish().await;
         self.reporter.finish();
-        if let Some(peers) = &self.parts.peers {
-            peers.drain();
-        }
-        self.parts.model.cancel_sync();
+        self.load.drain_peers();
+        self.load.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
         report_order(self.save_access_order()).await;
-        if let Some(peers) = &self.parts.peers {
+        if let Some(peers) = &self.load.peers {
             peers.shutdown();
         }
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
@@ -50,9 +47,8 @@ impl<'a> Load<'a> {
         let stopped = self.stop_parts(has_fallback).await;
         let (order, readers) = (self.save_access_order(), self.parts.learner.positions().readers());
         let incomplete = self.progress().files.incomplete();
-        let model_dir = self.parts.placement.destination.model_dir().display().to_string();
-        let result =
-            stopped.and_then(|end| Ok(end.map_or(Ok(()), |end| self.parts.placement.finish(end, &readers))?));
+        let model_dir = self.load.placement.destination.model_dir().display().to_string();
+        let result = stopped.and_then(|end| Ok(end.map_or(Ok(()), |end| self.load.finish(end, &readers))?));
         report_order(order).await;
         if incomplete > 0 {
             tracing::info!(
@@ -70,7 +66,7 @@ impl<'a> Load<'a> {
     /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
     /// keeper that outlives the agent: the last holder fails its readers in either mode.
     async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
-        let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
+        let is_incomplete = self.load.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
         if !is_handed_over {
@@ -82,16 +78,14 @@ impl<'a> Load<'a> {
             protection.gate().keep_on_failure();
         }
         if !self.config.sync_at_exit {
-            self.parts.model.cancel_sync();
+            self.load.model.cancel_sync();
         }
         self.end_spans(&self.progress());
         drop(self.copy.take());
         self.evictor.finish().await;
         self.reporter.finish();
-        if let Some(peers) = &self.parts.peers {
-            peers.drain();
-        }
-        let fetcher = self.parts.fetcher.clone();
+        self.load.drain_peers();
+        let fetcher = self.load.fetcher.clone();
         // The caller of a program waits for its status.
         let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
         let timeout = if is_urgent { LAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
@@ -110,10 +104,10 @@ impl<'a> Load<'a> {
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
         self.finish_peers().await;
-        Ok(Some(if self.parts.model.is_complete() {
+        Ok(Some(if self.load.model.is_complete() {
             End::Complete
         } else if self.command.has_succeeded()
-            && self.parts.pending.refused().next().is_none()
+            && self.load.pending.refused().next().is_none()
             && self.refusal.is_none()
         {
             End::Unneeded
@@ -145,20 +139,23 @@ impl<'a> Load<'a> {
 
     /// Tells the destination of new readers, because a kill leaves no time for that.
     pub(super) fn record_readers(&mut self) {
-        let LoadParts { model, placement, learner, .. } = &self.parts;
-        let readers = learner.positions().readers();
+        let readers = self.parts.learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
-            placement.destination.add_readers(model, &readers);
+            self.load.placement.destination.add_readers(&self.load.model, &readers);
             self.known_readers = readers;
         }
     }
 
     /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
     fn is_unread_update(&self) -> bool {
-        let LoadParts { model, placement, learner, protection, .. } = &self.parts;
-        model.has_previous_version()
-            && protection.iter().all(|protection| protection.gate().snapshot().held == 0)
-            && placement.destination.living_reader(&learner.positions().readers()).is_none()
+        self.load.model.has_previous_version()
+            && self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0)
+            && self
+                .load
+                .placement
+                .destination
+                .living_reader(&self.parts.learner.positions().readers())
+                .is_none()
     }
 
     /// Hands the readers over to the keeper. Returns false if the agent has become the last holder while it drained.
@@ -174,7 +171,7 @@ impl<'a> Load<'a> {
         let is_later = shutdown == Shutdown::Container;
         let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
         if let Some(protection) = self.parts.protection.take() {
-            protection.hand_over_readers(&self.parts.model, deadline);
+            protection.hand_over_readers(&self.load.model, deadline);
         }
         true
     }
@@ -189,8 +186,10 @@ impl<'a> Load<'a> {
 
     /// See [`ReaderProtection::is_last_holder`].
     pub(super) fn is_last_holder(&mut self, shutdown: Shutdown) -> bool {
-        let LoadParts { protection, model, .. } = &mut self.parts;
-        protection.as_mut().is_some_and(|protection| protection.is_last_holder(model, shutdown))
+        self.parts
+            .protection
+            .as_mut()
+            .is_some_and(|protection| protection.is_last_holder(&self.load.model, shutdown))
     }
 
     /// Returns whether the agent is the last holder.
@@ -204,7 +203,7 @@ impl<'a> Load<'a> {
 
     /// Hides incomplete files, then fails their readers, those that wait and all later ones.
     fn fail_readers(&self) {
-        if let Err(error) = self.parts.model.hide_incomplete() {
+        if let Err(error) = self.load.model.hide_incomplete() {
             tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; trying again");
         }
         if let Some(protection) = &self.parts.protection {
@@ -215,7 +214,7 @@ impl<'a> Load<'a> {
     /// Ends gate and keeper. Files that became complete since `fail_readers` become visible again. If incomplete files
     /// cannot be hidden, the keeper keeps failing their readers.
     fn release_readers(&self, protection: Option<ReaderProtection>) -> Result<(), Error> {
-        let model = &self.parts.model;
+        let model = &self.load.model;
         // Some were evicted since.
         model.hide_incomplete()?;
         let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
@@ -231,16 +230,13 @@ impl<'a> Load<'a> {
     }
 
     async fn finish_peers(&mut self) {
-        if let Some(peers) = &self.parts.peers {
-            peers.finish_uploads().await;
-            peers.shutdown();
-        }
+        self.load.stop_peers().await;
         self.checkpointer.wait().await;
     }
 
     /// Unsaved progress is fetched again, so readers need not fail.
     fn save_progress(&self) {
-        if let Err(error) = self.parts.model.persist() {
+        if let Err(error) = self.load.model.persist() {
             tracing::warn!(
                 event = "progress_save_failed",
                 %error,

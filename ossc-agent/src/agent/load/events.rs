@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use tokio::task::JoinHandle;
 
-use super::{Exit, Load, ShutdownMode};
+use super::{AgentLoop, Exit, ShutdownMode};
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{Outcome, reexec};
@@ -14,6 +14,7 @@ use ossc_config::OnChange;
 use ossc_fetch::Event;
 use ossc_fetch::LoadProgress;
 use ossc_keeper::Shutdown;
+use ossc_load::Load;
 use ossc_modeldir::File;
 use ossc_sys::signals::CaughtSignal;
 use ossc_telemetry::spans;
@@ -21,7 +22,7 @@ use ossc_telemetry::spans;
 /// Pause between two attempts to start a keeper.
 const KEEPER_RETRY: Duration = Duration::from_millis(500);
 
-impl Load<'_> {
+impl AgentLoop<'_> {
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Exit> {
         match self.command.on_signal(caught) {
             None => {
@@ -73,27 +74,27 @@ impl Load<'_> {
 
     pub(super) fn on_fetch(&mut self, event: Event) {
         if let Event::Failed(id, failure) = &event {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.model.file(*id)) {
+            if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(*id)) {
                 protection.gate().fail(&**file, failure.errno());
             }
             if failure.is_changed() && self.config.on_change == OnChange::Restart {
                 tracing::warn!(
                     event = "object_changed",
-                    file = self.parts.model.file(*id).map(|file| file.name()),
+                    file = self.load.model.file(*id).map(|file| file.name()),
                     "file changed in the source; the agent restarts and loads the new version"
                 );
                 return self.restart_soon();
             }
         }
-        let pending = self.parts.pending.count();
-        let completed = self.parts.pending.on_event(event);
-        self.view.set_refused_files(self.parts.pending.refused());
+        let pending = self.load.pending.count();
+        let completed = self.load.pending.on_event(event);
+        self.view.set_refused_files(self.load.pending.refused());
         let Some(file) = completed else { return };
         self.evictor.on_file_complete(file.id());
         if let Some(protection) = &self.parts.protection {
             protection.release(&file);
         }
-        if self.parts.pending.count() == pending {
+        if self.load.pending.count() == pending {
             // It was evicted, and is complete again.
             return self.place_files(&[file]);
         }
@@ -101,14 +102,14 @@ impl Load<'_> {
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
-            self.place_files(Arc::clone(&self.parts.model).files());
+            self.place_files(Arc::clone(&self.load.model).files());
         }
     }
 
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
     fn check_comparison(&mut self) {
         for (id, error) in self.parts.comparison.take_failed() {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.model.file(id)) {
+            if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(id)) {
                 protection.gate().fail(&**file, Errno::EIO);
             }
             if let Some(error) = error {
@@ -131,12 +132,13 @@ impl Load<'_> {
     /// Ends the trace span of the load, which is complete or stopped.
     pub(super) fn end_spans(&self, progress: &LoadProgress) {
         let Some(spans) = &self.parts.spans else { return };
-        spans.end_load(progress.files.total, self.parts.pending.count(), progress.fetched);
+        spans.end_load(progress.files.total, self.load.pending.count(), progress.fetched);
     }
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
     pub(super) fn evict_next(&mut self) {
-        let LoadParts { model, placement, fetcher, learner, protection, .. } = &mut self.parts;
+        let Load { model, placement, fetcher, .. } = &self.load;
+        let LoadParts { learner, protection, .. } = &mut self.parts;
         self.evictor.start_next(fetcher, |file| {
             if protection.is_none() {
                 let started = ReaderProtection::start(self.config, model, fetcher, learner, None)?;
@@ -150,8 +152,12 @@ impl Load<'_> {
 
     /// Starts a new keeper. After a failure, the loop calls this again at `next_keeper_at`.
     pub(super) fn replace_keeper(&mut self) {
-        let LoadParts { protection, model, .. } = &mut self.parts;
-        if protection.as_mut().is_some_and(|protection| !protection.replace_keeper(model)) {
+        if self
+            .parts
+            .protection
+            .as_mut()
+            .is_some_and(|protection| !protection.replace_keeper(&self.load.model))
+        {
             self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
         }
         self.fail_readers_before_command_ends();

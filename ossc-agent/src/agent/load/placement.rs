@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Load;
+use super::AgentLoop;
 use ossc_base::error_chain;
 use ossc_load::{Error, IdleTimeouts, Placement};
 use ossc_modeldir::File;
@@ -12,7 +12,7 @@ use ossc_modeldir::File;
 /// the link, and not have opened the file yet.
 const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 
-impl Load<'_> {
+impl AgentLoop<'_> {
     /// Gives files their places.
     pub(super) fn place_files(&mut self, files: &[Arc<File>]) {
         self.move_files(files, Placement::place);
@@ -23,34 +23,35 @@ impl Load<'_> {
 
     pub(super) fn schedule_unstage(&mut self) {
         self.unstage_at =
-            self.parts.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
+            self.load.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
     }
 
     /// Removes the names in the model directory of the files that have their places.
     pub(super) fn unstage(&mut self) {
         self.unstage_at = None;
-        self.move_files(self.parts.model.files(), Placement::unstage);
+        self.move_files(self.load.model.files(), Placement::unstage);
     }
 
     /// Does a step for those files that are complete and not being evicted.
     fn move_files(&self, files: &[Arc<File>], step: impl Fn(&Placement, &File) -> Result<(), Error>) {
         for file in files.iter().filter(|file| file.is_complete() && !self.evictor.is_evicting(file.id())) {
-            warn_if_failed(file, step(&self.parts.placement, file));
+            warn_if_failed(file, step(&self.load.placement, file));
         }
     }
 
     /// Gives a complete file to a client that waits at its lock.
     pub(super) fn unlock(&mut self, file: &File) {
-        warn_if_failed(file, self.parts.placement.unlock(file));
+        warn_if_failed(file, self.load.placement.unlock(file));
     }
 
     /// Fetches first what such a client waits for. Returns why the client should fetch the rest itself.
     pub(super) fn serve_client(&mut self) -> Option<Error> {
-        let parts = Some(&mut self.parts).filter(|parts| parts.placement.holds_locks())?;
-        for file in parts.placement.new_demands().iter().rev().filter_map(|name| parts.model.find(name)) {
-            parts.fetcher.plan_first(file.id());
+        if !self.load.placement.holds_locks() {
+            return None;
         }
-        parts.pending.check(&parts.fetcher, IdleTimeouts::for_client(self.config)).err()
+        let names = self.load.placement.new_demands();
+        self.load.prioritize(&names);
+        self.load.pending.check(&self.load.fetcher, IdleTimeouts::for_client(self.config)).err()
     }
 }
 

@@ -208,6 +208,9 @@ impl DownloadObserver for Downloader<'_> {
         } else if let Err(error) = self.serve(load) {
             self.obstacle = Some(format!("the folder takes no socket or symbolic link: {error}"));
         }
+        if self.obstacle.is_some() {
+            load.cancel();
+        }
     }
 
     fn completed(&mut self, object: &Object) {
@@ -216,7 +219,7 @@ impl DownloadObserver for Downloader<'_> {
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            if self.obstacle.is_some() || !self.program.is_alive() {
+            if !self.program.is_alive() {
                 return None;
             }
             let plan_header = async {

@@ -1,0 +1,111 @@
+//! The handle of a running load: its progress, priorities, cancellation and end.
+//!
+//! A driver calls [`Load::next_event`] in a loop, beside its own sources of events, and then [`Load::finish`].
+//! `download` is the driver that needs no privileges. The agent is the other one, and adds the gate and the probes.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::time::Interval;
+
+use crate::end::End;
+use crate::error::Result;
+use crate::pending_files::PendingFiles;
+use crate::placement::Placement;
+use crate::shards::ShardCheck;
+use ossc_fetch::{Event, Fetcher, LoadProgress};
+use ossc_modeldir::ModelFiles;
+use ossc_peer::Peers;
+
+/// A load whose files are laid out, and whose fetch threads run.
+#[derive(Debug)]
+pub struct Load {
+    /// The files.
+    pub model: Arc<ModelFiles>,
+    /// Puts them into their destination.
+    pub placement: Placement,
+    /// Fetches their bytes.
+    pub fetcher: Fetcher,
+    /// The exchange of blocks with other nodes; None = off.
+    pub peers: Option<Peers>,
+    /// The files that are still to be reported as complete or failed.
+    pub pending: PendingFiles,
+    /// To be run when every file is complete.
+    pub shards: ShardCheck,
+    /// Causes a [`LoadEvent::Fetch`], for a file that the driver completes by itself.
+    pub event_sender: UnboundedSender<Event>,
+    /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
+    pub cancel_sender: UnboundedSender<()>,
+    pub(super) events: UnboundedReceiver<Event>,
+    pub(super) cancellations: UnboundedReceiver<()>,
+    pub(super) tick: Interval,
+}
+
+/// What a driver has to handle next.
+#[derive(Debug)]
+pub enum LoadEvent {
+    /// The load is cancelled, so the driver ends it.
+    Cancelled,
+    /// A file is complete, refused or has failed. The driver passes this to [`PendingFiles::on_event`].
+    Fetch(Event),
+    /// It is time to show the progress.
+    Tick,
+}
+
+impl Load {
+    /// Waits for the next event. Cancel safe.
+    pub async fn next_event(&mut self) -> LoadEvent {
+        tokio::select! {
+            biased;
+            _ = self.cancellations.recv() => LoadEvent::Cancelled,
+            Some(event) = self.events.recv() => LoadEvent::Fetch(event),
+            _ = self.tick.tick() => LoadEvent::Tick,
+        }
+    }
+
+    /// The progress at this moment.
+    #[must_use]
+    pub fn progress(&self) -> LoadProgress {
+        self.fetcher.load_progress()
+    }
+
+    /// Fetches the files of these names before all others, in this order. Ignores unknown names.
+    pub fn prioritize(&self, names: &[String]) {
+        let identical = |name: &String| {
+            let duplicate =
+                self.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
+            self.model.files().iter().find(|file| file.object().etag == duplicate.etag)
+        };
+        // Each call puts its file in front of all others.
+        for file in names.iter().rev().filter_map(|name| self.model.find(name).or_else(|| identical(name))) {
+            self.fetcher.plan_first(file.id());
+        }
+    }
+
+    /// Makes [`LoadEvent::Cancelled`] the next event. What is fetched stays for the next load.
+    pub fn cancel(&self) {
+        self.cancel_sender.send(()).ok();
+    }
+
+    /// Leaves the blocks that this node owns to its peers, which it still serves.
+    pub fn drain_peers(&self) {
+        self.peers.iter().for_each(Peers::drain);
+    }
+
+    /// Ends the exchange with peers, after the uploads that have begun.
+    pub async fn stop_peers(&self) {
+        if let Some(peers) = &self.peers {
+            peers.finish_uploads().await;
+            peers.shutdown();
+        }
+    }
+
+    /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` are the processes
+    /// that have read its files.
+    ///
+    /// # Errors
+    /// If the progress cannot be saved, or a hub's client cannot get the incomplete files.
+    pub fn finish(self, end: End, readers: &[u32]) -> Result<()> {
+        self.placement.finish(end, readers)
+    }
+}
