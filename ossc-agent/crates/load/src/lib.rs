@@ -37,3 +37,6 @@ pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
 pub use self::prepared::Prepared;
 pub use ossc_spec::LoadSpec;
+
+#[cfg(test)]
+mod tests;
