@@ -74,7 +74,7 @@ impl Exit {
     pub(super) const NOT_EXECUTABLE: Self = Self(126);
 
     /// Whether the store has refused a request, cannot be reached, or has no whole model.
-    pub(super) fn is_of_source(status: u8) -> bool {
+    pub(super) fn is_source_error(status: u8) -> bool {
         matches!(status, 3 | 6 | 10)
     }
 

@@ -95,7 +95,7 @@ impl Run {
             }
             Err(error) => {
                 print_message(format_args!("starting the program without ossc: {}", error_chain(&error)));
-                return report(&launch::execute(&flags.command), false);
+                return report(&launch::execute(&flags.command, Vec::new()), false);
             }
         };
         if role.is_some() {
@@ -116,7 +116,7 @@ impl Run {
                 agent_options,
                 ld_preload: self.ld_preload,
                 log: log.clone(),
-                is_of_source: Exit::is_of_source,
+                is_source_error: Exit::is_source_error,
             }
         };
         let (mut launch, mut has_started) = (new_launch(config, model_index), false);
@@ -146,10 +146,7 @@ impl Run {
                     new_launch(config, model_index).provide()
                 };
                 let advice = sudo::advice(&launch.config);
-                launch
-                    .choose_version()
-                    .and_then(|()| (1..launch.config.model_count).try_for_each(provide))
-                    .and_then(|()| launch.start(privileges, advice))
+                launch.start(privileges, advice, provide)
             }
         };
         match result {

@@ -14,7 +14,7 @@ use super::abandoned_load::withdraw_abandoned_load;
 use super::other_load::{Provided, download_or_join};
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
-use super::strategy::{Facts, Privileges, Strategy};
+use super::strategy::{Facts, Privileges, Strategy, Unprivileged};
 use super::{cache_entries, downloader, preload, sudo, url_version};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, ListenFds, Outcome, RUN_VARIABLES, StartMode};
@@ -32,6 +32,7 @@ use ossc_sys::start_state;
 const FIRST_ONLY: &str = "only the first model can be loaded by an agent";
 
 /// A program that has not been started yet.
+#[derive(Debug)]
 pub(crate) struct Launch {
     pub(crate) config: Config,
     /// Index of its model among those that the command names.
@@ -41,44 +42,70 @@ pub(crate) struct Launch {
     pub(crate) ld_preload: LdPreload,
     pub(crate) log: Option<Arc<LogFile>>,
     /// Whether an agent's exit status says that no load can get the model from its source.
-    pub(crate) is_of_source: fn(u8) -> bool,
+    pub(crate) is_source_error: fn(u8) -> bool,
+}
+
+/// What is left to do when a strategy has been carried out.
+#[derive(Debug)]
+enum Next {
+    /// This process becomes the program, which finds its model and gets these further variables.
+    Execute(Variables),
+    /// This process becomes the program as it was typed, without a load.
+    ExecuteAlone,
+    /// The program has ended, or must not start.
+    Exit(Outcome),
 }
 
 impl Launch {
-    /// Runs the program on its model. Does not return if this process becomes the program. `advice` says why readers cannot wait
-    /// in the kernel, or what would hold them there.
-    pub(crate) fn start(&mut self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
-        let strategy = Facts::of(&self.config, privileges).choose();
-        // Beside the downloader for the library, this process may still have to download first.
-        if let Strategy::Load(waiter) | Strategy::Sudo(waiter) = strategy
-            && waiter != WaitMode::Preload
-        {
-            self.config.load.wait_mode = waiter;
-        }
-        let unprivileged = match strategy {
-            Strategy::Load(WaitMode::Kernel(_) | WaitMode::AgentLocks) => return self.with_agent(),
-            Strategy::Sudo(_) => return self.with_sudo(),
-            _ => self.without_agent(strategy, advice),
+    /// Runs the program on its model. Does not return if this process becomes the program. `provide_model` is called
+    /// with the index of each further model. `advice` says why readers cannot wait in the kernel, or what would hold them
+    /// there.
+    pub(crate) fn start(
+        &mut self,
+        privileges: Privileges,
+        advice: &str,
+        provide_model: impl Fn(usize) -> Result<(), Error>,
+    ) -> Result<Outcome, Error> {
+        let next = if let Some(cache) = &self.config.url_cache {
+            // Executes `run` again with the version of the URL in the command.
+            let Err(error) = url_version::choose_and_execute(&self.config, cache);
+            if self.config.offline || matches!(error, Error::Interrupted(_)) {
+                return Err(error);
+            }
+            self.fall_back(error)
+        } else {
+            (1..self.config.model_count).try_for_each(provide_model)?;
+            self.carry_out(privileges, advice)
         };
-        unprivileged?.map_or_else(|| Err(execute(&self.config.command)), Ok)
+        let command = &self.config.command;
+        let (words, variables) = match next? {
+            Next::Execute(variables) => (command, variables),
+            Next::ExecuteAlone => (self.config.command_with_url.as_ref().unwrap_or(command), Vec::new()),
+            Next::Exit(outcome) => return Ok(outcome),
+        };
+        Err(execute(words, variables))
     }
 
-    /// Executes `run` again with the version of the URL in the command, if that is still to be chosen.
-    pub(crate) fn choose_version(&self) -> Result<(), Error> {
-        let Some(cache) = &self.config.url_cache else { return Ok(()) };
-        let Err(error) = url_version::choose_and_execute(&self.config, cache);
-        if self.config.offline || matches!(error, Error::Interrupted(_)) {
-            Err(error)
-        } else {
-            self.fall_back(error)
+    /// Chooses the strategy for the first model, and carries it out. Called again without privileges if an agent fails.
+    fn carry_out(&mut self, privileges: Privileges, advice: &str) -> Result<Next, Error> {
+        let facts = Facts::of(&self.config);
+        self.config.load.wait_mode = facts.behind_agent();
+        match facts.choose(privileges) {
+            Strategy::Agent => self.with_agent(),
+            Strategy::Sudo => self.with_sudo(),
+            Strategy::NoAgent(way) => {
+                // A downloader has its own mode, and this process may still have to download first.
+                self.config.load.wait_mode = WaitMode::Launcher(self.config.hub_client());
+                self.without_agent(way, advice)
+            }
         }
     }
 
     /// Provides a model besides the first one, which alone may get an agent.
     pub(crate) fn provide(&self) -> Result<(), Error> {
-        let strategy = Facts::of(&self.config, Privileges::None).choose();
-        if !matches!(strategy, Strategy::Load(WaitMode::Launcher(_))) {
-            return self.without_agent(strategy, FIRST_ONLY).map(drop);
+        let way = Facts::of(&self.config).without_agent();
+        if way != Unprivileged::Download {
+            return self.without_agent(way, FIRST_ONLY).map(drop);
         }
         // In a child, because a process can install the signal handlers of a load only once.
         let (name, role) = Role::Downloader(std::process::id(), self.model).variable();
@@ -90,11 +117,11 @@ impl Launch {
 
     /// The work of the downloader for the process `program`.
     pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
-        if self.config.hub_client() != HubClient::Locking {
-            let strategy = Strategy::Load(self.config.wait_mode);
-            return Ok(self.without_agent(strategy, FIRST_ONLY)?.unwrap_or(Outcome::Complete));
+        if self.config.hub_client() == HubClient::Locking {
+            downloader::download(self.config, program);
+        } else if let Next::Exit(outcome) = self.without_agent(Unprivileged::Download, FIRST_ONLY)? {
+            return Ok(outcome);
         }
-        downloader::download(self.config, program);
         Ok(Outcome::Complete)
     }
 
@@ -113,7 +140,7 @@ impl Launch {
     /// The work of the agent that sudo has started for the process `launcher`.
     pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
         let config = &mut self.config;
-        config.load.wait_mode = Facts::of(config, Privileges::Own).behind_agent();
+        config.load.wait_mode = Facts::of(config).behind_agent();
         config.load.caller = Environment::from_process().sudo_caller();
         config.load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
         if !config.is_takeover_deadline_given {
@@ -125,7 +152,7 @@ impl Launch {
     }
 
     /// Returns when the program may start, or with the signal that keeps it from starting.
-    fn without_agent(&self, strategy: Strategy, advice: &str) -> Result<Option<Outcome>, Error> {
+    fn without_agent(&self, way: Unprivileged, advice: &str) -> Result<Next, Error> {
         let config = &self.config;
         if config.in_memory {
             tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
@@ -134,54 +161,54 @@ impl Launch {
             tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
         }
         if let Some(obstacle) = withdraw_abandoned_load(config)? {
-            return self.do_without(obstacle).map(|()| None);
+            return Ok(do_without(obstacle));
         }
-        // The program inherits the descriptor.
-        let join = || std::mem::forget(join_load(&config.files.model_dir));
-        let library = match strategy {
-            Strategy::Offline => {
+        match way {
+            Unprivileged::Offline => {
                 Destination::of(config).check_offline(config)?;
                 StartMode::Present.announce("offline; starting the program on the local files");
-                join();
-                return Ok(None);
             }
-            Strategy::Join => {
-                StartMode::announce_other_load(&config.url());
-                join();
-                return Ok(None);
+            Unprivileged::Join => StartMode::announce_other_load(&config.url()),
+            Unprivileged::Locks => {}
+            Unprivileged::Preload => {
+                let library = self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"));
+                return self.wait_for_files(library);
             }
-            Strategy::Load(WaitMode::DownloadLocks) => {
-                // First, because the downloader of this `run` does not count as another load.
-                join();
-                return downloader::start(self.model).or_else(|error| self.fall_back(error)).map(|()| None);
-            }
-            Strategy::Load(WaitMode::Preload) => {
-                self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
-            }
-            Strategy::Load(_) | Strategy::Sudo(_) => Err(advice.to_owned()),
-        };
+            Unprivileged::Download => return self.wait_for_files(Err(advice.to_owned())),
+        }
+        // The program inherits the descriptor. It comes before the downloader, which does not count as another load.
+        std::mem::forget(join_load(&config.files.model_dir));
+        if way == Unprivileged::Locks
+            && let Err(error) = downloader::start(self.model)
+        {
+            return self.fall_back(error);
+        }
+        Ok(Next::Execute(Vec::new()))
+    }
+
+    /// Waits until the preloaded library can serve the program, or else until the model is downloaded.
+    fn wait_for_files(&self, library: Result<Variables, String>) -> Result<Next, Error> {
         Terminal::set_shared(false);
-        match download_or_join(config, library) {
-            Ok(Provided::Files(variables)) if variables.is_empty() => Ok(None),
-            Ok(Provided::Files(variables)) => Err(execute_with(&config.command, variables)),
+        match download_or_join(&self.config, library) {
+            Ok(Provided::Files(variables)) => Ok(Next::Execute(variables)),
             Ok(Provided::Interrupted(signal)) => {
-                Ok(Some(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))))
+                Ok(Next::Exit(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))))
             }
-            Ok(Provided::Failed(status)) => self.without_source(status).map(Some),
-            Err(error) => self.fall_back(error).map(|()| None),
+            Ok(Provided::Failed(status)) => Ok(self.without_source(status)),
+            Err(error) => self.fall_back(error),
         }
     }
 
     /// Another process of `run` has reported why it cannot get the model, and has ended with this status.
-    fn without_source(&self, status: u8) -> Result<Outcome, Error> {
-        if !self.is_load_optional() {
-            return Ok(Outcome::CommandExited(exit_status(status)));
+    fn without_source(&self, status: u8) -> Next {
+        if self.is_load_optional() {
+            do_without("the agent cannot get the model")
+        } else {
+            Next::Exit(Outcome::CommandExited(exit_status(status)))
         }
-        self.do_without("the agent cannot get the model")?;
-        Err(execute(&self.config.command))
     }
 
-    fn with_agent(&mut self) -> Result<Outcome, Error> {
+    fn with_agent(&mut self) -> Result<Next, Error> {
         let mut has_started = false;
         match agent::run(&self.config, None, ListenFds::none(), self.log.clone(), &mut has_started) {
             Err(error) if has_started => Err(error),
@@ -192,22 +219,24 @@ impl Launch {
                     | LoadError::ListingTimeout { .. }
                     | LoadError::IncompleteUpdate { .. },
                 ),
-            ) => self.fall_back(error).and_then(|()| Err(execute(&self.config.command))),
+            ) => self.fall_back(error),
             Err(error) => {
-                self.start(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
+                self.carry_out(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
             }
-            outcome => outcome,
+            Ok(outcome) => Ok(Next::Exit(outcome)),
         }
     }
 
-    fn with_sudo(&mut self) -> Result<Outcome, Error> {
+    fn with_sudo(&mut self) -> Result<Next, Error> {
         match sudo::ElevatedAgent::start() {
-            Ok(agent) => agent.run(&self.config).map(Outcome::CommandExited),
-            Err(sudo::Failure::Exited(status)) if (self.is_of_source)(status) => self.without_source(status),
-            Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
-                self.start(Privileges::None, "another process is loading this model")
+            Ok(agent) => agent.run(&self.config).map(Outcome::CommandExited).map(Next::Exit),
+            Err(sudo::Failure::Exited(status)) if (self.is_source_error)(status) => {
+                Ok(self.without_source(status))
             }
-            Err(failure) => self.start(Privileges::None, &error_chain(&failure)),
+            Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
+                self.carry_out(Privileges::None, "another process is loading this model")
+            }
+            Err(failure) => self.carry_out(Privileges::None, &error_chain(&failure)),
         }
     }
 
@@ -216,26 +245,19 @@ impl Launch {
     }
 
     /// Succeeds if the program can do without the load that has failed.
-    fn fall_back(&self, error: Error) -> Result<(), Error> {
-        if !self.is_load_optional() {
-            return Err(error);
-        }
-        self.do_without(cache_entries::explain(&error))
-    }
-
-    /// Says why there is no load. A program that names a URL starts here, unchanged.
-    fn do_without(&self, reason: impl Display) -> Result<(), Error> {
-        StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
-        self.config.command_with_url.as_ref().map_or(Ok(()), |typed| Err(execute(typed)))
+    fn fall_back(&self, error: Error) -> Result<Next, Error> {
+        if self.is_load_optional() { Ok(do_without(cache_entries::explain(&error))) } else { Err(error) }
     }
 }
 
-/// Replaces this process by the program. Returns only if that fails.
-pub(crate) fn execute(words: &[OsString]) -> Error {
-    execute_with(words, Vec::new())
+/// Says why the program starts without a load.
+fn do_without(reason: impl Display) -> Next {
+    StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+    Next::ExecuteAlone
 }
 
-fn execute_with(words: &[OsString], variables: Variables) -> Error {
+/// Replaces this process by the program, which also gets these variables. Returns only if that fails.
+pub(crate) fn execute(words: &[OsString], variables: Variables) -> Error {
     let program = words.first().cloned().unwrap_or_default();
     let mut command = Command::new(&program);
     command.args(words.iter().skip(1)).envs(variables);

@@ -6,13 +6,26 @@ use ossc_load::other_users::is_loaded_by_other_user;
 /// What the launcher does before it starts the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Strategy {
-    /// It loads the model, or starts a downloader for that. If the preloaded library cannot serve, it downloads first.
-    Load(WaitMode),
+    /// It becomes an agent, and the parent of the program.
+    Agent,
     /// It starts an agent through sudo.
-    Sudo(WaitMode),
-    /// Nothing, because another user is loading the files.
+    Sudo,
+    /// It needs no privileges, and becomes the program.
+    NoAgent(Unprivileged),
+}
+
+/// How a program gets its model without an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unprivileged {
+    /// A downloader holds the locks at which the hub's client waits.
+    Locks,
+    /// A downloader answers the preloaded library. If the library cannot serve, the launcher downloads first.
+    Preload,
+    /// The launcher downloads first.
+    Download,
+    /// Another user is loading the files, and the launcher does nothing.
     Join,
-    /// It checks the local files, and sends no request.
+    /// The launcher checks the local files, and sends no request.
     Offline,
 }
 
@@ -35,10 +48,9 @@ enum Demand {
     Gate,
 }
 
-/// All that the choice depends on.
+/// All that the choice depends on, besides the privileges.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
-    privileges: Privileges,
     client: HubClient,
     demand: Demand,
     is_offline: bool,
@@ -65,9 +77,8 @@ impl Demand {
 }
 
 impl Facts {
-    pub(super) fn of(config: &Config, privileges: Privileges) -> Self {
+    pub(super) fn of(config: &Config) -> Self {
         Self {
-            privileges,
             client: config.hub_client(),
             demand: Demand::of(config),
             is_offline: config.offline,
@@ -84,61 +95,77 @@ impl Facts {
     }
 
     /// The strategy that starts the program soonest on whole files.
-    pub(super) fn choose(self) -> Strategy {
-        match self {
-            // Also with privileges: a path that the client returns is a whole file then, whichever process ends first.
-            Self {
-                client: HubClient::Locking,
-                demand: Demand::Download,
-                is_offline: false,
-                is_loaded_by_other_user: false,
-                ..
-            } => Strategy::Load(WaitMode::DownloadLocks),
-            Self { privileges: Privileges::Own, .. } => Strategy::Load(self.behind_agent()),
-            Self { privileges: Privileges::Sudo, .. } => Strategy::Sudo(self.behind_agent()),
-            Self { is_offline: true, .. } => Strategy::Offline,
-            Self { client, is_loaded_by_other_user: true, .. } if client.is_online() => Strategy::Join,
-            Self { client: HubClient::Locking, .. } => Strategy::Load(WaitMode::DownloadLocks),
-            Self { client: HubClient::None, is_loaded_by_other_user: false, .. } => {
-                Strategy::Load(WaitMode::Preload)
+    pub(super) fn choose(self, privileges: Privileges) -> Strategy {
+        match (privileges, self.without_agent(), self.demand) {
+            // Locks also serve with privileges: a path that the client returns is a whole file then, whichever process
+            // ends first.
+            (Privileges::None, way, _) | (_, way @ Unprivileged::Locks, Demand::Download) => {
+                Strategy::NoAgent(way)
             }
-            Self { client, .. } => Strategy::Load(WaitMode::Launcher(client)),
+            (Privileges::Own, ..) => Strategy::Agent,
+            (Privileges::Sudo, ..) => Strategy::Sudo,
+        }
+    }
+
+    /// The best way that needs no privileges.
+    pub(super) fn without_agent(self) -> Unprivileged {
+        match (self.client, self.is_loaded_by_other_user) {
+            _ if self.is_offline => Unprivileged::Offline,
+            (HubClient::Online | HubClient::Locking, true) => Unprivileged::Join,
+            (HubClient::Locking, false) => Unprivileged::Locks,
+            (HubClient::None, false) => Unprivileged::Preload,
+            _ => Unprivileged::Download,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand as D, HubClient as C, Privileges as P, Strategy::*, WaitMode::*, *};
+    use super::{Demand as D, HubClient as C, Privileges as P, Strategy::*, Unprivileged::*, *};
 
     #[test]
     fn the_strategy_follows_from_the_facts() {
         // Privileges, client, demand, offline, another user's load.
         for (privileges, client, demand, is_offline, is_loaded_by_other_user, expected) in [
-            (P::Own, C::None, D::Download, false, false, Load(Kernel(C::None))),
-            (P::Own, C::Offline, D::Download, false, false, Load(Kernel(C::Offline))),
-            (P::Own, C::Online, D::Agent, false, false, Load(Kernel(C::Online))),
-            (P::Own, C::Locking, D::Download, false, false, Load(DownloadLocks)),
-            (P::Own, C::Locking, D::Download, true, true, Load(AgentLocks)),
-            (P::Own, C::Locking, D::Agent, false, false, Load(AgentLocks)),
-            (P::Own, C::Locking, D::Gate, false, false, Load(Kernel(C::Locking))),
-            (P::Sudo, C::None, D::Download, false, false, Sudo(Kernel(C::None))),
-            (P::Sudo, C::Locking, D::Download, false, false, Load(DownloadLocks)),
-            (P::Sudo, C::Locking, D::Download, false, true, Sudo(AgentLocks)),
-            (P::Sudo, C::Locking, D::Gate, false, false, Sudo(Kernel(C::Locking))),
-            (P::None, C::Locking, D::Gate, false, false, Load(DownloadLocks)),
-            (P::None, C::Locking, D::Download, false, true, Join),
-            (P::None, C::Locking, D::Download, true, true, Offline),
-            (P::None, C::Online, D::Download, false, false, Load(Launcher(C::Online))),
-            (P::None, C::Online, D::Download, false, true, Join),
-            (P::None, C::None, D::Agent, false, false, Load(Preload)),
-            (P::None, C::None, D::Download, false, true, Load(Launcher(C::None))),
+            (P::Own, C::None, D::Download, false, false, Agent),
+            (P::Own, C::Offline, D::Download, false, false, Agent),
+            (P::Own, C::Online, D::Agent, false, false, Agent),
+            (P::Own, C::Locking, D::Download, false, false, NoAgent(Locks)),
+            (P::Own, C::Locking, D::Download, true, true, Agent),
+            (P::Own, C::Locking, D::Agent, false, false, Agent),
+            (P::Own, C::Locking, D::Gate, false, false, Agent),
+            (P::Sudo, C::None, D::Download, false, false, Sudo),
+            (P::Sudo, C::Locking, D::Download, false, false, NoAgent(Locks)),
+            (P::Sudo, C::Locking, D::Download, false, true, Sudo),
+            (P::Sudo, C::Locking, D::Gate, false, false, Sudo),
+            (P::None, C::Locking, D::Gate, false, false, NoAgent(Locks)),
+            (P::None, C::Locking, D::Download, false, true, NoAgent(Join)),
+            (P::None, C::Locking, D::Download, true, true, NoAgent(Offline)),
+            (P::None, C::Online, D::Download, false, false, NoAgent(Download)),
+            (P::None, C::Online, D::Download, false, true, NoAgent(Join)),
+            (P::None, C::None, D::Agent, false, false, NoAgent(Preload)),
+            (P::None, C::None, D::Download, false, true, NoAgent(Download)),
             // The other load may be a download, whose files are not there yet.
-            (P::None, C::Offline, D::Download, false, true, Load(Launcher(C::Offline))),
-            (P::None, C::None, D::Download, true, false, Offline),
+            (P::None, C::Offline, D::Download, false, true, NoAgent(Download)),
+            (P::None, C::None, D::Download, true, false, NoAgent(Offline)),
         ] {
-            let facts = Facts { privileges, client, demand, is_offline, is_loaded_by_other_user };
-            assert_eq!(facts.choose(), expected, "{facts:?}");
+            let facts = Facts { client, demand, is_offline, is_loaded_by_other_user };
+            assert_eq!(facts.choose(privileges), expected, "{privileges:?}, {facts:?}");
+        }
+    }
+
+    #[test]
+    fn an_agent_holds_the_locks_of_a_client_unless_files_become_incomplete_again() {
+        for (client, demand, expected) in [
+            (C::None, D::Download, WaitMode::Kernel(C::None)),
+            (C::Offline, D::Download, WaitMode::Kernel(C::Offline)),
+            (C::Online, D::Agent, WaitMode::Kernel(C::Online)),
+            (C::Locking, D::Download, WaitMode::AgentLocks),
+            (C::Locking, D::Agent, WaitMode::AgentLocks),
+            (C::Locking, D::Gate, WaitMode::Kernel(C::Locking)),
+        ] {
+            let facts = Facts { client, demand, is_offline: false, is_loaded_by_other_user: false };
+            assert_eq!(facts.behind_agent(), expected, "{facts:?}");
         }
     }
 }
