@@ -80,7 +80,7 @@ pub fn run(
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
-    if let Some(argument) = &config.named_by {
+    if let Some(argument) = &config.run.named_by {
         let (from, model_dir) = (config.url(), config.files.model_dir.display());
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }

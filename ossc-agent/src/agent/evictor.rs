@@ -72,7 +72,7 @@ pub(super) struct Evictor {
 impl Evictor {
     /// Starts to watch when files are opened, if there is an idle timeout or a memory budget.
     pub(super) fn start(config: &Config, model: &Arc<ModelFiles>) -> Self {
-        let limits = config.eviction;
+        let limits = config.agent.eviction;
         let open_watch = if limits.is_limited() { watch_opens(model) } else { None };
         let file_use = FileUse { last_used: Instant::now(), is_evicted: false };
         Self {

@@ -64,8 +64,8 @@ impl AccessLearner {
         }
         let plan = load_learned_plan(&plan_store, &model, &command, &layouts);
         Self {
-            is_recording: config.observe,
-            target_filter: TargetFilter::new(&config.targets, config.observes_all_processes()),
+            is_recording: config.agent.observe,
+            target_filter: TargetFilter::new(&config.agent.targets, config.observes_all_processes()),
             recorder: AccessRecorder::new(&layouts, ossc_sys::process::monotonic_ns()),
             readahead: Mutex::new(Readahead::new(layouts, &plan)),
             positions: Arc::default(),
@@ -257,7 +257,7 @@ fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> 
 
 /// The name under which the order is stored: that of the PROGRAM, of the first observed process, or [`ALL_READERS`].
 fn command_key(config: &Config) -> String {
-    let words = match config.targets.pids.first() {
+    let words = match config.agent.targets.pids.first() {
         _ if !config.command.is_empty() => config.command.clone(),
         Some(pid) => command_line(*pid),
         None => Vec::new(),

@@ -44,7 +44,7 @@ pub(super) async fn find_objects(
             Ok(listing) => return Ok(listing),
             Err(Error::Load(LoadError::Origin(error))) if error.is_retryable() => error,
             Err(Error::Load(error @ LoadError::IncompleteUpdate { .. }))
-                if !config.exit_when_complete || !config.command.is_empty() =>
+                if !config.agent.exit_when_complete || !config.command.is_empty() =>
             {
                 return Ok(update::keep_loaded_version(config, destination, error)?);
             }

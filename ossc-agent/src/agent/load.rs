@@ -196,7 +196,7 @@ impl<'a> AgentLoop<'a> {
             "files visible"
         );
         let (model, learner) = (&load.model, &parts.learner);
-        if config.observe {
+        if config.agent.observe {
             let protection = parts.protection.as_ref();
             parts.probes.watch(model, learner, protection.is_some() && !opens_wait(protection));
         } else {
@@ -247,7 +247,7 @@ impl<'a> AgentLoop<'a> {
     /// Does what is due before the next event. Returns why the load ends, if it does.
     fn advance(&mut self) -> Option<Exit> {
         if self.refusal.is_some() {
-            let restarts = self.config.on_change == OnChange::Restart && self.may_restart();
+            let restarts = self.config.agent.on_change == OnChange::Restart && self.may_restart();
             return Some(if restarts { Exit::Restart } else { Exit::Ended(Outcome::Stopped) });
         }
         let watch = |parent: u32| {
@@ -298,7 +298,7 @@ impl<'a> AgentLoop<'a> {
         if may_restart || !std::mem::take(&mut self.has_setup_capabilities) {
             return;
         }
-        if self.config.on_change == OnChange::Fail {
+        if self.config.agent.on_change == OnChange::Fail {
             privileges::retain_capabilities(privileges::AGENT);
             tracing::debug!(event = "capabilities_dropped", "unneeded capabilities dropped");
         }

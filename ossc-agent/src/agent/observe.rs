@@ -44,13 +44,13 @@ struct Observed {
 /// Loads and attaches the probes on another thread, because the kernel takes some hundred milliseconds, and much longer
 /// on a busy machine. Called before the files are laid out, while no fetch needs the processors.
 pub(super) fn start(config: &Config) -> ProbeSession {
-    if !config.observe {
+    if !config.agent.observe {
         return ProbeSession::new(None);
     }
     let targets = if config.observes_all_processes() {
         ossc_bpf::Targets::AllProcesses
     } else {
-        let Targets { pids, cgroups } = config.targets.clone();
+        let Targets { pids, cgroups } = config.agent.targets.clone();
         ossc_bpf::Targets::Selected { pids, cgroups }
     };
     // Not a thread of the runtime: those lack the required capabilities.

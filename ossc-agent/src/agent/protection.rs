@@ -305,7 +305,7 @@ fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
     if let Some(path) = &config.log.path {
         arguments.extend(["--log-path".into(), absolute(path).into()]);
     }
-    let (model_dir, deadline) = (model_dir.to_owned(), config.takeover_deadline);
+    let (model_dir, deadline) = (model_dir.to_owned(), config.agent.takeover_deadline);
     ossc_keeper::Settings { model_dir, deadline, arguments }
 }
 
@@ -332,7 +332,7 @@ fn watch_keeper(keeper: &Keeper) -> Result<watch::Receiver<()>, Error> {
 /// Whether a test disabled the gate, to check that readers see holes without it.
 #[cfg(debug_assertions)]
 pub(super) fn is_gate_disabled(config: &Config) -> bool {
-    config.is_gate_disabled
+    config.agent.is_gate_disabled
 }
 
 /// Never in a release build.

@@ -42,7 +42,7 @@ const LISTEN_VARIABLES: [&str; 4] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES
 /// Executes the program again, with the secrets that were wiped from the environment. Returns only if that fails.
 pub(super) fn execute(config: &Config, command: Option<u32>) -> Error {
     let command = command.unwrap_or(0).to_string();
-    let secrets = config.secret_variables.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let secrets = config.agent.secret_variables.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let set = secrets.chain([(REEXEC_VARIABLE, command.as_str())]);
     let source = ossc_sys::process::reexec(set, &LISTEN_VARIABLES);
     ossc_sys::Error::context("restart the agent")(source).into()

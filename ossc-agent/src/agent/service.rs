@@ -182,7 +182,7 @@ fn file_name(inode: Inode) -> String {
 /// Whether a service manager or a supervisor runs this agent. Then it waits for a network that comes late. A load that
 /// somebody waits for ends with an error instead.
 pub(super) fn is_service(config: &Config) -> bool {
-    let is_awaited = config.exit_when_complete || !config.command.is_empty();
+    let is_awaited = config.agent.exit_when_complete || !config.command.is_empty();
     !is_awaited && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
 }
 

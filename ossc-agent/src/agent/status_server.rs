@@ -37,8 +37,8 @@ pub(super) fn serve(
     let info = LoadInfo {
         source: config.urls(),
         model_dir: model_dir.display().to_string(),
-        expire: config.eviction.idle_timeout,
-        budget: config.eviction.memory_budget,
+        expire: config.agent.eviction.idle_timeout,
+        budget: config.agent.eviction.memory_budget,
     };
     let components = LoadComponents {
         model: Arc::clone(&load.model),

@@ -19,7 +19,7 @@ pub(super) fn complete_listing(config: &Config) -> Option<Listing> {
 
 /// The objects that an earlier agent has recorded, if they are the volume's version.
 fn recorded_listing(config: &Config) -> Option<Listing> {
-    let wanted = &config.volume.as_ref()?.version;
+    let wanted = &config.agent.volume.as_ref()?.version;
     let objects = ossc_modeldir::recorded_objects(&config.files.model_dir).ok()?;
     (version_of(&objects) == *wanted).then_some(Listing {
         objects,
@@ -32,7 +32,7 @@ fn recorded_listing(config: &Config) -> Option<Listing> {
 /// The listing with the names of the volume's folder. If it has failed or is of another version, the objects that an earlier agent has
 /// recorded. Loads without a volume keep their result.
 pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> Result<Listing, Error> {
-    let Some(volume) = &config.volume else { return listed };
+    let Some(volume) = &config.agent.volume else { return listed };
     let error = match listed {
         Ok(mut listing) if version_of(&listing.objects) == volume.version => {
             if let Some(folder) = &volume.folder {

@@ -55,14 +55,14 @@ impl Warmup {
             name,
             file: Box::new(file),
         }));
-        if !config.warm_page_cache || sources.iter().all(|source| source.size == 0) {
+        if !config.agent.warm_page_cache || sources.iter().all(|source| source.size == 0) {
             return none;
         }
         let default = ossc_order::default_plan(sources.iter().map(|source| (source.id, source.size)));
         let plan = ossc_order::initial_plan(&default, learner.plan());
         let positions = learner.positions();
         let readers = Box::new(move || positions.recent());
-        let memory = MemoryUse { max_bytes: config.eviction.memory_budget, may_reclaim: false };
+        let memory = MemoryUse { max_bytes: config.agent.eviction.memory_budget, may_reclaim: false };
         match Warmer::start(sources, &plan, readers, memory, IoPriority::Idle) {
             Ok(warmer) => {
                 view.set_warmup(warmer.progress_handle());

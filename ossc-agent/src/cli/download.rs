@@ -115,7 +115,7 @@ impl Download {
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
         let show = self.json.then_some((|progress| print_json(progress, None)) as fn(&LoadProgress));
-        let result = match config.url_cache.take() {
+        let result = match config.run.url_cache.take() {
             Some(cache) => cached_model::download(config, &cache, show),
             None => agent::download::download(&config, target, show),
         };

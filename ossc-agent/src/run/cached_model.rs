@@ -36,7 +36,7 @@ pub(crate) fn download(
 
 /// If the settings name a URL in the cache, selects its newest directory of any choice, and the forms of the weights that this has.
 pub(crate) fn select_newest(config: &mut Config) -> Result<(), Error> {
-    let Some(cache) = config.url_cache.take() else { return Ok(()) };
+    let Some(cache) = config.run.url_cache.take() else { return Ok(()) };
     let newest = url_version::all_dirs(&cache).into_iter().next();
     config.load.files.model_dir = newest.ok_or(Error::NotCached { url: config.url() })?.path;
     let objects = recorded_objects(&config.files.model_dir).unwrap_or_default();

@@ -66,7 +66,7 @@ impl Launch {
         advice: &str,
         provide_model: impl Fn(usize) -> Result<(), Error>,
     ) -> Result<Outcome, Error> {
-        let next = if let Some(cache) = &self.config.url_cache {
+        let next = if let Some(cache) = &self.config.run.url_cache {
             // Executes `run` again with the version of the URL in the command.
             let Err(error) = url_version::choose_and_execute(&self.config, cache);
             if self.config.offline || matches!(error, Error::Interrupted(_)) {
@@ -74,13 +74,13 @@ impl Launch {
             }
             self.fall_back(error)
         } else {
-            (1..self.config.model_count).try_for_each(provide_model)?;
+            (1..self.config.run.model_count).try_for_each(provide_model)?;
             self.carry_out(privileges, advice)
         };
         let command = &self.config.command;
         let (words, variables) = match next? {
             Next::Execute(variables) => (command, variables),
-            Next::ExecuteAlone => (self.config.command_with_url.as_ref().unwrap_or(command), Vec::new()),
+            Next::ExecuteAlone => (self.config.run.command_with_url.as_ref().unwrap_or(command), Vec::new()),
             Next::Exit(outcome) => return Ok(outcome),
         };
         Err(execute(words, variables))
@@ -143,10 +143,10 @@ impl Launch {
         config.load.wait_mode = Facts::of(config).behind_agent();
         config.load.caller = Environment::from_process().sudo_caller();
         config.load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
-        if !config.is_takeover_deadline_given {
+        if !config.agent.is_takeover_deadline_given {
             // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
-            config.takeover_deadline =
-                Duration::from_secs(if config.on_change == OnChange::Restart { 10 } else { 0 });
+            config.agent.takeover_deadline =
+                Duration::from_secs(if config.agent.on_change == OnChange::Restart { 10 } else { 0 });
         }
         agent::run(config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
     }
@@ -241,7 +241,7 @@ impl Launch {
     }
 
     fn is_load_optional(&self) -> bool {
-        self.config.hub_client() != HubClient::None || self.config.command_with_url.is_some()
+        self.config.hub_client() != HubClient::None || self.config.run.command_with_url.is_some()
     }
 
     /// Succeeds if the program can do without the load that has failed.

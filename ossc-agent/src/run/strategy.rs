@@ -65,8 +65,8 @@ impl Demand {
             || config.status_address.is_some()
             || config.audit_path.is_some()
             || config.otlp_endpoint.is_some()
-            || config.targets != Targets::default();
-        if config.eviction.is_limited() || config.on_change != OnChange::default() {
+            || config.agent.targets != Targets::default();
+        if config.agent.eviction.is_limited() || config.agent.on_change != OnChange::default() {
             Self::Gate
         } else if needs_agent {
             Self::Agent

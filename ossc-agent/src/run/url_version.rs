@@ -230,7 +230,7 @@ fn needs_their_space(cache: &UrlCache, bytes: u64) -> bool {
 /// The work of the cleaner: removes the earlier versions when the new one is complete and their programs have ended. It lasts no longer
 /// than the process `program`.
 pub(crate) fn remove_earlier_versions(config: &Config, program: u32) {
-    let Some(cache) = &config.url_cache else { return };
+    let Some(cache) = &config.run.url_cache else { return };
     standard_error::close();
     // Otherwise its file system could not be unmounted.
     std::env::set_current_dir("/").ok();

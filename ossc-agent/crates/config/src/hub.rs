@@ -2,12 +2,13 @@
 //!
 //! Changes nothing. Called by `resolve`.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
 use super::hub_command::{Program, script};
-use super::{Config, Environment, HubCache, HubClient, Subcommand, Weights};
+use super::{Environment, HubCache, HubClient, LoadSpec, Subcommand, Weights};
 use ossc_origin::{Hub, Variables as _};
 
 /// The model directory of a hub's model, if a path is its URL.
@@ -22,66 +23,62 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
     model_dir(true).filter(|path| path.is_dir()).or_else(|| model_dir(false))
 }
 
-impl Config {
-    /// The cache in which the clients of the model's hub would have it.
-    pub(super) fn find_hub_cache(&self, env: &Environment) -> Option<HubCache> {
-        let source = self.sources.first()?;
-        let (clients, home) = (source.kind.hub?, home_dir(env, !self.command.is_empty()));
-        let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
-        let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
-        Some(HubCache::new(clients.hub, folder, revision))
-    }
+/// The cache in which the clients of the model's hub would have it.
+pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environment) -> Option<HubCache> {
+    let source = spec.sources.first()?;
+    let (clients, home) = (source.kind.hub?, home_dir(env, !command.is_empty()));
+    let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
+    let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
+    Some(HubCache::new(clients.hub, folder, revision))
+}
 
-    /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-    /// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program, and its weights if a rule chooses them.
-    pub(super) fn use_hub_cache(
-        &mut self,
-        program: &Program,
-        own_env: &Environment,
-        subcommand: Subcommand,
-    ) -> (HubClient, Option<Weights>) {
-        let env = &program.env;
-        let (Some(found), Some(source)) = (self.find_hub_cache(env), self.load.sources.first_mut()) else {
-            return (HubClient::None, None);
-        };
-        let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
-        let has_own_client = program.has_own_client;
-        let weights = Some(program.weights.clone());
-        let is_offline = script::sets_any(&self.command, offline_variables)
-            || !subcommand.is_run() && script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
-        let (client, weights) = if is_offline {
-            // It gets the files of a download, unless it names a GGUF model.
-            (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
-        } else if subcommand.is_run()
-            && program.weights == Weights::Unknown
-            && script::tries_cache(&self.command)
-        {
-            (HubClient::Offline, Some(Weights::AllFormats))
-        } else if found.hub == Hub::HuggingFace && !has_own_client {
-            (HubClient::Locking, weights)
-        } else {
-            (HubClient::Online, weights)
-        };
-        let has_no_symlinks = found.hub == Hub::HuggingFace
-            && !has_own_client
-            && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
-        let cache = HubCache { has_own_client, has_no_symlinks, caller: own_env.sudo_caller(), ..found };
-        self.load.files.model_dir = cache.model_dir();
-        self.load.hub_cache = Some(cache);
-        self.load.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
-        let part = std::mem::take(&mut source.prefix);
-        let part = part.trim_end_matches('/');
-        if part.is_empty() {
-            return (client, weights);
-        }
-        for pattern in source.include.iter_mut().chain(&mut source.exclude) {
-            *pattern = format!("{part}/{pattern}");
-        }
-        if source.include.is_empty() {
-            source.include.push(part.to_owned());
-        }
-        (client, weights)
+/// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
+/// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program, and its weights if a rule chooses them.
+pub(super) fn use_cache(
+    spec: &mut LoadSpec,
+    command: &[OsString],
+    program: &Program,
+    own_env: &Environment,
+    subcommand: Subcommand,
+) -> (HubClient, Option<Weights>) {
+    let env = &program.env;
+    let (Some(found), Some(source)) = (find_cache(spec, command, env), spec.sources.first_mut()) else {
+        return (HubClient::None, None);
+    };
+    let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
+    let has_own_client = program.has_own_client;
+    let weights = Some(program.weights.clone());
+    let is_offline = script::sets_any(command, offline_variables)
+        || !subcommand.is_run() && script::sets_any(command, &[script::LOCAL_FILES_ONLY]);
+    let (client, weights) = if is_offline {
+        // It gets the files of a download, unless it names a GGUF model.
+        (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
+    } else if subcommand.is_run() && program.weights == Weights::Unknown && script::tries_cache(command) {
+        (HubClient::Offline, Some(Weights::AllFormats))
+    } else if found.hub == Hub::HuggingFace && !has_own_client {
+        (HubClient::Locking, weights)
+    } else {
+        (HubClient::Online, weights)
+    };
+    let has_no_symlinks = found.hub == Hub::HuggingFace
+        && !has_own_client
+        && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
+    let cache = HubCache { has_own_client, has_no_symlinks, caller: own_env.sudo_caller(), ..found };
+    spec.files.model_dir = cache.model_dir();
+    spec.hub_cache = Some(cache);
+    spec.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
+    let part = std::mem::take(&mut source.prefix);
+    let part = part.trim_end_matches('/');
+    if part.is_empty() {
+        return (client, weights);
     }
+    for pattern in source.include.iter_mut().chain(&mut source.exclude) {
+        *pattern = format!("{part}/{pattern}");
+    }
+    if source.include.is_empty() {
+        source.include.push(part.to_owned());
+    }
+    (client, weights)
 }
 
 /// Home directory of the user who runs the engine. That is root if `sudo ossc-agent` starts it, else who called sudo.
@@ -94,7 +91,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Flags, WaitMode, model_dir, resolve};
+    use crate::{Config, Flags, WaitMode, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {
@@ -146,7 +143,7 @@ mod tests {
         let chosen = resolved(flags.clone(), &[("OSSC_INCLUDE", "*.bin")]);
         assert_eq!(chosen.sources[0].include, ["*.bin"]);
         let other = resolved(flags, &[("OSSC_FROM", "hf://c/d")]);
-        assert_eq!((other.load.sources[0].bucket.as_str(), other.named_by), ("c/d", None));
+        assert_eq!((other.load.sources[0].bucket.as_str(), other.run.named_by), ("c/d", None));
         let alone = resolved(Flags::default(), &[("OSSC_FROM", "hf://c/d")]);
         assert!(crate::secret_variables_of(&alone).contains(&c"HF_TOKEN"));
     }

@@ -30,8 +30,8 @@ pub use hub_command::Preload;
 pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, WaitMode, Weights, is_commit};
 pub use resolve::{DEFAULT_STATE_DIR, model_dir, resolve, resolve_json, state_dir, warmup};
 pub use settings::{
-    Addressing, Config, DEFAULT_CONFIG_PATH, EvictionLimits, Log, LogFormat, LogLevel, OnChange,
-    SecretVariables, Targets, Volume,
+    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, EvictionLimits, Log, LogFormat, LogLevel,
+    OnChange, RunSettings, SecretVariables, Targets, Volume,
 };
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;

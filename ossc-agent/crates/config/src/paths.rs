@@ -13,7 +13,7 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
     paths.extend(config.load.copy_dir.iter_mut().map(|path| ("copy directory", path)));
     paths.extend(config.log.path.iter_mut().map(|path| ("log path", path)));
     paths.extend(config.audit_path.iter_mut().map(|path| ("audit path", path)));
-    paths.extend(config.targets.cgroups.iter_mut().map(|path| ("--cgroup", path)));
+    paths.extend(config.agent.targets.cgroups.iter_mut().map(|path| ("--cgroup", path)));
     for source in &mut config.load.sources {
         paths.extend(source.ca_file.iter_mut().map(|path| ("CA file", path)));
         if let CredentialSource::Oidc(role) = &mut source.credentials {

@@ -12,9 +12,9 @@ use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
 use super::{
-    ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient,
-    LoadSpec, Log, LogFormat, LogLevel, SecretVariables, Subcommand, Targets, UrlCache, Volume, WaitMode,
-    Weights, config_file, hub, paths, source, source_url,
+    AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags,
+    HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
+    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -42,7 +42,7 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
         // The file of the node's service does not stand in the way of a user's program.
         Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
             match with((Json::Null, PathBuf::new())) {
-                Ok(config) if config.hub_cache.is_some() || config.named_by.is_some() => Ok(config),
+                Ok(config) if config.hub_cache.is_some() || config.run.named_by.is_some() => Ok(config),
                 without if matches!(error, Error::Read { .. }) => without,
                 _ => Err(error),
             }
@@ -59,8 +59,8 @@ pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config
 }
 
 /// Refuses a load that could write into a directory that is its source, and limits the reads of one.
-fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> Result<(), Error> {
-    for source in &mut config.load.sources {
+fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> Result<(), Error> {
+    for source in &mut spec.sources {
         let Some(path) = source.path() else { continue };
         // Other programs have a variable of that name, too.
         if let Some(text) = env.get("OSS_PATH").filter(|text| {
@@ -71,8 +71,8 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
         }
         let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
-            if has_no_target { PathBuf::from(&source.prefix) } else { config.load.files.model_dir.clone() };
-        let mut written = [&model_dir].into_iter().chain(&config.load.copy_dir);
+            if has_no_target { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
+        let mut written = [&model_dir].into_iter().chain(&spec.copy_dir);
         if let Some(written) = written.find(|it| !source.keep_apart(it)) {
             let wanted = format!(
                 "the load would write into its source {}; name a directory outside of it",
@@ -81,15 +81,15 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
             return Err(Error::invalid_value("model directory", written.to_string_lossy(), wanted));
         }
     }
-    if config.sources.iter().all(|source| source.path().is_some()) {
+    if spec.sources.iter().all(|source| source.path().is_some()) {
         let most = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
             .unwrap_or(NonZeroU32::MIN);
-        config.load.fetch.max_connections = config.fetch.max_connections.min(most);
+        spec.fetch.max_connections = spec.fetch.max_connections.min(most);
     }
     Ok(())
 }
 
-/// The same error. If a setting is missing because of sudo, it says so.
+/// Adds to the error of a missing setting that sudo may have removed its variable.
 fn explain_missing(error: Error, env: &Environment) -> Error {
     match error {
         Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } if env.is_from_sudo() => {
@@ -101,33 +101,59 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
 
 /// Checks the merged settings. Of the flags alone, only the proxy is looked at.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
-    let Merged { settings, further, unknown, model_count, named_by, program } = merged;
+    let Merged { settings, program, .. } = merged;
+    let mut warnings = config_warnings(env, merged);
+    refuse_visible_password(flags)?;
+    let (load, url_cache) = load_spec(flags, merged, env, &mut warnings)?;
+    warnings.extend(anonymous_warnings(&load.sources, merged, env));
+    let mut config = Config {
+        agent: agent_settings(settings, env, load.hub_client())?,
+        run: RunSettings {
+            model_count: merged.model_count,
+            named_by: merged.named_by.clone(),
+            command_with_url: None,
+            url_cache,
+            preload: program.preload,
+        },
+        load,
+        command: settings.command.clone(),
+        log: log(settings),
+        status_address: status_address(settings)?,
+        status_hosts: status_hosts(settings)?,
+        audit_path: settings.audit_path.as_deref().map(audit_path),
+        otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
+        warnings,
+    };
+    paths::normalize_all(&mut config, env)?;
+    if let Some(copy) = &program.local_copy {
+        // A wrapper may change the working directory.
+        let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
+        config.run.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
+        if config.sources.iter().all(|source| source.include.is_empty()) {
+            config.load.weights = Some(program.weights.clone());
+        }
+    }
+    Ok(config)
+}
+
+/// The settings of the load. Also returns the cache of the PROGRAM's URL, if `run` has yet to choose a version there.
+fn load_spec(
+    flags: &Flags,
+    merged: &Merged,
+    env: &Environment,
+    warnings: &mut Vec<String>,
+) -> Result<(LoadSpec, Option<UrlCache>), Error> {
+    let Merged { settings, further, named_by, program, .. } = merged;
     // A source that the settings name does not get the keys and tokens of the program.
     let of_engine = if named_by.is_some() { &program.env } else { env };
-    let mut warnings = config_warnings(env, unknown);
-    refuse_visible_password(flags)?;
     let is_volume = env.get(Volume::VERSION_VARIABLE).is_some();
-    let fetch = ossc_fetch::Config {
-        has_early_readers: is_volume,
-        refusal_timeout: if is_volume { Volume::REFUSAL_TIMEOUT } else { Duration::ZERO },
-        ..fetch(settings)?
-    };
-    let client_timeout = flags
-        .reader_timeout_sec
-        .filter(|_| flags.subcommand.is_run())
-        .map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
-    if settings.exit_when_complete && !settings.command.is_empty() {
-        warnings.push(
-            "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
-                .to_owned(),
-        );
-    }
+    let fetch = fetch(settings, is_volume)?;
     let timeout = match settings.request_timeout_sec {
         Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
         None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
     };
     let source = |settings| {
-        source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), &mut warnings)
+        source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), warnings)
     };
     let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let is_download = flags.subcommand == Subcommand::Download;
@@ -146,45 +172,76 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     } else {
         settings.model_dir.clone()
     };
-    let load = LoadSpec {
+    let mut spec = LoadSpec {
         sources,
         files: ossc_modeldir::Config {
             model_dir: model_dir.clone().unwrap_or_default(),
             block_size: block_size(settings.block_size)?,
         },
-        hub_cache: None,
-        cached_copy: None,
-        weights: None,
         // The first model has the address.
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?.filter(|_| flags.model_index == 0),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
-        other_copies: env
-            .get_raw(Volume::COPIES_VARIABLE)
-            .filter(|_| flags.subcommand == Subcommand::Service)
-            .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
+        // `--on-change restart` asks for later versions.
+        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart)),
+        is_volume,
         keep_edited: settings.keep_edited,
         force_update: settings.force_update,
         in_memory: settings.in_memory,
         copy_dir: settings.copy_dir.clone(),
-        client_timeout,
         sync_at_exit: settings.fsync,
-        // `--on-change restart` asks for later versions.
-        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(crate::OnChange::Restart)),
-        wait_mode: if is_download { WaitMode::User } else { WaitMode::Service },
-        caller: env.sudo_caller().filter(|_| is_download),
-        is_volume,
+        ..LoadSpec::default()
     };
-    let mut config = Config {
-        load,
-        model_count: *model_count,
-        named_by: named_by.clone(),
+    // An engine looks for a name in the cache only.
+    let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
+    let mut client = HubClient::None;
+    if is_for_engine || is_download && flags.model_dir.is_none() {
+        // `run` sends no request that its program would not send.
+        let own_env = if flags.subcommand.is_run() { of_engine } else { env };
+        let weights;
+        (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env, flags.subcommand);
+        if !settings.command.is_empty()
+            && let Some(weights) = weights
+        {
+            choose_for_command(&mut spec, weights, named_by.is_some());
+        }
+    } else if !is_volume {
+        spec.cached_copy = hub::find_cache(&spec, &settings.command, env);
+    }
+    match flags.subcommand {
+        Subcommand::Download => spec.caller = env.sudo_caller(),
+        Subcommand::Service => {
+            spec.wait_mode = WaitMode::Service;
+            spec.other_copies
+                .extend(env.get_raw(Volume::COPIES_VARIABLE).unwrap_or_default().lines().map(PathBuf::from));
+        }
+        Subcommand::Run => {
+            spec.wait_mode = WaitMode::Launcher(client);
+            spec.client_timeout = flags.reader_timeout_sec.and(spec.fetch.reader_timeout);
+            if client != HubClient::None {
+                retry_soon(&mut spec.fetch, settings);
+            }
+        }
+    }
+    if spec.hub_cache.is_none() {
+        required_model_dir(model_dir)?;
+    }
+    check_directories(&mut spec, flags, env)?;
+    Ok((spec, url_cache))
+}
+
+/// The settings for readers. `client` is the one by which the program of `run` finds the model.
+fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Result<AgentSettings, Error> {
+    let on_change = settings.on_change.unwrap_or_default();
+    // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail. Otherwise it is
+    // longer than a service manager takes to restart an agent, and shorter than a person waits before asking why.
+    let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
+    Ok(AgentSettings {
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
-        // Longer than a service manager takes to restart an agent, shorter than a person waits before asking why.
-        takeover_deadline: seconds(settings.takeover_deadline_sec, 120),
+        takeover_deadline: seconds(settings.takeover_deadline_sec, takeover_seconds),
         is_takeover_deadline_given: settings.takeover_deadline_sec.is_some(),
-        on_change: settings.on_change.unwrap_or_default(),
+        on_change,
         // Many times what a restart takes, and no longer than a reader of a service that was stopped permanently should be
         // kept from its error.
         restart_deadline: seconds(settings.restart_deadline_sec, 30),
@@ -206,93 +263,48 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // Naming targets turns observation on, whatever the file says.
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),
         exit_when_complete: settings.exit_when_complete,
-        command: settings.command.clone(),
-        command_with_url: None,
-        url_cache,
-        preload: program.preload,
-        log: log(settings),
-        status_address: status_address(settings)?,
-        status_hosts: status_hosts(settings)?,
-        audit_path: settings.audit_path.as_deref().map(audit_path),
-        otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
         #[cfg(debug_assertions)]
         is_gate_disabled: env.get("OSSC_TEST_GATE") == Some("off"),
-        warnings,
-    };
-    // An engine looks for a name in the cache only.
-    let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
-    let (mut client, mut weights) = (HubClient::None, None);
-    if is_for_engine || is_download && flags.model_dir.is_none() {
-        // `run` sends no request that its program would not send.
-        (client, weights) = config.use_hub_cache(
-            program,
-            if flags.subcommand.is_run() { of_engine } else { env },
-            flags.subcommand,
-        );
-    } else if config.volume.is_none() {
-        config.load.cached_copy = config.find_hub_cache(env);
-    }
-    if flags.subcommand.is_run() {
-        config.load.wait_mode = WaitMode::Launcher(client);
-    }
-    let of_run = config.hub_client();
-    if of_run != HubClient::None {
-        retry_soon(&mut config.load.fetch, settings);
-    }
-    if of_run.is_online() && config.on_change == crate::OnChange::default() {
-        // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
-        config.takeover_deadline = seconds(settings.takeover_deadline_sec, 0);
-    }
-    if let Some(weights) = weights.filter(|_| !config.command.is_empty()) {
-        choose_for_command(&mut config, weights);
-    }
-    if config.hub_cache.is_none() {
-        required_model_dir(model_dir)?;
-    }
-    check_directories(&mut config, flags, env)?;
-    let wants_keys = settings.credentials.is_none()
+    })
+}
+
+/// Warnings about sources whose requests are anonymous although the user may expect otherwise.
+fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &Environment) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let wants_keys = merged.settings.credentials.is_none()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());
     let has_no_keys = |source: &ossc_origin::Config| {
         !source.is_hub()
             && source.path().is_none()
             && matches!(source.credentials, CredentialSource::Anonymous)
     };
-    if env.is_from_sudo() && wants_keys && config.sources.iter().any(has_no_keys) {
-        config.warnings.push(
+    if env.is_from_sudo() && wants_keys && sources.iter().any(has_no_keys) {
+        warnings.push(
             "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`, \
              or use `ossc-agent run --sudo`"
                 .to_owned(),
         );
     }
     let is_anonymous = |settings: &Flags| settings.credentials.as_deref() == Some("anonymous");
-    for (other, source) in further.iter().zip(config.load.sources.iter().skip(1)) {
-        if is_anonymous(other) && !is_anonymous(settings) {
+    for (other, source) in merged.further.iter().zip(sources.iter().skip(1)) {
+        if is_anonymous(other) && !is_anonymous(&merged.settings) {
             let url = source.url();
-            config.warnings.push(format!(
+            warnings.push(format!(
                 "requests to {url} are anonymous, because the credentials are for another store: put those of this one \
                  into a profile, and write {}",
                 url.replacen("://", "://PROFILE@", 1)
             ));
         }
     }
-    paths::normalize_all(&mut config, env)?;
-    if let Some(copy) = &program.local_copy {
-        // A wrapper may change the working directory.
-        let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
-        config.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
-        if config.sources.iter().all(|source| source.include.is_empty()) {
-            config.load.weights = Some(program.weights.clone());
-        }
-    }
-    Ok(config)
+    warnings
 }
 
-/// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
-/// choice of one GGUF model that the PROGRAM names.
-fn choose_for_command(config: &mut Config, weights: Weights) {
-    let [source] = &mut config.load.sources[..] else { return };
-    if matches!(weights, Weights::Gguf { .. }) && config.named_by.is_some() || source.include.is_empty() {
-        config.load.weights = Some(weights);
+/// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not
+/// replace the choice of one GGUF model if that `is_named` by the PROGRAM.
+fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
+    let [source] = &mut spec.sources[..] else { return };
+    if matches!(weights, Weights::Gguf { .. }) && is_named || source.include.is_empty() {
+        spec.weights = Some(weights);
         if source.include.is_empty() {
             // Without a pattern, the listing has only one format of the weights.
             source.include.push("*".to_owned());
@@ -371,8 +383,8 @@ fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error>
     Ok((file, path.unwrap_or_default()))
 }
 
-/// Warnings about settings of the connector that have no effect here, and about unknown keys.
-fn config_warnings(env: &Environment, unknown: &[String]) -> Vec<String> {
+/// Warnings about settings that have no effect here, and about unknown keys.
+fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged) -> Vec<String> {
     let mut warnings = Vec::new();
     let is_preloaded = env.get("LD_PRELOAD").is_some_and(|list| list.contains("libossc_preload"));
     if is_preloaded || env.get("ENABLE_CONNECTOR").is_some() {
@@ -394,12 +406,22 @@ fn config_warnings(env: &Environment, unknown: &[String]) -> Vec<String> {
         "fastlist" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
         _ => format!("unknown configuration key '{}' ignored; check its spelling", escape_control(key)),
     }));
+    if settings.exit_when_complete && !settings.command.is_empty() {
+        warnings.push(
+            "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
+                .to_owned(),
+        );
+    }
     warnings
 }
 
-fn fetch(settings: &Flags) -> Result<ossc_fetch::Config, Error> {
+fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error> {
     let mut config = ossc_fetch::Config { nics: settings.sources.clone(), ..ossc_fetch::Config::default() };
     config.has_copy = settings.copy_dir.is_some();
+    if is_volume {
+        config.has_early_readers = true;
+        config.refusal_timeout = Volume::REFUSAL_TIMEOUT;
+    }
     if let Some(threads) = settings.prefetch.vcpus {
         config.threads = bounded_count("threads", threads, MAX_THREADS)?;
     }

@@ -20,10 +20,29 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 pub struct Config {
     /// What is loaded, and where.
     pub load: LoadSpec,
-    /// Number of the models of a hub that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`] selects one.
-    pub model_count: usize,
-    /// The words of the PROGRAM that name the model, if no setting does.
-    pub named_by: Option<String>,
+    /// How readers are held and observed.
+    pub agent: AgentSettings,
+    /// What the words of the PROGRAM say.
+    pub run: RunSettings,
+    /// Program to start once the files are visible; empty = none.
+    pub command: Vec<OsString>,
+    /// Log settings.
+    pub log: Log,
+    /// Address of the status page; None = status only at the socket in the state directory of the model.
+    pub status_address: Option<SocketAddr>,
+    /// Host names besides those of this machine under which programs may ask for it.
+    pub status_hosts: Vec<String>,
+    /// File to which a JSON line is appended for each request.
+    pub audit_path: Option<PathBuf>,
+    /// OpenTelemetry collector for spans of the load; None = no spans.
+    pub otlp_endpoint: Option<Uri>,
+    /// Warnings about settings that have no effect, each a sentence for the log.
+    pub warnings: Vec<String>,
+}
+
+/// The settings for readers: how they are held and observed, and when their agent ends.
+#[derive(Debug)]
+pub struct AgentSettings {
     /// Processes whose accesses are observed; empty = all.
     pub targets: Targets,
     /// How long readers wait for another agent after this one has died.
@@ -46,29 +65,24 @@ pub struct Config {
     pub observe: bool,
     /// Exit with status 0 when every file is complete.
     pub exit_when_complete: bool,
-    /// Program to start once the files are visible; empty = none.
-    pub command: Vec<OsString>,
-    /// The program as it was typed, if [`Self::command`] has the model directory in place of its URL. It needs no load.
+    /// Tests turn the gate off to check that they fail without it. No release build has this.
+    #[cfg(debug_assertions)]
+    pub is_gate_disabled: bool,
+}
+
+/// What the words of the PROGRAM say about its models.
+#[derive(Debug)]
+pub struct RunSettings {
+    /// Number of the models of a hub that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`] selects one.
+    pub model_count: usize,
+    /// The words of the PROGRAM that name the model, if no setting does.
+    pub named_by: Option<String>,
+    /// The program as it was typed, if [`Config::command`] has the model directory in place of its URL. It needs no load.
     pub command_with_url: Option<Vec<OsString>>,
     /// Set if that URL has no model directory yet, because `run` has to choose a version first.
     pub url_cache: Option<crate::UrlCache>,
     /// What the preloaded library can do for the PROGRAM.
     pub preload: crate::Preload,
-    /// Log settings.
-    pub log: Log,
-    /// Address of the status page; None = status only at the socket in the state directory of the model.
-    pub status_address: Option<SocketAddr>,
-    /// Host names besides those of this machine under which programs may ask for it.
-    pub status_hosts: Vec<String>,
-    /// File to which a JSON line is appended for each request.
-    pub audit_path: Option<PathBuf>,
-    /// OpenTelemetry collector for spans of the load; None = no spans.
-    pub otlp_endpoint: Option<Uri>,
-    /// Tests turn the gate off to check that they fail without it. No release build has this.
-    #[cfg(debug_assertions)]
-    pub is_gate_disabled: bool,
-    /// Warnings about settings that have no effect, each a sentence for the log.
-    pub warnings: Vec<String>,
 }
 
 /// The copy of a model behind volumes of the CSI driver.
@@ -173,7 +187,7 @@ impl Config {
     /// Whether accesses of all processes are observed, because no process, cgroup or command is named.
     #[must_use]
     pub fn observes_all_processes(&self) -> bool {
-        self.targets == Targets::default() && self.command.is_empty()
+        self.agent.targets == Targets::default() && self.command.is_empty()
     }
 }
 

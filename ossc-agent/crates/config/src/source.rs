@@ -114,7 +114,7 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_own =
         |kind: &Kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty());
     // An engine that names the URL may read further files from that store.
-    secrets_of(|kind| is_own(kind) && config.command_with_url.is_none())
+    secrets_of(|kind| is_own(kind) && config.run.command_with_url.is_none())
 }
 
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {

@@ -43,9 +43,9 @@ fn described_defaults_are_those_that_count() {
     let env = Environment::from(base_env());
     let sharing = ["--peers-listen=127.0.0.1:1", "--insecure-peers"];
     let config = |words: &[&str]| with_file("{}", parse(&[&sharing, words].concat()), &env).unwrap();
-    let given = config(&defaults.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut given = config(&defaults.iter().map(String::as_str).collect::<Vec<_>>());
     // The agent behind sudo has another default.
-    let given = Config { is_takeover_deadline_given: false, ..given };
+    given.agent.is_takeover_deadline_given = false;
     assert_eq!(format!("{given:#?}"), format!("{:#?}", config(&[])));
 }
 
@@ -148,8 +148,8 @@ fn values_are_normalized_alike_in_file_and_environment() {
     assert!(
         from_file.sources[0].request_payer
             && from_file.sources[0].addressing == Some(ossc_origin::AddressingStyle::Path)
-            && !from_file.warm_page_cache
-            && from_env.warm_page_cache
+            && !from_file.agent.warm_page_cache
+            && from_env.agent.warm_page_cache
     );
     assert_eq!(from_file.sources[0].include, ["*.{json,txt}", "a"]);
     let address =

@@ -18,7 +18,7 @@ impl AgentLoop<'_> {
 
     /// Whether the agent ends when the load is complete.
     pub(super) fn exits_when_complete(&self) -> bool {
-        self.config.exit_when_complete && self.config.command.is_empty()
+        self.config.agent.exit_when_complete && self.config.command.is_empty()
     }
 
     /// How the load ends if `signal` stops it now. An interrupted download is not a success.

@@ -9,7 +9,7 @@ use crate::agent::command::LoadCommand;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{Error, StartMode};
 use ossc_base::error_chain;
-use ossc_config::Config;
+use ossc_config::AgentSettings;
 use ossc_keeper::Shutdown;
 use ossc_load::End;
 use ossc_modeldir::File;
@@ -35,7 +35,7 @@ impl<'a> AgentLoop<'a> {
         }
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
         if let Some(protection) = self.parts.protection.take() {
-            protection.announce_restart(self.config.takeover_deadline);
+            protection.announce_restart(self.config.agent.takeover_deadline);
         }
     }
 
@@ -166,7 +166,7 @@ impl<'a> AgentLoop<'a> {
         if self.fail_readers_if_last(shutdown) {
             return false;
         }
-        let Config { restart_deadline, takeover_deadline, .. } = *self.config;
+        let AgentSettings { restart_deadline, takeover_deadline, .. } = self.config.agent;
         // A container is replaced later than a process.
         let is_later = shutdown == Shutdown::Container;
         let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };

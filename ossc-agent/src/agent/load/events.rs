@@ -31,7 +31,7 @@ impl AgentLoop<'_> {
             }
             Some(Outcome::Stopped) => {
                 self.is_model_unneeded = !caught.is_sigterm();
-                if caught.is_sigterm() && !self.config.restart_deadline.is_zero() {
+                if caught.is_sigterm() && !self.config.agent.restart_deadline.is_zero() {
                     self.shutdown_mode = ShutdownMode::HandOver;
                 }
                 Some(Exit::Ended(self.stop_outcome(caught.0)))
@@ -77,7 +77,7 @@ impl AgentLoop<'_> {
             if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(*id)) {
                 protection.gate().fail(&**file, failure.errno());
             }
-            if failure.is_changed() && self.config.on_change == OnChange::Restart {
+            if failure.is_changed() && self.config.agent.on_change == OnChange::Restart {
                 tracing::warn!(
                     event = "object_changed",
                     file = self.load.model.file(*id).map(|file| file.name()),

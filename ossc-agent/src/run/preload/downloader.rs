@@ -59,7 +59,7 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
             let mut downloader = Downloader::new(&config, &mut program);
             let result = with_progress(&config, Target::ModelDir, &mut downloader).await;
             let Downloader { version, serving, obstacle, .. } = downloader;
-            if let Some((server, _)) = serving.filter(|_| config.observe) {
+            if let Some((server, _)) = serving.filter(|_| config.agent.observe) {
                 server.record_opens();
                 server.learner.save();
             }

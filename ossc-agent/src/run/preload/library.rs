@@ -31,7 +31,7 @@ pub(crate) type Variables = Vec<(&'static str, OsString)>;
 impl LdPreload {
     /// The variables with which the program waits in the library, or why it cannot.
     pub(crate) fn prepare(self, config: &Config) -> Result<Variables, String> {
-        let obstacle = match (self, config.preload) {
+        let obstacle = match (self, config.run.preload) {
             (Self::Off, _) => Some("--ld-preload is off"),
             (_, Preload::Impossible(reason)) => Some(reason),
             _ if is_static(&config.command) == Some(true) => Some("a static program loads no library"),
@@ -55,7 +55,7 @@ impl LdPreload {
             ("LD_PRELOAD", libraries.join(":".as_ref())),
             (LAUNCHER_VARIABLE, std::process::id().to_string().into()),
         ];
-        variables.extend((config.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into())));
+        variables.extend((config.run.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into())));
         Ok(variables)
     }
 }

@@ -114,14 +114,14 @@ fn each_model_of_run_has_its_own_configuration() {
     for (from, line) in [("hf://a/b hf://c/d", "python x.py"), ("", "vllm serve a/b --spec-model c/d")] {
         for (index, folder) in ["models--a--b", "models--c--d"].into_iter().enumerate() {
             let config = resolve(from, line, index, "").unwrap();
-            assert_eq!((config.model_count, config.sources.len()), (2, 1));
+            assert_eq!((config.run.model_count, config.sources.len()), (2, 1));
             assert!(config.load.hub_cache.unwrap().folder.ends_with(folder));
         }
         assert!(resolve(from, line, 2, "").unwrap_err().is_no_model());
     }
     let merged = resolve("hf://a/b hf://c/d", "python x.py", 0, "/m").unwrap();
-    assert_eq!((merged.model_count, merged.sources.len()), (1, 2));
-    assert_eq!(resolve("hf://a/b", "vllm serve a/b --spec-model c/d", 0, "").unwrap().model_count, 1);
+    assert_eq!((merged.run.model_count, merged.sources.len()), (1, 2));
+    assert_eq!(resolve("hf://a/b", "vllm serve a/b --spec-model c/d", 0, "").unwrap().run.model_count, 1);
 }
 
 #[test]

@@ -91,7 +91,7 @@ fn connector_config_file_is_honoured() {
     assert_eq!(config.log.path, Some("/var/log/c.log".into()));
     assert_eq!(config.audit_path, Some("/var/log/a.log".into()));
     assert_eq!(
-        config.eviction,
+        config.agent.eviction,
         EvictionLimits { idle_timeout: Some(std::time::Duration::from_secs(120)), memory_budget: None }
     );
     assert_eq!((config.fetch.threads.get(), config.fetch.connections_per_thread.get()), (4, 32));
@@ -105,7 +105,7 @@ fn empty_connector_settings_are_unset() {
         let config = with_file(json, Flags::default(), &env).unwrap();
         assert_eq!((config.log.path, config.audit_path), (None, None), "{json}");
         assert_eq!(
-            (config.log.level, config.eviction),
+            (config.log.level, config.agent.eviction),
             (LogLevel::Info, EvictionLimits::default()),
             "{json}"
         );
