@@ -91,8 +91,8 @@ pub(super) fn prepare(
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
-            // A full disk is reported later, or gets room from the old version.
-            state.write_note(PREVIOUS, &bytes).or_else(|_| state.remove_ready(PREVIOUS))?;
+            // No ready file of the update may outlast it in a power loss. A full disk is reported later, or gets room from the old version.
+            state.write_note(PREVIOUS, &bytes, true).or_else(|_| state.remove_ready(PREVIOUS))?;
         }
         Some(_) => state.remove_ready(PREVIOUS)?,
         // An agent continues its update where it is.
@@ -284,7 +284,7 @@ impl ModelFiles {
         }
         let pids = living(&self.directories.model).into_iter().chain(pids.iter().copied());
         let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
-        self.directories.state.write_note(READERS, lines.join("\n").as_bytes())
+        self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), false)
     }
 }
 

@@ -219,8 +219,9 @@ impl StateDir {
     }
 
     /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, so it is not read as one.
-    pub(super) fn write_note(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        let written = self.write_ready(name, bytes, false, true);
+    /// With `sync`, it survives a power loss.
+    pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
+        let written = self.write_ready(name, bytes, sync, true);
         self.remove_temporaries(name).and(written)
     }
 
