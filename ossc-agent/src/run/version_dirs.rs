@@ -113,7 +113,7 @@ impl<'a> VersionDirs<'a> {
 /// This user's directories of a URL, the newest version first. Needs no lock.
 pub(super) fn list_all(cache: &UrlCache) -> Vec<VersionDir> {
     let is_own = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
-    let legacy = cache.legacy_dirs.iter().cloned().filter(is_own).map(VersionDir::legacy);
+    let legacy = cache.legacy_dirs.clone().into_iter().filter(is_own).map(VersionDir::legacy);
     list_in(&cache.folder).into_iter().chain(legacy).collect()
 }
 

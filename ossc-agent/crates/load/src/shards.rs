@@ -123,7 +123,8 @@ impl ShardCheck {
 /// Whether this load is the one that decides which version programs find.
 pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
-    !(has_commits && spec.hub_client().is_online()) && !spec.is_volume && !listing.is_recorded
+    let is_decided_by_client = has_commits && spec.hub_client().is_online();
+    !is_decided_by_client && !spec.is_volume && !listing.is_recorded
 }
 
 /// Whether each source is a single object, so that the listing lacks the files beside it.
