@@ -478,7 +478,7 @@ fn a_first_load_names_the_shards_that_are_absent() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_run_that_joins_an_agent_is_told_of_a_newer_version() -> anyhow::Result<()> {
+fn a_run_beside_an_agent_starts_no_program_on_outdated_weights() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 2));
     let first = site.node.agent().spawn()?;
@@ -486,8 +486,14 @@ fn a_run_that_joins_an_agent_is_told_of_a_newer_version() -> anyhow::Result<()> 
     let second = site.with_reader(site.node.agent().subcommand("run"));
     let same = second.run()?;
     ensure!(!same.log_text().contains("served_version_outdated"), "{}", same.log_text());
+    site.upload(&with(&checkpoint("v1", 2), "README.md", "a new text"));
+    let warned = second.run()?;
+    warned.expect_event("served_version_outdated", &["earlier version"])?;
+    warned.expect_status(exit::OK)?;
     site.upload(&checkpoint("v2", 2));
-    second.run()?.expect_event("served_version_outdated", &["earlier version"])?;
+    let refused = second.run()?;
+    refused.expect_event("agent_failed", &["earlier version", "stop that agent first"])?;
+    refused.expect_status(exit::LOCAL)?;
     first.terminate()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site.node)
 }
