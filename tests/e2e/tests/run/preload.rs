@@ -446,3 +446,25 @@ fn a_full_disk_is_reported_once_and_no_download_is_announced() -> anyhow::Result
     }
     Ok(())
 }
+
+#[test]
+fn a_call_succeeds_while_its_file_gets_its_name() -> anyhow::Result<()> {
+    let machine = Machine::new(Config::default(), shards(300, 100))?;
+    // The library does not hide a placeholder from readlinkat(2).
+    let script = r#"
+import ctypes, glob, os
+readlinkat, target = ctypes.CDLL(None).readlinkat, ctypes.create_string_buffer(1)
+paths = sorted(glob.glob(os.environ["MODEL_DIR"] + "/*.bin"))
+print("started", len(paths), flush=True)
+for path in paths:
+    while readlinkat(-100, path.encode(), target, 1) > 0:
+        os.stat(path)
+"#;
+    machine.install("program", &format!("#!{}{script}", python::interpreter()?.display()))?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = with_library(&machine).few_connections().command(["program"]).spawn()?;
+    wait_for_line(&running, "started 300")?;
+    stall.remove();
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()
+}

@@ -21,6 +21,7 @@ use crate::placeholder::{WHOLE, hidden_file, is_loading, wait};
 use crate::sys::{self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, dlsym, errno, syscall};
 
 const EBADF: i32 = 9;
+const ENOTDIR: i32 = 20;
 const EINVAL: i32 = 22;
 const ENOSYS: i32 = 38;
 const ELOOP: i32 = 40;
@@ -119,6 +120,12 @@ fn has_failed(result: isize, cause: i32) -> bool {
     result as i32 == -1 && errno().get() == cause
 }
 
+/// Whether a placeholder may have caused the last error. Its target leads through its own name, so the kernel reports ENOTDIR in place
+/// of ELOOP if the file gets that name during the call.
+fn has_met_placeholder() -> bool {
+    matches!(errno().get(), ELOOP | ENOTDIR)
+}
+
 unsafe fn text<'a>(pointer: isize) -> &'a [u8] {
     if pointer == 0 { b"" } else { CStr::from_ptr(pointer as _).to_bytes() }
 }
@@ -151,7 +158,7 @@ impl Call {
             return fail(EIO, -1);
         }
         let (result, at) = (self.run(), self.folder(path, has_folder));
-        if !has_failed(result, ELOOP) {
+        if result as i32 != -1 || !has_met_placeholder() {
             return result;
         }
         // Other flags tell of other ways to read, or of a descriptor for another program.
@@ -168,7 +175,7 @@ impl Call {
             return fail(EIO, 0);
         }
         let (result, [path, mode, ..]) = (self.run(), self.words);
-        if result != 0 || errno().get() != ELOOP {
+        if result != 0 || !has_met_placeholder() {
             return result;
         }
         let is_plain = may_be_lazy && text(mode) == b"rb" && text(path).ends_with(b".gguf");
@@ -189,7 +196,7 @@ impl Call {
             |(index, offset): (usize, isize)| *((self.words[index] + offset) as *const u16) >> 12 == 0o12;
         let links = match result as i32 {
             0 if mode.is_some_and(is_link) => 0,
-            -1 if errno().get() == ELOOP => MAX_LINKS,
+            -1 if has_met_placeholder() => MAX_LINKS,
             _ => return result,
         };
         self.on_hidden_file(self.folder(path, has_folder), path, links).unwrap_or_else(|| self.run())
