@@ -41,8 +41,8 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
     parse(name, &mut Cursor::new(prefix))
 }
 
-/// The fewest bytes that file `name` has according to its header: up to the end of the last tensor for safetensors, and up to its
-/// start for GGUF, whose header has no lengths.
+/// The fewest bytes that file `name` has according to its header: up to the end of the last tensor, or up to its start if its
+/// type is unknown.
 ///
 /// # Errors
 /// If `prefix` does not have a whole and valid header.
@@ -56,7 +56,7 @@ pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
     let header = parse(name, &mut cursor)?;
     if !name.ends_with(SAFETENSORS) {
         // A file without tensors may lack the padding.
-        return Ok(cursor.last_tensor.map_or(0, |offset| header.saturating_add(offset)));
+        return Ok(cursor.tensors_end.map_or(0, |end| header.saturating_add(end)));
     }
     let json = Cursor::new(prefix).string()?;
     let tensors: HashMap<String, Tensor> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
@@ -84,13 +84,13 @@ struct Cursor<'a> {
     /// The bytes from `at` on.
     bytes: &'a [u8],
     at: u64,
-    /// The largest offset of a GGUF tensor so far, from the end of the header.
-    last_tensor: Option<u64>,
+    /// The largest end of a GGUF tensor so far, from the end of the header.
+    tensors_end: Option<u64>,
 }
 
 impl<'a> Cursor<'a> {
     fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0, last_tensor: None }
+        Self { bytes, at: 0, tensors_end: None }
     }
 
     fn take(&mut self, len: u64) -> Result<&'a [u8], HeaderError> {
@@ -163,11 +163,46 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
         if dimensions > MAX_DIMENSIONS {
             return Err(HeaderError::Unknown);
         }
-        cursor.take(u64::from(dimensions) * 8 + 4)?;
-        let offset = cursor.u64()?;
-        cursor.last_tensor = cursor.last_tensor.max(Some(offset));
+        let mut elements = 1u64;
+        for _ in 0..dimensions {
+            elements = elements.saturating_mul(cursor.u64()?);
+        }
+        let len = tensor_block(cursor.u32()?).map_or(0, |(block, bytes)| (elements / block).saturating_mul(bytes));
+        let end = cursor.u64()?.saturating_add(len);
+        cursor.tensors_end = cursor.tensors_end.max(Some(end));
     }
     cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
+}
+
+/// Elements and bytes of a block of this type of tensor (`GGML_QUANT_SIZES` in gguf-py's constants.py). Forks of llama.cpp give
+/// the higher numbers other meanings, and files have no Q8_1, whose size has changed.
+fn tensor_block(kind: u32) -> Option<(u64, u64)> {
+    Some(match kind {
+        24 => (1, 1),          // I8
+        1 | 25 | 30 => (1, 2), // F16, I16, BF16
+        0 | 26 => (1, 4),      // F32, I32
+        27 | 28 => (1, 8),     // I64, F64
+        39 => (32, 17),        // MXFP4
+        2 | 20 => (32, 18),    // Q4_0, IQ4_NL
+        3 => (32, 20),         // Q4_1
+        6 => (32, 22),         // Q5_0
+        7 => (32, 24),         // Q5_1
+        8 => (32, 34),         // Q8_0
+        19 => (256, 50),       // IQ1_S
+        34 => (256, 54),       // TQ1_0
+        29 => (256, 56),       // IQ1_M
+        16 | 35 => (256, 66),  // IQ2_XXS, TQ2_0
+        17 => (256, 74),       // IQ2_XS
+        22 => (256, 82),       // IQ2_S
+        10 => (256, 84),       // Q2_K
+        18 => (256, 98),       // IQ3_XXS
+        11 | 21 => (256, 110), // Q3_K, IQ3_S
+        23 => (256, 136),      // IQ4_XS
+        12 => (256, 144),      // Q4_K
+        13 => (256, 176),      // Q5_K
+        14 => (256, 210),      // Q6_K
+        _ => return None,
+    })
 }
 
 // Value types of gguf.md that are not plain numbers.
@@ -315,8 +350,15 @@ mod tests {
         assert_eq!(min_file_len("m.safetensors", &json), Ok(len + 40));
         assert_eq!(min_file_len("m.safetensors", &json[..20]), Err(HeaderError::NeedMore(len)));
         assert_eq!(min_file_len("m.safetensors", &string("{no JSON")), Err(HeaderError::Unknown));
-        let tensor = |offset: u64| [&string("t")[..], &[0; 8], &offset.to_le_bytes()].concat();
-        assert_eq!(min_file_len("m.gguf", &gguf_file(3, &[], &[tensor(640), tensor(0)])), Ok(96 + 640));
+        let tensor = |kind: u32, offset: u64| {
+            let shape = [512u64, 3].map(u64::to_le_bytes).concat();
+            [&string("t")[..], &2u32.to_le_bytes(), &shape, &kind.to_le_bytes(), &offset.to_le_bytes()].concat()
+        };
+        // F32, Q4_K, and an unknown type.
+        for (kind, len) in [(0, 6144), (12, 864), (99, 0)] {
+            let header = gguf_file(3, &[], &[tensor(kind, 6400), tensor(0, 0)]);
+            assert_eq!(min_file_len("m.gguf", &header), Ok(128 + 6400 + len));
+        }
         assert_eq!(min_file_len("m.gguf", &gguf_file(3, &[], &[])), Ok(0));
     }
 
