@@ -2,7 +2,7 @@
 //!
 //! An agent shows all files at once, so the program can start. Another download shows them one by one, so this one waits for it.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -94,7 +94,7 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
         match with_progress(config, Target::ModelDir, listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
-                warn_if_outdated(config, std::mem::take(&mut listed.objects));
+                compare_served_files(config, &listed.objects, &[])?;
                 StartMode::announce_other_load(&url);
                 return Ok(());
             }
@@ -131,7 +131,7 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
     }
 }
 
-/// Fails if the source has a whole model with other weights or settings than those that the other agent serves.
+/// [`compare_served_files`], if the source answers with a whole model.
 async fn check_served_version(config: &Config) -> Result<(), LoadError> {
     let list = async {
         let client = ossc_load::connect(config, Observers::default())?;
@@ -152,34 +152,28 @@ async fn check_served_version(config: &Config) -> Result<(), LoadError> {
             return Ok(());
         }
     };
-    let model_dir = &config.files.model_dir;
-    let listed: HashMap<_, _> =
-        listing.objects.iter().chain(&listing.excluded).map(|it| (&it.key, &it.etag)).collect();
-    let is_replaced = |it: &Object| {
-        (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
-            && listed.get(&it.key) != Some(&&it.etag)
-    };
-    if ossc_modeldir::recorded_objects(model_dir).unwrap_or_default().iter().any(is_replaced) {
-        return Err(LoadError::ServedVersionOutdated { url: config.urls(), model_dir: model_dir.clone() });
-    }
-    warn_if_outdated(config, listing.objects);
-    Ok(())
+    compare_served_files(config, &listing.objects, &listing.excluded)
 }
 
-/// Tells the user if the other agent serves another version than that of these objects. It cannot switch while its program runs.
-fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
+/// Fails if the other agent serves other weights or settings than the source has, and warns of any other difference. That agent
+/// cannot switch while its program runs.
+fn compare_served_files(config: &Config, objects: &[Object], excluded: &[Object]) -> Result<(), LoadError> {
     let model_dir = &config.files.model_dir;
-    let recorded = ossc_modeldir::recorded_objects(model_dir).ok();
-    let versions: Option<HashMap<_, _>> =
-        recorded.map(|objects| objects.into_iter().map(|it| (it.name, it.etag)).collect());
-    let is_outdated = |object: &Object| match &versions {
-        Some(versions) => versions.get(&object.name) != Some(&object.etag),
-        // The records of another user are closed. A file has the time of its object, or a later one while it is written.
-        None => fs::metadata(model_dir.join(&object.name))
-            .and_then(|file| file.modified())
-            .is_ok_and(|time| time < object.modified),
+    let files = objects.iter().filter(|object| !object.name.ends_with('/'));
+    let recorded = ossc_modeldir::recorded_objects(model_dir).ok().filter(|_| !is_loaded_by_other_user(model_dir));
+    let (replaced, added): (Vec<_>, _) = match &recorded {
+        Some(recorded) => {
+            let listed: HashSet<_> = objects.iter().chain(excluded).map(|it| (&it.key, &it.etag)).collect();
+            let served: HashSet<_> = recorded.iter().map(|it| (&it.name, &it.etag)).collect();
+            let replaced = recorded.iter().filter(|it| !listed.contains(&(&it.key, &it.etag)));
+            (replaced.collect(), files.into_iter().find(|it| !served.contains(&(&it.name, &it.etag))))
+        }
+        None => (files.filter(|object| has_time_of_other_version(model_dir, object)).collect(), None),
     };
-    if let Some(object) = objects.into_iter().filter(|object| !object.name.ends_with('/')).find(is_outdated) {
+    if replaced.iter().any(|it| is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data) {
+        return Err(LoadError::ServedVersionOutdated { url: config.urls(), model_dir: model_dir.clone() });
+    }
+    if let Some(object) = added.or(replaced.first().copied()) {
         tracing::warn!(
             event = "served_version_outdated",
             file = %object.name,
@@ -188,6 +182,15 @@ fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
             config.urls()
         );
     }
+    Ok(())
+}
+
+/// Compares a file whose record is closed to this user. A load gives each file the time of its object, and restores it after a
+/// write. So only a time after the creation of the file says nothing.
+fn has_time_of_other_version(model_dir: &Path, object: &Object) -> bool {
+    let Ok(file) = fs::metadata(model_dir.join(&object.name)) else { return false };
+    let written_from = file.created().unwrap_or(object.modified);
+    file.modified().is_ok_and(|time| time != object.modified && time < written_from)
 }
 
 /// Records the objects of the listing, and announces their download once.

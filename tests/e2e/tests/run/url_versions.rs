@@ -312,3 +312,30 @@ fn a_listing_in_the_middle_of_an_upload_does_not_become_a_version_slow() -> anyh
     }
     Ok(())
 }
+
+#[test]
+fn a_second_user_starts_no_program_on_other_weights_during_a_load_of_root() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let server = machine.site.origin().server();
+    let upload_at = |seconds| {
+        let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+        let weights = Object::bytes(format!("weights of {seconds}")).last_modified(time);
+        server.put(&format!("{PREFIX}{}", SHARDS[0]), weights);
+    };
+    upload_at(1_600_000_000);
+    let _stall = server.faults().add(Machine::stall(&format!("*{}", SHARDS[1])));
+    let agent = machine.site.agent().spawn()?;
+    let is_first = |event: &Event| event.str_field("file") == SHARDS[0];
+    agent.log().wait_for("the first shard", TIMEOUT, is_first)?;
+    let start = machine.run().command(["echo", "started"]);
+    start.run()?.expect_status(exit::OK)?;
+    // A retraining, and a return to an earlier version.
+    for seconds in [1_700_000_000, 1_500_000_000] {
+        upload_at(seconds);
+        let refused = start.run()?;
+        refused.expect_status(exit::LOCAL)?;
+        refused.expect_event("agent_failed", &["earlier version", "stop that agent first"])?;
+        ensure!(refused.output.is_empty(), "the program has started");
+    }
+    agent.interrupt()?.expect_status(exit::OK)
+}
