@@ -25,17 +25,18 @@ mod load;
 mod load_parts;
 pub mod manifest;
 mod model_dirs;
+pub(crate) mod monitor;
 mod observe;
 mod outcome;
 mod protection;
 mod reexec;
-mod rotation;
 mod service;
 pub(crate) mod shared_order;
 mod start_mode;
 mod startup;
 mod status_server;
 mod target_filter;
+pub(crate) mod telemetry;
 mod verify;
 mod volume;
 mod warmup;
@@ -53,7 +54,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::in_memory::TmpfsModelDir;
-use self::rotation::LogRotation;
+use self::telemetry::Telemetry;
 use ossc_config::Config;
 use ossc_keeper::{Inherited, Takeover};
 use ossc_load::Destination;
@@ -182,22 +183,18 @@ fn load(
         .on_thread_start(|| privileges::retain_capabilities(privileges::AGENT))
         .build()
         .map_err(ossc_sys::Error::context("start the event loop"))?;
-    let rotation = LogRotation::open(config, log)?;
-    let spans = config.otlp_endpoint.as_ref().map(ossc_origin::export_spans).transpose();
-    let spans = spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
+    let mut telemetry = Telemetry::new(log);
+    telemetry.open_audit_log(config)?;
+    telemetry.start_trace(config)?;
     let end = runtime.block_on(async {
-        rotation.reopen_on_hangup()?;
+        telemetry.reopen_on_hangup()?;
         download::catch_file_signals()?;
-        let observers = ossc_origin::Observers { audit: rotation.audit(), spans: spans.clone() };
-        let prepare = startup::prepare(config, destination, inherited, observers);
+        let prepare = startup::prepare(config, destination, inherited, telemetry.observers.clone());
         let (load, parts) = service::extend_start_timeout(prepare).await?;
         *is_visible = true;
         load::run(config, launcher, load, parts).await
     });
-    rotation.flush_audit();
-    if let Some(spans) = &spans {
-        spans.shutdown(rotation::FLUSH_TIMEOUT);
-    }
+    drop(telemetry);
     if !*is_visible && !is_takeover {
         destination.release(None);
     }

@@ -94,7 +94,7 @@ enum CliCommand {
     /// Show the progress of a load and the readers that wait
     Status(status::Status),
     /// End a load; waiting readers get errors, fetched bytes are kept
-    Cancel(status::AgentSelector),
+    Cancel(status::Cancel),
     /// Move files to the front of a running load
     Prefetch(status::FileSelector),
     /// Free the space of unused files; the next reader fetches them again
@@ -213,7 +213,7 @@ impl CliCommand {
             Self::Verify(verify) => verify.run(),
             Self::Manifest(manifest) => manifest.run(),
             Self::Status(status) => status.run(),
-            Self::Cancel(agent) => agent.cancel(),
+            Self::Cancel(cancel) => cancel.run(),
             Self::Prefetch(files) => files.prefetch(),
             Self::Evict(files) => files.evict(),
             Self::Hide(hide) => hide.run(),

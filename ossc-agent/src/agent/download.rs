@@ -1,4 +1,4 @@
-//! Runs a download as the work of a process: event loop, signals and progress bar.
+//! Runs a download as the work of a process: event loop and signals.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,12 +6,11 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
-use super::disk::DiskBottleneckDetector;
+use super::monitor::Monitor;
 use super::{Error, Outcome};
 use ossc_config::Config;
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, DownloadObserver, Target};
-use ossc_status::ProgressReporter;
 use ossc_sys::{signals, start_state};
 
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
@@ -22,40 +21,22 @@ pub(crate) fn download(
 ) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
-        let download = if let Some(show) = show {
-            let mut show = |progress: Option<&LoadProgress>| progress.into_iter().for_each(show);
-            ossc_load::download::download(config, target, &mut stop, &mut show).await.map_err(Error::from)
-        } else {
-            with_progress(config, target, &mut stop).await
-        };
+        let mut monitor = Monitor::start(config)?;
+        monitor.show = show;
+        let download = ossc_load::download::download(config, target, &mut stop, &mut monitor).await;
         ossc_load::Destination::of(config).close(config, None);
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })
 }
 
-/// Downloads, and shows the progress on the terminal or in the log.
-pub(crate) async fn with_progress(
+/// Downloads with all reports that the settings ask for.
+pub(crate) async fn with_monitor(
     config: &Config,
-    target: Target,
     observer: &mut impl DownloadObserver,
 ) -> Result<Download, Error> {
-    let mut reporter = None;
-    let mut show = |progress: Option<&LoadProgress>| match (progress, &mut reporter) {
-        (Some(progress), None) => {
-            reporter = Some((
-                ProgressReporter::start(progress),
-                DiskBottleneckDetector::new(config, &config.files.model_dir),
-            ))
-        }
-        (Some(progress), Some((reporter, disk))) => {
-            disk.check(progress);
-            reporter.update(progress);
-        }
-        (None, Some((reporter, _))) => reporter.finish(),
-        (None, None) => {}
-    };
-    Ok(ossc_load::download::download(config, target, observer, &mut show).await?)
+    Ok(ossc_load::download::download(config, Target::ModelDir, observer, &mut Monitor::start(config)?)
+        .await?)
 }
 
 /// Runs a download on an event loop of its own.

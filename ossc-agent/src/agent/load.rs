@@ -192,7 +192,7 @@ impl<'a> AgentLoop<'a> {
             event = "files_visible",
             files = load.model.files().len(),
             model_dir = %load.placement.destination.model_dir().display(),
-            ms = millis(parts.started.elapsed()),
+            ms = millis(load.started.elapsed()),
             "files visible"
         );
         let (model, learner) = (&load.model, &parts.learner);
@@ -215,7 +215,7 @@ impl<'a> AgentLoop<'a> {
                 config,
                 launcher,
                 load.placement.holds_locks(),
-                progress.total.saturating_sub(parts.initial_bytes_ready),
+                progress.total.saturating_sub(load.initial_bytes_ready),
             ),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             persist,

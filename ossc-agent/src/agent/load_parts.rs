@@ -5,15 +5,12 @@
 use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
 
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
 use ossc_sys::signals::Signals;
-use ossc_telemetry::metrics;
-use ossc_telemetry::spans::TraceExporter;
 
 /// The parts beside a load whose files are visible.
 pub(super) struct LoadParts {
@@ -29,15 +26,6 @@ pub(super) struct LoadParts {
     pub(super) comparison: Arc<Comparison>,
     /// Received since before the first file was visible.
     pub(super) signals: Signals,
-    /// Metrics of the requests to the object store.
-    pub(super) requests: metrics::RequestMetrics,
     /// The bound port of the status server.
     pub(super) status_listener: Option<TcpListener>,
-    /// Bytes that were ready before anything was fetched.
-    pub(super) initial_bytes_ready: u64,
-    pub(super) started: Instant,
-    /// Exports trace spans, if configured.
-    pub(super) spans: Option<TraceExporter>,
-    /// When the files became visible.
-    pub(super) visible_since: SystemTime,
 }

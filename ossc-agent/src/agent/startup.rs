@@ -20,10 +20,11 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::{Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, PeerUse, Prepared};
+use ossc_load::{
+    Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, LoadTrace, PeerUse, Prepared,
+};
 use ossc_modeldir::{Condition, Inode, ModelFiles};
 use ossc_sys::signals::Signals;
-use ossc_telemetry::spans::TraceExporter;
 
 pub(super) async fn prepare(
     config: &Config,
@@ -48,18 +49,13 @@ pub(super) async fn prepare(
             result => break result?,
         }
     };
-    let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
-    let client = ossc_load::connect(config, observers)?;
-    let requests = client.metrics();
+    let trace = LoadTrace::start(&observers);
+    let client = ossc_load::connect(config, observers.clone())?;
     let list = listing::find_objects(config, destination, &client, inherited.is_some());
-    let listing = unless_stopped(&mut early_signals, with_span(spans.as_ref(), "list", list)).await??;
+    let listing = unless_stopped(&mut early_signals, trace.step("list", list)).await??;
     let probes = observe::start(config);
     let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
-    let layout = with_span(
-        spans.as_ref(),
-        "lay out",
-        lay_out(config, destination, listing, inherited.as_ref(), started),
-    );
+    let layout = trace.step("lay out", lay_out(config, destination, listing, inherited.as_ref(), started));
     let both = async { tokio::join!(layout, shared_order::download(&client, &excluded)) };
     let mut both = Box::pin(both);
     let (layout, order) = match unless_stopped(&mut early_signals, &mut both).await {
@@ -83,7 +79,7 @@ pub(super) async fn prepare(
     let fetch = FetchOptions {
         settings: ossc_fetch::Config { is_paused: is_from_copy, reader_timeout, ..config.fetch.clone() },
         peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },
-        audit,
+        observers,
         is_takeover: inherited.is_some(),
     };
     // From here on, a signal must not end the process before it has dealt with its readers.
@@ -93,7 +89,6 @@ pub(super) async fn prepare(
     let source = (!is_recorded && report.new.files + report.resumed.files > 0).then(|| client.clone());
     layout.start(config, client, fetch, move |mut load| {
         let signals = signals?;
-        let initial_bytes_ready = load.fetcher.progress().bytes_ready;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
@@ -102,13 +97,10 @@ pub(super) async fn prepare(
         if let Some(peers) = &load.peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
-        let visible_since = SystemTime::now();
         let comparison =
             Comparison::start(&load.model, &load.fetcher, protection.as_ref(), load.event_sender.clone())?;
         load.model.create_link();
-        if let Some(spans) = &spans {
-            spans.record_step("show", publish_started, []);
-        }
+        load.trace.record_step("show", publish_started);
         let parts = LoadParts {
             source,
             learner,
@@ -117,12 +109,7 @@ pub(super) async fn prepare(
             downloaded,
             comparison,
             signals,
-            requests,
             status_listener,
-            initial_bytes_ready,
-            started,
-            spans,
-            visible_since,
         };
         Ok((load, parts))
     })
@@ -201,16 +188,6 @@ fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherit
             inherited.group.unmark_path(&path);
         }
     }
-}
-
-/// Records the duration of `work` as a trace span of the load.
-async fn with_span<T>(spans: Option<&TraceExporter>, name: &'static str, work: impl Future<Output = T>) -> T {
-    let started = SystemTime::now();
-    let result = work.await;
-    if let Some(spans) = spans {
-        spans.record_step(name, started, []);
-    }
-    result
 }
 
 /// Gates the incomplete files and publishes every file. A complete model needs no gate.

@@ -1,5 +1,5 @@
 //! Starts the status server of a load. Passes it the parts whose state it shows, the host names that it answers to,
-//! and the port that it listens on. Called by `startup` and `load`.
+//! and the port that it listens on. An agent and a download have the same server.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,7 +10,9 @@ use super::Error;
 use super::evictor::Evictor;
 use super::load_parts::LoadParts;
 use ossc_config::Config;
+use ossc_gate::GateMetrics;
 use ossc_load::Load;
+use ossc_status::snapshot::LoaderKind;
 use ossc_status::{
     EvictRequest, LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names,
 };
@@ -25,7 +27,7 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     Ok(Some(listener))
 }
 
-/// Starts the server. The load continues if this fails. `evict` gets the requests of operators to evict files.
+/// Starts the server of an agent. `evict` gets the requests of operators to evict files.
 pub(super) fn serve(
     config: &Config,
     load: &Load,
@@ -33,34 +35,66 @@ pub(super) fn serve(
     evictor: &Evictor,
     evict: UnboundedSender<EvictRequest>,
 ) -> (Arc<StatusCollector>, Option<Server>) {
-    let model_dir = load.model.model_dir();
     let info = LoadInfo {
-        source: config.urls(),
-        model_dir: model_dir.display().to_string(),
         expire: config.agent.eviction.idle_timeout,
         budget: config.agent.eviction.memory_budget,
+        ..info(config, load, LoaderKind::Agent)
     };
     let components = LoadComponents {
-        model: Arc::clone(&load.model),
-        fetcher: load.fetcher.clone(),
-        requests: parts.requests.clone(),
         prefetch_hits: parts.learner.prefetch_metrics(),
         evictions: evictor.metrics(),
         positions: parts.learner.positions(),
-        peers: load.peers.clone(),
+        ..components(load)
     };
-    let hosts = config.status_hosts.iter().cloned().chain(own_host_names()).collect();
-    let collector =
-        Arc::new(StatusCollector::new(info, components, parts.initial_bytes_ready, parts.started));
+    let view = Arc::new(StatusCollector::new(info, components, load.initial_bytes_ready, load.started));
     if let Some(protection) = &parts.protection {
-        protection.show(&collector);
+        protection.show(&view);
     }
-    let state = ServerState {
-        view: Arc::clone(&collector),
-        cancel: config.command.is_empty().then(|| load.cancel_sender.clone()),
-        evict,
-        hosts,
-    };
+    let cancel = config.command.is_empty().then(|| load.cancel_sender.clone());
+    let state = ServerState { view: Arc::clone(&view), cancel, evict: Some(evict), hosts: hosts(config) };
+    (view, start(state, load, parts.status_listener.take()))
+}
+
+/// Starts the server of a download. `readers` wait in the preloaded library.
+pub(super) fn serve_download(
+    config: &Config,
+    load: &Load,
+    readers: GateMetrics,
+    port: Option<TcpListener>,
+) -> (Arc<StatusCollector>, Option<Server>) {
+    let info = info(config, load, LoaderKind::Download);
+    let view = Arc::new(StatusCollector::new(info, components(load), load.initial_bytes_ready, load.started));
+    view.set_readers(readers);
+    let state = ServerState { view: Arc::clone(&view), cancel: None, evict: None, hosts: hosts(config) };
+    (view, start(state, load, port))
+}
+
+fn info(config: &Config, load: &Load, kind: LoaderKind) -> LoadInfo {
+    let model_dir = load.model.model_dir().display().to_string();
+    LoadInfo { kind, source: config.urls(), model_dir, expire: None, budget: None }
+}
+
+/// The parts that every load has.
+fn components(load: &Load) -> LoadComponents {
+    LoadComponents {
+        model: Arc::clone(&load.model),
+        fetcher: load.fetcher.clone(),
+        requests: load.requests.clone(),
+        prefetch_hits: Default::default(),
+        evictions: Default::default(),
+        positions: Arc::default(),
+        peers: load.peers.clone(),
+    }
+}
+
+/// The names under which clients of the port may ask.
+fn hosts(config: &Config) -> Vec<String> {
+    let own = config.status_address.map(|_| own_host_names());
+    config.status_hosts.iter().cloned().chain(own.into_iter().flatten()).collect()
+}
+
+/// The load continues if this fails.
+fn start(state: ServerState, load: &Load, port: Option<TcpListener>) -> Option<Server> {
     let failed = |error: &std::io::Error| {
         tracing::error!(
             event = "status_server_failed",
@@ -68,6 +102,5 @@ pub(super) fn serve(
             "cannot start the status server; the load continues without it"
         );
     };
-    let server = Server::start(state, model_dir, parts.status_listener.take());
-    (collector, server.inspect_err(failed).ok())
+    Server::start(state, load.model.model_dir(), port).inspect_err(failed).ok()
 }

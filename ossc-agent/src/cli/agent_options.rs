@@ -6,9 +6,6 @@ use ossc_config::{Flags, OnChange};
 pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str> + use<> {
     let options = [
         (flags.copy_dir.is_some(), "--copy-dir"),
-        (flags.audit_path.is_some(), "--audit-path"),
-        (flags.otlp.is_some(), "--otlp"),
-        (flags.http.is_some(), "--http"),
         (flags.on_change == Some(OnChange::Restart), "--on-change restart"),
         (flags.memory_budget.is_some(), "--memory-budget"),
         (flags.expire_time_sec.is_some_and(|seconds| seconds > 0), "--expire-time"),

@@ -62,7 +62,9 @@ impl Cache {
             Self::Rm { models, dry_run } => {
                 if let Some(unknown) = models.iter().find(|name| !entries.iter().any(|it| it.has_name(name)))
                 {
-                    return not_found(unknown, Exit::USAGE);
+                    let text =
+                        format!("the cache has no model {unknown}; `ossc-agent cache ls` lists its models");
+                    return exit::with_message(text, Exit::USAGE);
                 }
                 entries.retain(|entry| models.iter().any(|name| entry.has_name(name)));
                 return remove(&entries, dry_run);
@@ -81,21 +83,15 @@ impl Cache {
     }
 }
 
-/// The model directory of a URL, for `status`. The URL of a hub stands for its own.
-pub(super) fn model_dir_of(url: String) -> Result<PathBuf, Exit> {
-    if ossc_origin::parse_url(&url).is_some_and(|(kind, _)| kind.hub.is_some()) {
-        return Ok(url.into());
-    }
-    let newest = cache_entries::list(&roots()?).into_iter().find(|entry| entry.has_name(&url));
-    Ok(newest.ok_or_else(|| not_found(&url, Exit::NOT_YET))?.model_dir)
+/// The newest model directory of a URL, for `status`.
+pub(super) fn model_dir_of(url: &str) -> Result<PathBuf, Exit> {
+    let newest = cache_entries::list(&roots()?).into_iter().find(|entry| entry.has_name(url));
+    let text = || format!("this user has no running load of {url}; `ossc-agent status` shows all loads");
+    Ok(newest.ok_or_else(|| exit::with_message(text(), Exit::NOT_YET))?.model_dir)
 }
 
 fn roots() -> Result<Vec<PathBuf>, Exit> {
     UrlCache::roots(&Environment::from_process()).map_err(|error| exit::with_message(error, Exit::USAGE))
-}
-
-fn not_found(name: &str, exit: Exit) -> Exit {
-    exit::with_message(format!("the cache has no model {name}; `ossc-agent cache ls` lists its models"), exit)
 }
 
 /// Goes on after an entry that cannot be removed.

@@ -21,8 +21,8 @@ use ossc_load::unverified_note;
 use ossc_load::update::Preview;
 use ossc_sys::privileges;
 
-/// Flags of a load that have a use here, besides those for access to the store.
-const SHOWN: [&str; 8] = [
+/// Flags of a load that have a use here, besides those of peers and for access to the store.
+const SHOWN: [&str; 14] = [
     "fsync",
     "keep_edited",
     "force_update",
@@ -31,6 +31,12 @@ const SHOWN: [&str; 8] = [
     "bandwidth_limit",
     "request_tries",
     "log_format",
+    "audit_path",
+    "otlp",
+    "http",
+    "http_remote",
+    "http_host",
+    "insecure",
 ];
 
 /// Arguments of `ossc-agent download`.
@@ -76,7 +82,8 @@ fn select(flag: clap::Arg) -> clap::Arg {
         "from" => flag.help("Another bucket with files of the same model (repeatable)"),
         "model_dir" => flag.hide(true),
         _ => {
-            let is_hidden = flag.is_hide_set() && !SHOWN.contains(&id);
+            let is_of_peers = id.starts_with("peers_") && id != "peers_linger_sec";
+            let is_hidden = flag.is_hide_set() && !SHOWN.contains(&id) && !is_of_peers;
             flag.hide(is_hidden)
         }
     }

@@ -200,6 +200,7 @@ pub(super) fn of_status(error: &ossc_status::Error) -> Exit {
         | ossc_status::Error::UnauthorizedUser { .. }
         | ossc_status::Error::ReadOnly { .. }
         | ossc_status::Error::AgentDied { .. }
+        | ossc_status::Error::Signal { .. }
         | ossc_status::Error::Rejected { .. } => 9,
         _ => 1,
     })

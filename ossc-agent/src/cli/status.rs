@@ -1,5 +1,5 @@
-//! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running agent. The agent is found by its
-//! model directory. Answers go to standard output, errors to standard error.
+//! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running load. It is found by its
+//! model directory or its URL. Answers go to standard output, errors to standard error.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
@@ -14,7 +14,8 @@ use super::message::print_message;
 use crate::agent;
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Environment, Flags};
-use ossc_status::snapshot::{LoadState, Snapshot};
+use ossc_load::other_users::is_unfinished;
+use ossc_status::snapshot::{LoadState, LoaderKind, Snapshot};
 use ossc_status::{Client, WindowSize};
 
 /// Interval between two queries.
@@ -28,10 +29,10 @@ const REDRAW: &str = "\x1b[H\x1b[J";
 /// Clears the whole screen (ED 2), and moves the cursor to the top left corner.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
-/// Selects the agent.
+/// Selects the load.
 #[derive(Debug, Args)]
 pub(super) struct AgentSelector {
-    /// Directory of the model [env: MODEL_DIR]
+    /// Directory of the model, or its URL [env: MODEL_DIR]
     #[arg(long, value_name = "DIR")]
     model_dir: Option<PathBuf>,
 
@@ -43,18 +44,18 @@ pub(super) struct AgentSelector {
 /// Arguments of `ossc-agent status`.
 #[derive(Debug, Args)]
 pub(super) struct Status {
-    /// The URL of a model in the cache, in place of --model-dir
+    /// The URL of the model, in place of --model-dir [default: all loads of this user]
     #[arg(conflicts_with = "model_dir")]
-    url: Option<String>,
+    url: Option<PathBuf>,
 
     #[command(flatten)]
     which: AgentSelector,
 
-    /// Print JSON
+    /// Print JSON, one line for each load
     #[arg(long)]
     json: bool,
 
-    /// Repeat this every second, until the agent ends
+    /// Repeat this every second, until the load ends
     #[arg(long)]
     watch: bool,
 
@@ -70,6 +71,17 @@ pub(super) struct Status {
     /// and ends with status 10 when only files that cannot be loaded are missing
     #[arg(long, requires = "ready")]
     wait: bool,
+}
+
+/// Arguments of `ossc-agent cancel`.
+#[derive(Debug, Args)]
+pub(super) struct Cancel {
+    /// The URL of the model, in place of --model-dir
+    #[arg(conflicts_with = "model_dir")]
+    url: Option<PathBuf>,
+
+    #[command(flatten)]
+    which: AgentSelector,
 }
 
 /// State of a load.
@@ -94,60 +106,103 @@ pub(super) struct FileSelector {
 
 impl Status {
     /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        let Self { url, mut which, json, watch, all, ready, wait } = self;
-        match url.map(cache::model_dir_of) {
-            Some(Ok(model_dir)) => which.model_dir = Some(model_dir),
-            Some(Err(exit)) => return exit,
-            None => {}
+    pub(super) fn run(mut self) -> Exit {
+        let which = self.which.or_url(self.url.take());
+        if self.ready.is_none() && which.model_dir_of_settings().is_err_and(|error| error.is_missing()) {
+            return exit::block_on(self.show_all());
         }
-        with_client(which, async |model_dir, client| {
-            if let Some(ready) = ready {
-                return check_ready(model_dir, client, ready, wait).await;
-            }
-            let (mut was_there, mut has_broken_off) = (false, false);
-            let is_screen = watch && !json && io::stdout().is_terminal();
-            let mut begin = if is_screen { CLEAR } else { "" };
-            loop {
-                let text = if json {
-                    client.json().await.map(|text| format!("{}\n", String::from_utf8_lossy(&text)))
-                } else {
-                    let window = window_size().filter(|_| is_screen);
-                    client.status().await.map(|snapshot| match window {
-                        Some(size) => ossc_status::text_for_window(&snapshot, all, size),
-                        None => ossc_status::text(&snapshot, all),
-                    })
-                };
-                let text = match text {
-                    // An agent removes its socket only if it ends in order.
-                    Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
-                        return Ok(exit::with_message("the agent has ended", Exit::SUCCESS));
+        with_client(which, async |model_dir, client| match self.ready {
+            Some(ready) => check_ready(model_dir, client, ready, self.wait).await,
+            None => self.show(model_dir, client).await,
+        })
+    }
+
+    /// Shows one load, once or until it ends.
+    async fn show(&self, model_dir: &Path, client: &Client) -> Result<Exit, ossc_status::Error> {
+        let (mut was_there, mut has_broken_off) = (false, false);
+        let kind = client.status().await.map(|snapshot| snapshot.agent.kind).ok();
+        loop {
+            match self.describe(client).await {
+                Ok(text) => {
+                    if let Some(exit) = self.print(&text, !was_there && !has_broken_off) {
+                        return Ok(exit);
                     }
-                    // The agent ended before it had answered; the next query shows how.
-                    Err(ossc_status::Error::NoResponse { .. }) if was_there => {
-                        was_there = false;
-                        has_broken_off = true;
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                        continue;
-                    }
-                    text => text?,
-                };
-                was_there = true;
-                let shown = io::stdout().write_all(format!("{begin}{text}").as_bytes());
-                if let Err(error) = shown.and_then(|()| io::stdout().flush()) {
-                    return Ok(if error.kind() == io::ErrorKind::BrokenPipe {
-                        Exit::SUCCESS
+                    was_there = true;
+                }
+                // The load ended before it had answered; the next query shows how.
+                Err(ossc_status::Error::NoResponse { .. }) if was_there => {
+                    (was_there, has_broken_off) = (false, true)
+                }
+                Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
+                    return Ok(if is_unfinished(model_dir) {
+                        exit::with_message(
+                            "the download has ended, and the model is incomplete",
+                            Exit::NOT_YET,
+                        )
                     } else {
-                        output_error(&error)
+                        exit::with_message("the download has ended", Exit::SUCCESS)
                     });
                 }
-                if !watch {
-                    return Ok(Exit::SUCCESS);
+                // An agent removes its socket only if it ends in order.
+                Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
+                    return Ok(exit::with_message("the agent has ended", Exit::SUCCESS));
                 }
-                begin = if is_screen { REDRAW } else { "" };
-                tokio::time::sleep(POLL_INTERVAL).await;
+                Err(error) => return Err(error),
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Shows the loads of this user, once or until none is left.
+    async fn show_all(&self) -> Exit {
+        let mut is_first = true;
+        loop {
+            let mut texts = Vec::new();
+            for (client, _) in Client::of_this_user().await {
+                texts.extend(self.describe(&client).await);
+            }
+            if texts.is_empty() && is_first {
+                let text = "this user has no running load; --model-dir names another one, and `ossc-agent cache ls` lists loaded models";
+                return exit::with_message(text, Exit::NOT_YET);
+            } else if texts.is_empty() {
+                return exit::with_message("all loads have ended", Exit::SUCCESS);
+            } else if let Some(exit) = self.print(&texts.join(if self.json { "" } else { "\n" }), is_first) {
+                return exit;
+            }
+            is_first = false;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether each status replaces the last one on a terminal.
+    fn is_screen(&self) -> bool {
+        self.watch && !self.json && io::stdout().is_terminal()
+    }
+
+    async fn describe(&self, client: &Client) -> Result<String, ossc_status::Error> {
+        if self.json {
+            return Ok(format!("{}\n", String::from_utf8_lossy(&client.json().await?)));
+        }
+        let snapshot = client.status().await?;
+        Ok(match window_size() {
+            Some(size) if self.is_screen() => ossc_status::text_for_window(&snapshot, self.all, size),
+            _ => ossc_status::text(&snapshot, self.all),
         })
+    }
+
+    /// Returns the exit status, unless another status follows.
+    fn print(&self, text: &str, is_first: bool) -> Option<Exit> {
+        let begin = match (self.is_screen(), is_first) {
+            (false, _) => "",
+            (true, true) => CLEAR,
+            (true, false) => REDRAW,
+        };
+        match io::stdout().write_all(format!("{begin}{text}").as_bytes()).and_then(|()| io::stdout().flush())
+        {
+            Ok(()) => (!self.watch).then_some(Exit::SUCCESS),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Some(Exit::SUCCESS),
+            Err(error) => Some(output_error(&error)),
+        }
     }
 }
 
@@ -176,7 +231,7 @@ async fn check_ready(
                 }
                 why
             }
-            // An agent with --exit-when-complete may end between two queries.
+            // A download ends with its load, and an agent with --exit-when-complete may end between two queries.
             Err(NoAgent { .. }) if wait && was_there && agent::is_loaded(model_dir) => {
                 return Ok(Exit::SUCCESS);
             }
@@ -207,7 +262,9 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
             named.join(", ")
         ));
     }
-    if snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible {
+    // A download may still have to give the files their names.
+    let is_agent = snapshot.agent.kind == LoaderKind::Agent;
+    if is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible) {
         return None;
     }
     let mut why = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));
@@ -227,16 +284,43 @@ fn is_rest_refused(snapshot: &Snapshot) -> bool {
 }
 
 impl AgentSelector {
-    /// `ossc-agent cancel`.
-    pub(super) fn cancel(self) -> Exit {
-        with_client(self, async |_, client| {
+    fn or_url(&self, url: Option<PathBuf>) -> Self {
+        Self { model_dir: url.or_else(|| self.model_dir.clone()), config: self.config.clone() }
+    }
+
+    fn model_dir_of_settings(&self) -> Result<PathBuf, ossc_config::Error> {
+        let flags =
+            Flags { model_dir: self.model_dir.clone(), config: self.config.clone(), ..Flags::default() };
+        ossc_config::model_dir(&flags, &Environment::from_process())
+    }
+
+    /// A URL stands for the directory into which this user loads it, or else for its place in a cache.
+    async fn model_dir(&self) -> Result<PathBuf, Exit> {
+        let url = self.model_dir.as_ref().and_then(|path| path.to_str()).filter(|text| text.contains("://"));
+        if let Some((url, (kind, _))) = url.and_then(|url| Some((url, ossc_origin::parse_url(url)?))) {
+            let is_same = |source: &str| source.trim_end_matches('/') == url.trim_end_matches('/');
+            let mut loads = Client::of_this_user().await.into_iter().map(|(_, status)| status);
+            if let Some(status) = loads.find(|status| status.source.split(' ').any(is_same)) {
+                return Ok(status.model_dir.into());
+            } else if kind.hub.is_none() {
+                return cache::model_dir_of(url);
+            }
+        }
+        self.model_dir_of_settings().map_err(|error| exit::with_message(error_chain(&error), Exit::USAGE))
+    }
+}
+
+impl Cancel {
+    /// Runs the subcommand.
+    pub(super) fn run(self) -> Exit {
+        with_client(self.which.or_url(self.url), async |_, client| {
             let pid = client.status().await?.agent.pid;
             client.cancel().await?;
             let mut polls = 0;
             while client.status().await.is_ok_and(|snapshot| snapshot.agent.pid == pid) {
                 polls += 1;
                 if polls == 2 {
-                    print_message("waiting: the agent stores on the disk what it has fetched");
+                    print_message("waiting: the load stores on the disk what it has fetched");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -307,18 +391,19 @@ fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
     if climbs { None } else { name.into_os_string().into_string().ok() }
 }
 
-/// Runs a command with the client of the selected agent.
+/// Runs a command with the client of the selected load.
 fn with_client(
     which: AgentSelector,
     ask: impl AsyncFnOnce(&Path, &Client) -> Result<Exit, ossc_status::Error>,
 ) -> Exit {
-    let flags = Flags { model_dir: which.model_dir, config: which.config, ..Flags::default() };
-    match ossc_config::model_dir(&flags, &Environment::from_process()) {
-        Ok(model_dir) => exit::block_on(async {
-            ask(&model_dir, &Client::new(&model_dir)).await.unwrap_or_else(|error| exit::of_status(&error))
-        }),
-        Err(error) => exit::with_message(error_chain(&error), Exit::USAGE),
-    }
+    exit::block_on(async {
+        match which.model_dir().await {
+            Ok(model_dir) => ask(&model_dir, &Client::of_any_load(&model_dir))
+                .await
+                .unwrap_or_else(|error| exit::of_status(&error)),
+            Err(exit) => exit,
+        }
+    })
 }
 
 fn output_error(error: &io::Error) -> Exit {

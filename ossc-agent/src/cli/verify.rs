@@ -67,7 +67,13 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
         );
         return Err(Exit::USAGE);
     }
-    let others = [(has_log_file(&flags), "--log-path"), (!flags.command.is_empty(), "the PROGRAM")];
+    let others = [
+        (flags.audit_path.is_some(), "--audit-path"),
+        (flags.otlp.is_some(), "--otlp"),
+        (flags.http.is_some(), "--http"),
+        (has_log_file(&flags), "--log-path"),
+        (!flags.command.is_empty(), "the PROGRAM"),
+    ];
     let others = others.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
     for option in agent_options(&flags).chain(others) {
         print_message(format_args!("{option} is for a load, and has no effect here"));

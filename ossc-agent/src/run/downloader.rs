@@ -9,14 +9,14 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::role::{Role, spawn_beside};
 use crate::agent::dependents::{Evidence, has_joined_program};
-use crate::agent::download::{StopSignals, block_on, with_progress};
+use crate::agent::download::{StopSignals, block_on, with_monitor};
 use crate::agent::{RUN_TARGET, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Environment, HubCache, WaitMode};
 use ossc_hub_cache::BlobLocks;
-use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::download::{Download, DownloadObserver};
 use ossc_load::{Listing, LoadSpec, unverified_note};
 use ossc_sys::{procfs, standard_error};
 
@@ -101,7 +101,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
     block_on(async {
         let stop = StopSignals::listen()?;
         let mut downloader = Downloader { cache, locks, program, stop, is_announced };
-        log_completion(&with_progress(config, Target::ModelDir, &mut downloader).await?);
+        log_completion(&with_monitor(config, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             while downloader.next_demand().await.is_some() {}
             ossc_hub_cache::remove_moved_blobs(cache);

@@ -116,8 +116,9 @@ impl Launch {
     }
 
     /// The work of the downloader for the process `program`.
-    pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
+    pub(crate) fn download(mut self, program: u32) -> Result<Outcome, Error> {
         if self.config.hub_client() == HubClient::Locking {
+            self.detach_audit_log();
             downloader::download(self.config, program);
         } else if let Next::Exit(outcome) = self.without_agent(Unprivileged::Download, FIRST_ONLY)? {
             return Ok(outcome);
@@ -134,7 +135,15 @@ impl Launch {
             self.config.load.state_dir = home.join("ossc");
         }
         self.config.load.wait_mode = WaitMode::Preload;
+        self.detach_audit_log();
         preload::downloader::download(self.config, program).map(|()| Outcome::Complete)
+    }
+
+    /// A detached process has no standard output.
+    fn detach_audit_log(&mut self) {
+        if let Some(path) = self.config.audit_path.as_mut().filter(|path| **path == *"/dev/stdout") {
+            *path = "/dev/stderr".into();
+        }
     }
 
     /// The work of the agent that sudo has started for the process `launcher`.

@@ -2,7 +2,7 @@
 //!
 //! An agent shows all files at once, so the program can start. Another download shows them one by one, so this one waits for it.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use super::preload::{
 };
 use crate::agent::StartMode;
 use crate::agent::dependents::join_load;
-use crate::agent::download::{StopSignals, block_on, with_progress};
+use crate::agent::download::{StopSignals, block_on, with_monitor};
 use crate::error::{Error, LoadError};
 use ossc_base::{Object, error_chain};
 use ossc_config::{Config, HubClient};
-use ossc_load::download::{DownloadObserver, Target};
+use ossc_load::download::DownloadObserver;
 use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, LoadSpec, listing};
@@ -91,7 +91,7 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
             StartMode::announce_other_load(&url);
             return Ok(());
         }
-        match with_progress(config, Target::ModelDir, listed).await {
+        match with_monitor(config, listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
                 compare_served_files(config, &listed.objects, &[])?;
@@ -159,14 +159,16 @@ async fn check_served_version(config: &Config) -> Result<(), LoadError> {
 /// cannot switch while its program runs.
 fn compare_served_files(config: &Config, objects: &[Object], excluded: &[Object]) -> Result<(), LoadError> {
     let model_dir = &config.files.model_dir;
-    let files = objects.iter().filter(|object| !object.name.ends_with('/'));
-    let recorded = ossc_modeldir::recorded_objects(model_dir).ok().filter(|_| !is_loaded_by_other_user(model_dir));
+    let mut files = objects.iter().filter(|object| !object.name.ends_with('/'));
+    let recorded =
+        ossc_modeldir::recorded_objects(model_dir).ok().filter(|_| !is_loaded_by_other_user(model_dir));
     let (replaced, added): (Vec<_>, _) = match &recorded {
         Some(recorded) => {
-            let listed: HashSet<_> = objects.iter().chain(excluded).map(|it| (&it.key, &it.etag)).collect();
-            let served: HashSet<_> = recorded.iter().map(|it| (&it.name, &it.etag)).collect();
-            let replaced = recorded.iter().filter(|it| !listed.contains(&(&it.key, &it.etag)));
-            (replaced.collect(), files.into_iter().find(|it| !served.contains(&(&it.name, &it.etag))))
+            let listed: HashMap<_, _> =
+                objects.iter().chain(excluded).map(|it| (&it.key, &it.etag)).collect();
+            let served: HashMap<_, _> = recorded.iter().map(|it| (&it.name, &it.etag)).collect();
+            let replaced = recorded.iter().filter(|it| listed.get(&it.key) != Some(&&it.etag));
+            (replaced.collect(), files.find(|it| served.get(&it.name) != Some(&&it.etag)))
         }
         None => (files.filter(|object| has_time_of_other_version(model_dir, object)).collect(), None),
     };

@@ -15,6 +15,7 @@ use std::time::Duration;
 use super::role::{self, Role};
 use super::version_dirs::{self, VersionDir, VersionDirs};
 use crate::agent::download::{StopSignals, block_on};
+use crate::agent::telemetry::Telemetry;
 use crate::error::{Error, LoadError};
 use ossc_base::{Object, version_of};
 use ossc_config::{ChosenVersion, Config, UrlCache};
@@ -23,7 +24,6 @@ use ossc_load::other_users::is_unfinished;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, listing, outage};
 use ossc_modeldir::{compare_read_only, link_equal_files, recorded_objects};
-use ossc_origin::Observers;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
 
@@ -160,7 +160,10 @@ fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
 
 /// The version that the source has, or during an outage the newest complete one.
 pub(super) async fn list(config: &Config, cache: &UrlCache) -> Result<Version, LoadError> {
-    let client = ossc_load::connect(config, Observers::default())?;
+    let mut telemetry = Telemetry::default();
+    // The load reports an audit log that cannot be opened.
+    telemetry.open_audit_log(config).ok();
+    let client = ossc_load::connect(config, telemetry.observers.clone())?;
     let list = async {
         let mut listing = listing::list_source(config, &client, 0..=0).await?;
         let excluded = listing.excluded.clone();

@@ -11,6 +11,7 @@ mod first_minute;
 mod lifetime;
 mod llama;
 mod machine;
+mod monitoring;
 mod offline;
 mod outages;
 mod partial_files;

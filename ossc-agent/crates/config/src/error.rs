@@ -65,6 +65,12 @@ impl Error {
         }
     }
 
+    /// Whether a setting that the command needs has no value.
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::MissingUnderSudo(_) | Self::Setting(SettingError::Missing { .. }))
+    }
+
     pub(super) fn invalid_value(
         name: &'static str,
         value: impl Into<String>,

@@ -1,5 +1,5 @@
-//! Counters of the gate, and the list of held readers, for status and metrics. Only the gate's thread writes them, and
-//! any thread may read them.
+//! Counters of the gate, and the list of held readers, for status and metrics. A download keeps them
+//! for the programs that wait in the preloaded library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -81,7 +81,8 @@ impl GateMetrics {
     }
 
     /// Counts a held reader, and returns the id for `on_released`.
-    pub(super) fn on_held(&self, reader: WaitingReader) -> u64 {
+    #[must_use]
+    pub fn on_held(&self, reader: WaitingReader) -> u64 {
         let mut state = lock(&self.state);
         let id = state.stats.held_total;
         state.stats.held_total += 1;
@@ -89,12 +90,14 @@ impl GateMetrics {
         id
     }
 
-    pub(super) fn on_released(&self, id: u64, wait: Duration) {
+    /// Ends the wait of a reader.
+    pub fn on_released(&self, id: u64, wait: Duration) {
         lock(&self.state).waiting.remove(&id);
         self.hold_times.observe(wait.as_secs_f64());
     }
 
-    pub(super) fn on_denied(&self) {
+    /// Counts a call that has got an error.
+    pub fn on_denied(&self) {
         lock(&self.state).stats.denied_total += 1;
     }
 

@@ -67,7 +67,7 @@ impl<'a> RequestInfo<'a> {
 }
 
 /// Audit log and trace, which record each request besides the metrics.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Observers {
     /// Gets one line per request.
     pub audit: Option<AuditLog>,

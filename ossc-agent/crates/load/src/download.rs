@@ -14,8 +14,8 @@ use super::shards::ShardCheck;
 pub use super::target::Target;
 use super::update::{self, Loader};
 use super::{
-    Destination, End, FetchOptions, IdleTimeouts, Listing, Load, LoadEvent, PeerUse, Prepared, listing,
-    other_users, target,
+    Destination, End, FetchOptions, IdleTimeouts, Listing, Load, LoadEvent, LoadTrace, PeerUse, Prepared,
+    listing, other_users, target,
 };
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis};
@@ -67,9 +67,26 @@ pub trait DownloadObserver {
     }
 }
 
+/// Reports a download to its operator. The monitor `()` reports nothing.
+pub trait DownloadMonitor {
+    /// The audit log and the trace.
+    fn observers(&self) -> Observers {
+        Observers::default()
+    }
+    /// The files are laid out. A download may begin again after [`Self::ended`].
+    fn started(&mut self, _load: &Load) {}
+    /// Called several times a second while files are fetched.
+    fn progressed(&mut self, _load: &Load) {}
+    /// No further byte is fetched.
+    fn fetched(&mut self) {}
+    /// The load is over. The model directory stays locked until the monitor drops its parts of the load.
+    fn ended(&mut self) {}
+}
+
+impl DownloadMonitor for () {}
+
 /// Fetches the objects of `spec` that are missing at its destination. What was fetched before an interruption or an error
-/// is kept, and the next download or agent continues with it. `on_progress` is called several times a second while files are fetched,
-/// and with `None` when that ends.
+/// is kept, and the next download or agent continues with it.
 ///
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
@@ -77,14 +94,17 @@ pub async fn download<O: DownloadObserver>(
     spec: &LoadSpec,
     target: Target,
     observer: &mut O,
-    on_progress: &mut dyn FnMut(Option<&LoadProgress>),
+    monitor: &mut dyn DownloadMonitor,
 ) -> Result<Download> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
+    let observers = monitor.observers();
+    let trace = LoadTrace::start(&observers);
     let policy = spec.wait_mode.policy();
     // A running program waits for the files of the first layout.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
     loop {
-        let Some(listed) = unless_ended(observer, &mut demanded, list(spec, target, started)).await else {
+        let list = trace.step("list", list(spec, target, observers.clone(), started));
+        let Some(listed) = unless_ended(observer, &mut demanded, list).await else {
             return Ok(Download::default());
         };
         let (client, destination, mut listing) = listed?;
@@ -96,14 +116,18 @@ pub async fn download<O: DownloadObserver>(
             listing.hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
             listing.excluded.push(object);
         }
-        let start = start(spec, &destination, client, listing, started);
+        let start =
+            trace.step("lay out", start(spec, &destination, client, listing, observers.clone(), started));
         let error = match unless_ended(observer, &mut demanded, start).await {
             Some(Ok(Start::Complete(download, objects))) => {
                 objects.iter().for_each(|object| observer.completed(object));
+                trace.end(&download.progress, 0);
                 return Ok(download);
             }
             Some(Ok(Start::Running(running))) => {
-                match running.run(observer, on_progress, &demanded, spec).await {
+                let result = running.run(observer, monitor, &demanded, spec).await;
+                monitor.ended();
+                match result {
                     Err(Error::Overtaken { .. }) if restarts < MAX_RESTARTS => {
                         tracing::info!(
                             event = "download_overtaken",
@@ -142,7 +166,7 @@ pub async fn download<O: DownloadObserver>(
 /// # Errors
 /// Those of the listing.
 pub async fn dry_run(spec: &LoadSpec, target: Target) -> Result<update::Preview> {
-    let (client, destination, listing) = list(spec, target, Instant::now()).await?;
+    let (client, destination, listing) = list(spec, target, Observers::default(), Instant::now()).await?;
     Ok(update::preview(spec, &destination, &client, &listing).await)
 }
 
@@ -163,8 +187,13 @@ async fn unless_ended<T>(
 }
 
 /// Lists the objects, and resolves the destination.
-async fn list(spec: &LoadSpec, target: Target, started: Instant) -> Result<(Client, Destination, Listing)> {
-    let client = super::connect(spec, Observers::default())?;
+async fn list(
+    spec: &LoadSpec,
+    target: Target,
+    observers: Observers,
+    started: Instant,
+) -> Result<(Client, Destination, Listing)> {
+    let client = super::connect(spec, observers)?;
     let mut listing = listing::list(spec, &client, listing::initial_connections(spec)).await?;
     let destination = target::resolve(spec, target, &mut listing.objects);
     // A program fetches what it needs of them.
@@ -191,6 +220,7 @@ async fn start(
     destination: &Destination,
     client: Client,
     mut listing: Listing,
+    observers: Observers,
     started: Instant,
 ) -> Result<Start> {
     let (files, bytes) = listing.totals();
@@ -245,12 +275,12 @@ async fn start(
     let of_client = spec.hub_client().is_online().then(|| IdleTimeouts::for_client(spec));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(spec.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..spec.fetch.clone() };
-    let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
+    let fetch = FetchOptions { settings, peers: PeerUse::Optional, observers, is_takeover: false };
     let load = layout.start(spec, client.clone(), fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
     let sync = spec.sync_at_exit || lacks_nothing;
     let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
-    Ok(Start::Running(Box::new(RunningDownload { load, client, started, whole, sync, timeouts })))
+    Ok(Start::Running(Box::new(RunningDownload { load, client, whole, sync, timeouts })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
@@ -315,7 +345,6 @@ fn publish(
 struct RunningDownload {
     load: Load,
     client: Client,
-    started: Instant,
     /// The progress of the complete model. The cache of a hub's clients may have files that the load lacks.
     whole: LoadProgress,
     /// End when the disk has stored all files.
@@ -328,24 +357,24 @@ impl RunningDownload {
     async fn run(
         mut self,
         observer: &mut impl DownloadObserver,
-        on_progress: &mut dyn FnMut(Option<&LoadProgress>),
+        monitor: &mut dyn DownloadMonitor,
         demanded: &[String],
         spec: &LoadSpec,
     ) -> Result<Download> {
         self.load.prioritize(demanded);
         let mut publisher = Publisher::new(&self.load, spec);
+        // The observer may start a program, which finds the status from then on.
+        monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
-        on_progress(Some(&self.load.progress()));
-        let result =
-            self.fetch(&mut publisher, observer, on_progress, spec).await.map_err(|error| {
-                match self.load.model.is_overtaken() {
-                    true => {
-                        Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
-                    }
-                    false => error,
+        let result = self.fetch(&mut publisher, observer, monitor, spec).await.map_err(|error| {
+            match self.load.model.is_overtaken() {
+                true => {
+                    Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
                 }
-            });
-        on_progress(None);
+                false => error,
+            }
+        });
+        monitor.fetched();
         self.load.drain_peers();
         self.load.fetcher.drain(DRAIN_TIMEOUT);
         // The last blocks may have completed a file. After an error, the next load publishes it.
@@ -359,7 +388,8 @@ impl RunningDownload {
             peers.serve_last_blocks().await;
         }
         self.load.stop_peers().await;
-        let mut progress = self.load.progress();
+        self.load.end_trace();
+        let (mut progress, started) = (self.load.progress(), self.load.started);
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.model.cancel_sync();
         }
@@ -387,7 +417,7 @@ impl RunningDownload {
             event = if is_complete { "load_completed" } else { "download_interrupted" },
             files = progress.files.complete,
             fetched = %ByteSize(progress.fetched),
-            ms = millis(self.started.elapsed()),
+            ms = millis(started.elapsed()),
             unverified,
             "download ended"
         );
@@ -399,7 +429,7 @@ impl RunningDownload {
         &mut self,
         publisher: &mut Publisher,
         observer: &mut impl DownloadObserver,
-        on_progress: &mut dyn FnMut(Option<&LoadProgress>),
+        monitor: &mut dyn DownloadMonitor,
         spec: &LoadSpec,
     ) -> Result<bool> {
         for file in self.load.pending.others() {
@@ -420,12 +450,13 @@ impl RunningDownload {
                     LoadEvent::Cancelled => return Ok(false),
                     LoadEvent::Fetch(event) => {
                         if let Some(file) = self.load.pending.on_event(event) {
+                            self.load.trace.record_file(&file);
                             publish(publisher, &self.load, &file, observer)?;
                         }
                     }
                     LoadEvent::Tick => {
                         self.load.pending.check(&self.load.fetcher, self.timeouts)?;
-                        on_progress(Some(&self.load.progress()).filter(|it| !it.files.is_load_complete()));
+                        monitor.progressed(&self.load);
                     }
                 },
             }
@@ -433,6 +464,7 @@ impl RunningDownload {
         for file in publisher.finish(&self.load, spec, &self.client).await? {
             observer.completed(file.object());
         }
+        self.load.trace.record_completion();
         Ok(true)
     }
 }

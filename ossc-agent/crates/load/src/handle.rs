@@ -4,6 +4,7 @@
 //! `download` is the driver that needs no privileges. The agent is the other one, and adds the gate and the probes.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Interval;
@@ -13,9 +14,11 @@ use crate::error::Result;
 use crate::pending_files::PendingFiles;
 use crate::placement::Placement;
 use crate::shards::ShardCheck;
+use crate::trace::LoadTrace;
 use ossc_fetch::{Event, Fetcher, LoadProgress};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
+use ossc_telemetry::metrics::RequestMetrics;
 
 /// A load whose files are laid out, and whose fetch threads run.
 #[derive(Debug)]
@@ -32,6 +35,14 @@ pub struct Load {
     pub pending: PendingFiles,
     /// To be run when every file is complete.
     pub shards: ShardCheck,
+    /// Counts the requests to the source.
+    pub requests: RequestMetrics,
+    /// Gets the spans of files.
+    pub trace: LoadTrace,
+    /// When the load began, before its listing.
+    pub started: Instant,
+    /// Bytes that were ready before anything was fetched.
+    pub initial_bytes_ready: u64,
     /// Causes a [`LoadEvent::Fetch`], for a file that the driver completes by itself.
     pub event_sender: UnboundedSender<Event>,
     /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
@@ -85,6 +96,11 @@ impl Load {
     /// Makes [`LoadEvent::Cancelled`] the next event. What is fetched stays for the next load.
     pub fn cancel(&self) {
         self.cancel_sender.send(()).ok();
+    }
+
+    /// Ends the span of the load, which is complete or stopped.
+    pub fn end_trace(&self) {
+        self.trace.end(&self.progress(), self.pending.count());
     }
 
     /// Leaves the blocks that this node owns to its peers, which it still serves.

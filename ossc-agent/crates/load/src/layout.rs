@@ -14,12 +14,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::error::Result;
 use crate::listing::locations;
 use crate::shards::ShardCheck;
-use crate::{Destination, Error, Listing, Load, PendingFiles, Placement, Prepared, peer_bridge, update};
+use crate::{
+    Destination, Error, Listing, Load, LoadTrace, PendingFiles, Placement, Prepared, peer_bridge, update,
+};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, StartOptions};
-use ossc_origin::{AuditLog, Client};
+use ossc_origin::{Client, Observers};
 use ossc_spec::LoadSpec;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
@@ -92,7 +94,14 @@ pub async fn lay_out(
         model.require_sync();
     }
     log_report(model.report(), started);
-    Ok(Layout { model: Arc::new(model), destination: destination.clone(), shards, hub, has_descriptors })
+    Ok(Layout {
+        model: Arc::new(model),
+        destination: destination.clone(),
+        shards,
+        hub,
+        has_descriptors,
+        started,
+    })
 }
 
 /// Does work that may read all files, on a thread that the end of the process does not wait for.
@@ -115,6 +124,7 @@ pub struct Layout {
     hub: Option<HubFiles>,
     /// Every file stays open, as uploads to peers require.
     has_descriptors: bool,
+    started: Instant,
 }
 
 /// How a load fetches.
@@ -123,8 +133,8 @@ pub struct FetchOptions {
     pub settings: ossc_fetch::Config,
     /// Whether peers take part.
     pub peers: PeerUse,
-    /// The log of the requests among peers.
-    pub audit: Option<AuditLog>,
+    /// Get the requests among peers, and the spans of files.
+    pub observers: Observers,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
     pub is_takeover: bool,
 }
@@ -161,7 +171,7 @@ impl Layout {
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let Self { model, destination, shards, hub, has_descriptors } = self;
+        let Self { model, destination, shards, hub, has_descriptors, started } = self;
         if !has_descriptors && spec.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",
@@ -169,7 +179,7 @@ impl Layout {
             );
         }
         let peers = match (options.peers != PeerUse::Off && has_descriptors)
-            .then(|| peer_bridge::start(spec, &model, options.audit))
+            .then(|| peer_bridge::start(spec, &model, options.observers.audit.clone()))
         {
             Some(Err(error)) if options.peers == PeerUse::Optional => {
                 tracing::warn!(
@@ -192,6 +202,7 @@ impl Layout {
         }
         let pending = PendingFiles::of(&model);
         let (event_sender, events) = unbounded_channel();
+        let requests = client.metrics();
         let fetcher = Fetcher::start(
             &options.settings,
             Arc::clone(&model),
@@ -214,6 +225,10 @@ impl Layout {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Load {
+            requests,
+            trace: LoadTrace::start(&options.observers),
+            started,
+            initial_bytes_ready: fetcher.progress().bytes_ready,
             model,
             placement,
             fetcher,

@@ -25,6 +25,7 @@ mod publisher;
 mod rollback;
 pub mod shards;
 mod target;
+mod trace;
 pub mod update;
 
 pub use self::destination::{Destination, release_abandoned};
@@ -36,6 +37,7 @@ pub use self::listing::{Listing, connect};
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
 pub use self::prepared::Prepared;
+pub use self::trace::LoadTrace;
 pub use ossc_spec::LoadSpec;
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ impl Site {
     }
 
     async fn download(&self, recorder: &mut Recorder) -> Result<Download, Error> {
-        download(&self.spec, Target::ModelDir, recorder, &mut |_| ()).await
+        download(&self.spec, Target::ModelDir, recorder, &mut ()).await
     }
 
     /// Starts a load as an agent does, but without a gate. It fetches only what it is asked for.
@@ -97,7 +97,7 @@ impl Site {
         let options = FetchOptions {
             settings: spec.fetch.clone(),
             peers: PeerUse::Off,
-            audit: None,
+            observers: Observers::default(),
             is_takeover: false,
         };
         let load = layout.start(spec, client, options, Ok::<_, Error>).unwrap();

@@ -167,7 +167,8 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
         for _ in 0..dimensions {
             elements = elements.saturating_mul(cursor.u64()?);
         }
-        let len = tensor_block(cursor.u32()?).map_or(0, |(block, bytes)| (elements / block).saturating_mul(bytes));
+        let len =
+            tensor_block(cursor.u32()?).map_or(0, |(block, bytes)| (elements / block).saturating_mul(bytes));
         let end = cursor.u64()?.saturating_add(len);
         cursor.tensors_end = cursor.tensors_end.max(Some(end));
     }
@@ -352,7 +353,8 @@ mod tests {
         assert_eq!(min_file_len("m.safetensors", &string("{no JSON")), Err(HeaderError::Unknown));
         let tensor = |kind: u32, offset: u64| {
             let shape = [512u64, 3].map(u64::to_le_bytes).concat();
-            [&string("t")[..], &2u32.to_le_bytes(), &shape, &kind.to_le_bytes(), &offset.to_le_bytes()].concat()
+            [&string("t")[..], &2u32.to_le_bytes(), &shape, &kind.to_le_bytes(), &offset.to_le_bytes()]
+                .concat()
         };
         // F32, Q4_K, and an unknown type.
         for (kind, len) in [(0, 6144), (12, 864), (99, 0)] {

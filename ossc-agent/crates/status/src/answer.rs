@@ -37,7 +37,7 @@ const PAGE_CSP: &str = "default-src 'none'; script-src 'unsafe-inline'; style-sr
 /// The listener that accepted a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listener {
-    /// The control socket, which only root can open.
+    /// A socket, for a client that may control the load.
     Socket,
     /// The same, for a client that has not proven that it may write in the model directory.
     QuerySocket,
@@ -50,10 +50,10 @@ pub(super) enum Listener {
 pub struct ServerState {
     /// Status of the load.
     pub view: Arc<StatusCollector>,
-    /// Ends the load; `None` with a PROGRAM, because the load then ends with it.
+    /// Ends the load; `None` with a PROGRAM, because the load then ends with it, and for a download, which takes a signal.
     pub cancel: Option<UnboundedSender<()>>,
-    /// Evicts a file.
-    pub evict: UnboundedSender<EvictRequest>,
+    /// Evicts a file; `None` for a download.
+    pub evict: Option<UnboundedSender<EvictRequest>>,
     /// Host names that requests may use instead of an address.
     pub hosts: Vec<String>,
 }
@@ -185,6 +185,12 @@ fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<S
 }
 
 async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
+    let Some(evict) = &state.evict else {
+        return text_response(
+            StatusCode::CONFLICT,
+            "Only an agent evicts files, and this load is a download.",
+        );
+    };
     tracing::info!(event = "eviction_requested", path, "evicting files, as requested by an operator");
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
@@ -192,7 +198,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
     for file in files.iter().filter(|file| file.size() > 0 && !is_evicted(file)) {
         let (reply, outcome) = oneshot::channel();
         // A request that cannot be sent drops its reply.
-        state.evict.send(EvictRequest { file: file.id(), reply }).ok();
+        evict.send(EvictRequest { file: file.id(), reply }).ok();
         let outcome = outcome.await.unwrap_or_else(|_| Err("the load is ending".to_owned()));
         let why = match outcome {
             Ok(EvictOutcome::Freed(bytes)) => {

@@ -1,21 +1,27 @@
-//! Client of the status server, over the socket in the model's state directory. Used by `cli`.
+//! Client of the status server, over the socket of an agent or of a download.
 
 use std::io;
 use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::HOST;
 use hyper::{Method, Request};
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
+use super::discovery::{self, Address};
 use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
 use ossc_http::exchange::round_trip;
 use ossc_http::with_timeout;
 use ossc_modeldir::ConnectOutcome;
+use ossc_sys::unix_socket;
 
 /// An agent answers within milliseconds, even on a machine that is busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,8 +35,8 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 pub enum Error {
     /// No agent listens.
     #[error(
-        "no agent serves {}: start one, or name another directory with --model-dir; an agent that has just \
-         been started serves it when its files are visible", .0.display()
+        "no agent serves {}, and no download of this user loads it: start one, or name another directory with \
+         --model-dir; a load that has just been started answers when its files are laid out", .0.display()
     )]
     NoAgent(PathBuf),
     /// The agent that listened has died.
@@ -54,6 +60,9 @@ pub enum Error {
     /// The agent rejected the request, for this reason.
     #[error("{}", .0.trim_end())]
     Rejected(String),
+    /// The signal cannot be sent.
+    #[error("cannot stop the download into {}; run this command in its container", .0.display())]
+    Signal(PathBuf, #[source] Errno),
     /// The agent has another version of the status.
     #[error(
         "the agent has version {0} of the status, but this program reads version {VERSION}: use the version of \
@@ -62,17 +71,48 @@ pub enum Error {
     Version(u64),
 }
 
-/// Client for the agent of one model directory.
+/// Client for the load of one model directory.
 #[derive(Debug)]
 pub struct Client {
     model_dir: PathBuf,
+    reach: Reach,
+}
+
+/// The loads that a client asks.
+#[derive(Debug)]
+enum Reach {
+    /// The agent of the directory.
+    Agent,
+    /// Its download, or else its agent.
+    AnyLoad,
+    /// One load of this user.
+    Address(Address),
 }
 
 impl Client {
-    /// Creates a client for this directory; nothing is sent yet.
+    /// Creates a client for the agent of this directory, which shows all files at once; nothing is sent yet.
     #[must_use]
     pub fn new(model_dir: &Path) -> Self {
-        Self { model_dir: model_dir.to_owned() }
+        Self { model_dir: model_dir.to_owned(), reach: Reach::Agent }
+    }
+
+    /// Creates a client for the download or the agent of this directory.
+    #[must_use]
+    pub fn of_any_load(model_dir: &Path) -> Self {
+        Self { model_dir: model_dir.to_owned(), reach: Reach::AnyLoad }
+    }
+
+    /// The running loads of this user, each with its status, in the order of their directories.
+    pub async fn of_this_user() -> Vec<(Self, Snapshot)> {
+        let mut loads = Vec::new();
+        for address in discovery::all() {
+            let client = Self { model_dir: PathBuf::new(), reach: Reach::Address(address) };
+            if let Ok(status) = client.status().await {
+                loads.push((Self { model_dir: status.model_dir.clone().into(), ..client }, status));
+            }
+        }
+        loads.sort_by(|(a, _), (b, _)| a.model_dir.cmp(&b.model_dir));
+        loads
     }
 
     /// The status as JSON, as the agent writes it.
@@ -98,7 +138,14 @@ impl Client {
 
     /// Ends the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        self.send(Method::POST, "/cancel", "").await.map(drop)
+        let Some(download) = self.connect_to_download() else {
+            return self.send(Method::POST, "/cancel", "").await.map(drop);
+        };
+        // By a signal, so that the kernel checks the permission, and `run` ends as after Ctrl-C.
+        let pid = unix_socket::peer_pid(download.as_fd()).ok().and_then(|pid| i32::try_from(pid).ok());
+        let pid = pid.filter(|pid| *pid > 0).map(Pid::from_raw).ok_or(Errno::ESRCH);
+        pid.and_then(|pid| kill(pid, Signal::SIGINT))
+            .map_err(|errno| Error::Signal(self.model_dir.clone(), errno))
     }
 
     /// Fetches a file, or all files below a directory, before everything that no reader waits for. `path` is relative
@@ -117,24 +164,42 @@ impl Client {
         serde_json::from_slice(text).map_err(|error| self.no_response(error))
     }
 
-    async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
+    fn connect_to_download(&self) -> Option<UnixStream> {
+        match self.reach {
+            Reach::AnyLoad => discovery::connect_to_download(&self.model_dir),
+            Reach::Agent | Reach::Address(_) => None,
+        }
+    }
+
+    fn connect(&self, method: &Method) -> Result<UnixStream, Error> {
         let model_dir = || self.model_dir.clone();
+        if let Reach::Address(address) = &self.reach {
+            return address.connect(false).ok_or_else(|| Error::NoAgent(model_dir()));
+        } else if let Some(download) = self.connect_to_download() {
+            return Ok(download);
+        }
         let connect = |error: io::Error| match error.kind() {
             io::ErrorKind::ReadOnlyFilesystem => Error::ReadOnly(model_dir()),
             _ => Error::Connect(model_dir(), error),
         };
-        let connected = match method {
+        let connected = match *method {
             Method::GET => CONTROL_SOCKET.connect_to_query(&self.model_dir),
             _ => CONTROL_SOCKET.connect(&self.model_dir),
         };
         let socket = match connected.map_err(connect)? {
-            ConnectOutcome::Connected(socket) => std::os::unix::net::UnixStream::from(socket),
+            ConnectOutcome::Connected(socket) => UnixStream::from(socket),
             ConnectOutcome::NotFound => return Err(Error::NoAgent(model_dir())),
             ConnectOutcome::Refused => return Err(Error::AgentDied(model_dir())),
         };
         if let Some(uid) = ossc_modeldir::unauthorized_uid(socket.as_fd()).map_err(connect)? {
             return Err(Error::UnauthorizedUser(model_dir(), uid));
         }
+        Ok(socket)
+    }
+
+    async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
+        let (socket, connect) =
+            (self.connect(&method)?, |error| Error::Connect(self.model_dir.clone(), error));
         socket.set_nonblocking(true).map_err(connect)?;
         let socket = tokio::net::UnixStream::from_std(socket).map_err(connect)?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");

@@ -10,9 +10,9 @@ use jiff::Timestamp;
 use super::reader_positions::PositionTracker;
 use super::snapshot::{
     AgentInfo, BlockProgress, ByteProgress, Connections, DiskBottleneck, DisplacedFile, EvictionStats,
-    FileStatus, KernelLock, LoadState, PeerSharing, PrefetchStats, PriorityCounts, ReaderPosition, Readers,
-    RefusedFile, RequestStats, Snapshot, SourceStats, ThroughputHistory, VERSION, WaitingReader, WarmupStats,
-    as_f64,
+    FileStatus, KernelLock, LoadState, LoaderKind, PeerSharing, PrefetchStats, PriorityCounts,
+    ReaderPosition, Readers, RefusedFile, RequestStats, Snapshot, SourceStats, ThroughputHistory, VERSION,
+    WaitingReader, WarmupStats, as_f64,
 };
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock, per_second};
@@ -42,6 +42,8 @@ const MAX_FILES: usize = 4096;
 /// Fixed facts about a load.
 #[derive(Debug)]
 pub struct LoadInfo {
+    /// The kind of process that loads.
+    pub kind: LoaderKind,
     /// The model, as given in OSS_PATH.
     pub source: String,
     /// Directory of its files.
@@ -80,8 +82,10 @@ pub struct StatusCollector {
     at_start: u64,
     started: (SystemTime, Instant),
     samples: Mutex<VecDeque<ThroughputSample>>,
-    /// How readers are held, which ones, and the lock of incomplete files. Empty until the load needs a gate.
-    gate: OnceLock<(String, ossc_gate::GateMetrics, LockState)>,
+    /// How readers are held, and the lock of incomplete files. Empty until the load needs a gate.
+    gate: OnceLock<(String, LockState)>,
+    /// The readers that wait at the gate, or in the preloaded library.
+    readers: OnceLock<ossc_gate::GateMetrics>,
     /// Progress of reading complete files into the page cache.
     warming: OnceLock<ossc_warm::ProgressHandle>,
     /// Problems that slow the load down or keep it from completing.
@@ -131,6 +135,7 @@ impl StatusCollector {
             started: (wall, started),
             samples: Mutex::default(),
             gate: OnceLock::new(),
+            readers: OnceLock::new(),
             warming: OnceLock::new(),
             refused: Mutex::default(),
             disk: Mutex::default(),
@@ -139,7 +144,17 @@ impl StatusCollector {
 
     /// Sets the gate, once there is one.
     pub fn set_gate(&self, mode: String, numbers: ossc_gate::GateMetrics, lock: LockState) {
-        self.gate.get_or_init(|| (mode, numbers, lock));
+        self.gate.get_or_init(|| (mode, lock));
+        self.set_readers(numbers);
+    }
+
+    /// Sets the counters of the readers that wait.
+    pub fn set_readers(&self, numbers: ossc_gate::GateMetrics) {
+        self.readers.get_or_init(|| numbers);
+    }
+
+    pub(super) fn kind(&self) -> LoaderKind {
+        self.about.kind
     }
 
     /// Sets the progress of reading complete files into the page cache.
@@ -160,7 +175,7 @@ impl StatusCollector {
 
     /// Metrics of the gate.
     pub(super) fn gate(&self) -> ossc_gate::GateMetrics {
-        self.gate.get().map(|(_, numbers, _)| numbers.clone()).unwrap_or_default()
+        self.readers.get().cloned().unwrap_or_default()
     }
 
     /// The parts of the load, for metrics with labels and histograms.
@@ -225,6 +240,7 @@ impl StatusCollector {
             disk,
             version: VERSION,
             agent: AgentInfo {
+                kind: self.about.kind,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 pid: std::process::id(),
                 started: Timestamp::try_from(self.started.0)

@@ -1,10 +1,11 @@
 //! Progress reporting and status server of a running load. Progress goes to a terminal or a log. The server shows one
 //! snapshot as text, as JSON, as a web page and as metrics. This module reads counters and changes nothing, except what
-//! root requests over the socket. The agent's event loop drives it; `cli` queries the server of another process.
+//! an operator requests over a socket. An agent or a download drives it; `cli` queries the server of another process.
 
 mod answer;
 mod client;
 mod collect;
+mod discovery;
 mod old_names;
 mod progress;
 mod prometheus;

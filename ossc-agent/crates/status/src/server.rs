@@ -1,7 +1,9 @@
-//! HTTP server for the status of a running load. It listens on a socket in the state directory and, if configured, on a
-//! TCP port. Requests that change anything are accepted on the socket only, from clients that may write in the directory.
-//! A separate thread without any privileges
-//! parses the requests, so that neither the load nor its readers depend on it.
+//! HTTP server for the status of a running load.
+//!
+//! It listens on an abstract socket (`discovery`) and, if configured, on a TCP port, which only answers queries. An agent also has a
+//! socket in its state directory, which tells other loads that all files are visible. Only there does it accept changes, from clients that
+//! may write in the directory. A separate thread without any privileges parses the requests, so that neither the load nor its readers
+//! depend on it.
 //!
 //! Limits: a fixed number of connections at a time, one request for each, within some seconds; heads and bodies of a
 //! few KiB.
@@ -26,7 +28,9 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::answer::{self, CONTROL_SOCKET, Listener, ServerState};
 use super::collect::SAMPLE_INTERVAL;
-use ossc_sys::privileges;
+use super::discovery;
+use super::snapshot::LoaderKind;
+use ossc_sys::{privileges, procfs, unix_socket};
 
 /// Most connections of each listener at a time; further ones are closed at once.
 const MAX_CONNECTIONS: usize = 32;
@@ -42,7 +46,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The server of one load. Dropping it removes the socket and ends the thread, which has files of the model open.
 #[derive(Debug)]
 pub struct Server {
-    model_dir: PathBuf,
+    /// The directory of an agent, which has its socket.
+    model_dir: Option<PathBuf>,
     /// Dropped to end the thread.
     shutdown: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -55,23 +60,24 @@ impl Server {
     /// # Errors
     /// If a thread cannot be started.
     pub fn start(state: ServerState, model_dir: &Path, port: Option<TcpListener>) -> io::Result<Self> {
-        let socket = CONTROL_SOCKET
-            .authorizer(model_dir)
-            .and_then(|may_control| Ok((CONTROL_SOCKET.listen(model_dir)?.into(), may_control)));
-        let socket = socket.inspect_err(|error| {
+        let kind = state.view.kind();
+        let socket_dir = (kind == LoaderKind::Agent).then_some(model_dir);
+        let failed = |error: &io::Error| {
             tracing::warn!(
                 event = "status_socket_failed",
                 %error,
                 model_dir = %model_dir.display(),
-                "cannot create the status socket; `ossc-agent status` cannot reach this agent"
+                "cannot create the status socket; `ossc-agent status` cannot reach this load"
             );
-        });
+        };
+        let sockets = socket_dir.map(control_socket).into_iter().chain([abstract_socket(kind, model_dir)]);
+        let sockets = sockets.filter_map(|socket| socket.inspect_err(failed).ok()).collect();
         // If the thread cannot start, a drop within the caller's runtime would panic.
         let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
         let (alive, ended) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
             let runtime = ManuallyDrop::into_inner(runtime);
-            let serve = serve(Arc::new(state), socket.ok(), port);
+            let serve = serve(Arc::new(state), sockets, port);
             let outcome = runtime.block_on(async {
                 tokio::select! { outcome = serve => outcome, _ = ended => Ok(()) }
             });
@@ -83,13 +89,13 @@ impl Server {
                 );
             }
         })?;
-        Ok(Self { model_dir: model_dir.to_owned(), shutdown: Some(alive), thread: Some(thread) })
+        Ok(Self { model_dir: socket_dir.map(Path::to_owned), shutdown: Some(alive), thread: Some(thread) })
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Err(error) = CONTROL_SOCKET.unlink(&self.model_dir) {
+        if let Some(Err(error)) = self.model_dir.as_ref().map(|dir| CONTROL_SOCKET.unlink(dir)) {
             tracing::debug!(
                 event = "status_socket_remove_failed",
                 %error,
@@ -106,12 +112,32 @@ impl Drop for Server {
     }
 }
 
-async fn serve(
-    state: Arc<ServerState>,
-    socket: Option<(UnixListener, impl Fn(BorrowedFd<'_>) -> bool + Send + 'static)>,
-    port: Option<TcpListener>,
-) -> io::Result<()> {
-    if let Some((socket, may_control)) = socket {
+/// A listening socket, and what each of its clients of root or of this user may do. `None`: nothing.
+type Socket = (UnixListener, Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>);
+
+fn control_socket(model_dir: &Path) -> io::Result<Socket> {
+    let may_control = CONTROL_SOCKET.authorizer(model_dir)?;
+    let rights = move |client: BorrowedFd<'_>| {
+        Some(if may_control(client) { Listener::Socket } else { Listener::QuerySocket })
+    };
+    Ok((CONTROL_SOCKET.listen(model_dir)?.into(), Box::new(rights)))
+}
+
+/// Root in each container that shares the network reaches this socket, so an agent answers only its administrator there.
+fn abstract_socket(kind: LoaderKind, model_dir: &Path) -> io::Result<Socket> {
+    let rights = move |client: BorrowedFd<'_>| match kind {
+        LoaderKind::Download => Some(Listener::Socket),
+        LoaderKind::Agent => {
+            let is_administrator =
+                procfs::is_local_administrator(unix_socket::peer_pid(client).ok()?).ok()?;
+            is_administrator.then_some(Listener::QuerySocket)
+        }
+    };
+    Ok((discovery::listen(kind, model_dir)?, Box::new(rights)))
+}
+
+async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpListener>) -> io::Result<()> {
+    for (socket, rights) in sockets {
         socket.set_nonblocking(true)?;
         let (socket, state) = (tokio::net::UnixListener::from_std(socket)?, Arc::clone(&state));
         drop(tokio::spawn(async move {
@@ -120,11 +146,16 @@ async fn serve(
             loop {
                 let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
                 match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
-                    Ok(None) if may_control(stream.as_fd()) => {
-                        serve_connection(&state, Listener::Socket, stream, &slots)
-                    }
-                    Ok(None) => serve_connection(&state, Listener::QuerySocket, stream, &query_slots),
+                    Ok(None) => match rights(stream.as_fd()) {
+                        Some(Listener::Socket) => serve_connection(&state, Listener::Socket, stream, &slots),
+                        Some(listener) => serve_connection(&state, listener, stream, &query_slots),
+                        None => {}
+                    },
                     rejected => {
+                        // `status` of each user tries the abstract sockets of all loads.
+                        if socket.local_addr().is_ok_and(|address| address.as_pathname().is_none()) {
+                            continue;
+                        }
                         tracing::warn!(
                             event = "status_client_rejected",
                             stranger = ?rejected,

@@ -23,7 +23,7 @@ pub struct Snapshot {
     pub model_dir: String,
     /// State of the load.
     pub state: LoadState,
-    /// How readers are held; `None` if every file was complete at the start.
+    /// How readers are held; `None` for a download, and if every file was complete at the start.
     pub gate: Option<String>,
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.
     pub gate_broken: bool,
@@ -94,9 +94,23 @@ pub struct KernelLock {
     pub error: Option<String>,
 }
 
-/// The agent's process.
+/// The kind of process that loads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoaderKind {
+    /// It has privileges, and shows all files at once.
+    #[default]
+    Agent,
+    /// `download`, or a downloader of `run`. It shows each file when that is complete.
+    Download,
+}
+
+/// The process that loads.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AgentInfo {
+    /// Its kind.
+    #[serde(default)]
+    pub kind: LoaderKind,
     /// Its version.
     pub version: String,
     /// Its process id.

@@ -4,8 +4,8 @@ use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use super::snapshot::{
-    EvictionStats, FileStatus, LoadState, PeerSharing, PrefetchStats, PriorityCounts, Snapshot, SourceStats,
-    WarmupStats, as_f64, as_u64,
+    EvictionStats, FileStatus, LoadState, LoaderKind, PeerSharing, PrefetchStats, PriorityCounts, Snapshot,
+    SourceStats, WarmupStats, as_f64, as_u64,
 };
 use ossc_base::text::printable;
 
@@ -80,7 +80,11 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     }
     let gate = snapshot.gate.as_deref().unwrap_or("none, because all files were complete at the start");
     let uptime = format_duration(agent.uptime_seconds);
-    writeln!(out, "agent {} (process {}), running for {uptime}; gate: {gate}", agent.version, agent.pid)?;
+    let process = format!("{} (process {}), running for {uptime}", printable(&agent.version), agent.pid);
+    match agent.kind {
+        LoaderKind::Agent => writeln!(out, "agent {process}; gate: {gate}")?,
+        LoaderKind::Download => writeln!(out, "download by ossc-agent {process}")?,
+    }
     writeln!(out, "{} were ready when it started", format_size(bytes.at_start))
 }
 
@@ -202,7 +206,12 @@ fn write_evictions(out: &mut String, stats: &EvictionStats) -> fmt::Result {
 fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let readers = &snapshot.readers;
     if readers.held == 0 {
-        return writeln!(out, "\nno reader waits");
+        // A download does not count the clients that wait at the locks of a hub's cache.
+        return if snapshot.agent.kind == LoaderKind::Agent {
+            writeln!(out, "\nno reader waits")
+        } else {
+            Ok(())
+        };
     }
     let longest = format_duration(readers.longest_hold_seconds);
     writeln!(out, "\nREADERS THAT WAIT: {}, the longest for {longest}", readers.held)?;

@@ -57,6 +57,11 @@ pub fn peer_uid(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(getsockopt(&socket, sockopt::PeerCredentials)?.uid())
 }
 
+/// Process id of the other end; 0 if it is outside of this pid namespace.
+pub fn peer_pid(socket: BorrowedFd<'_>) -> io::Result<u32> {
+    Ok(getsockopt(&socket, sockopt::PeerCredentials)?.pid().unsigned_abs())
+}
+
 /// Limits the time of each later send and receive.
 pub fn set_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let time = TimeVal::new(i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX), 0);

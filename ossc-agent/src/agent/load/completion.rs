@@ -92,15 +92,13 @@ impl AgentLoop<'_> {
             files = progress.files.total,
             bytes = %ByteSize(progress.total),
             fetched = %ByteSize(progress.fetched),
-            ms = millis(self.parts.started.elapsed()),
+            ms = millis(self.load.started.elapsed()),
             unverified,
             "all files complete{}",
             unverified_note(unverified)
         );
-        if let Some(spans) = &self.parts.spans {
-            spans.record_step("complete", self.parts.visible_since, []);
-        }
-        self.end_spans(&progress);
+        self.load.trace.record_completion();
+        self.load.end_trace();
         if let Some(peers) = &self.load.peers {
             peers.log_stats();
         }

@@ -22,7 +22,7 @@ const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 impl<'a> AgentLoop<'a> {
     /// Saves the progress and changes nothing else, as if this process had died: the keeper holds the readers.
     pub(super) async fn stop_for_restart(mut self) {
-        self.end_spans(&self.progress());
+        self.load.end_trace();
         self.evictor.finish().await;
         self.reporter.finish();
         self.load.drain_peers();
@@ -80,7 +80,7 @@ impl<'a> AgentLoop<'a> {
         if !self.config.sync_at_exit {
             self.load.model.cancel_sync();
         }
-        self.end_spans(&self.progress());
+        self.load.end_trace();
         drop(self.copy.take());
         self.evictor.finish().await;
         self.reporter.finish();

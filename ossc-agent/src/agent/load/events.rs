@@ -12,12 +12,9 @@ use crate::agent::protection::ReaderProtection;
 use crate::agent::{Outcome, reexec};
 use ossc_config::OnChange;
 use ossc_fetch::Event;
-use ossc_fetch::LoadProgress;
 use ossc_keeper::Shutdown;
 use ossc_load::Load;
-use ossc_modeldir::File;
 use ossc_sys::signals::CaughtSignal;
-use ossc_telemetry::spans;
 
 /// Pause between two attempts to start a keeper.
 const KEEPER_RETRY: Duration = Duration::from_millis(500);
@@ -99,7 +96,7 @@ impl AgentLoop<'_> {
             return self.place_files(&[file]);
         }
         self.unlock(&file);
-        self.record_file_span(&file);
+        self.load.trace.record_file(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
             self.place_files(Arc::clone(&self.load.model).files());
@@ -119,20 +116,6 @@ impl AgentLoop<'_> {
         if self.parts.comparison.needs_restart() {
             self.restart_soon();
         }
-    }
-
-    /// Records the trace span of a file that became complete after it became visible.
-    fn record_file_span(&self, file: &File) {
-        let Some(spans) = &self.parts.spans else { return };
-        let name = file.name().clone().into();
-        let attributes = [("ossc.file", name), ("ossc.bytes", spans::int_value(file.size()))];
-        spans.record_step("file", self.parts.visible_since, attributes);
-    }
-
-    /// Ends the trace span of the load, which is complete or stopped.
-    pub(super) fn end_spans(&self, progress: &LoadProgress) {
-        let Some(spans) = &self.parts.spans else { return };
-        spans.end_load(progress.files.total, self.load.pending.count(), progress.fetched);
     }
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
@@ -179,7 +162,7 @@ impl AgentLoop<'_> {
     }
 
     fn restart_soon(&mut self) {
-        let at = (self.parts.started + reexec::MIN_UPTIME).max(Instant::now());
+        let at = (self.load.started + reexec::MIN_UPTIME).max(Instant::now());
         self.restart_at.get_or_insert(at);
     }
 }

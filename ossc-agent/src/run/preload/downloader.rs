@@ -11,14 +11,16 @@ use std::time::{Duration, Instant};
 
 use super::library::LAUNCHER_VARIABLE;
 use super::server::{self, Identity, Server};
-use crate::agent::download::{StopSignals, block_on, with_progress};
+use crate::agent::download::{StopSignals, block_on};
 use crate::agent::header_prefetch::HeaderPrefetch;
 use crate::agent::learn::AccessLearner;
+use crate::agent::monitor::Monitor;
 use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
 use crate::run::downloader::{POLL_INTERVAL, has_processes, log_completion};
 use ossc_base::{Object, error_chain, version_of};
 use ossc_config::Config;
+use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_load::other_users::is_unfinished;
 use ossc_load::{Listing, Load, LoadSpec};
@@ -56,8 +58,12 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
     block_on(async {
         let mut program = Program { pid: program, stop: StopSignals::listen()?, standby_lock: None };
         let result = loop {
-            let mut downloader = Downloader::new(&config, &mut program);
-            let result = with_progress(&config, Target::ModelDir, &mut downloader).await;
+            let mut monitor = Monitor::start(&config)?;
+            let mut downloader = Downloader::new(&config, &mut program, monitor.readers.clone());
+            let result =
+                ossc_load::download::download(&config, Target::ModelDir, &mut downloader, &mut monitor);
+            let result = result.await.map_err(Error::from);
+            drop(monitor);
             let Downloader { version, serving, obstacle, .. } = downloader;
             if let Some((server, _)) = serving.filter(|_| config.agent.observe) {
                 server.record_opens();
@@ -163,6 +169,7 @@ impl Program {
 struct Downloader<'a> {
     config: &'a Config,
     program: &'a mut Program,
+    readers: GateMetrics,
     /// The version of the listed objects.
     version: String,
     shared_order: Option<Vec<u8>>,
@@ -172,15 +179,23 @@ struct Downloader<'a> {
 }
 
 impl<'a> Downloader<'a> {
-    fn new(config: &'a Config, program: &'a mut Program) -> Self {
-        Self { config, program, version: String::new(), shared_order: None, serving: None, obstacle: None }
+    fn new(config: &'a Config, program: &'a mut Program, readers: GateMetrics) -> Self {
+        Self {
+            config,
+            program,
+            readers,
+            version: String::new(),
+            shared_order: None,
+            serving: None,
+            obstacle: None,
+        }
     }
 
     fn serve(&mut self, Load { model, fetcher, peers, .. }: &Load) -> io::Result<()> {
         let (config, progress) = (self.config, fetcher.progress());
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
-        let server = Server::start(identity, model, fetcher, Arc::clone(&learner))?;
+        let server = Server::start(identity, model, fetcher, Arc::clone(&learner), self.readers.clone())?;
         let when = "while the program starts; it waits for each file that it needs";
         let missing = progress.bytes_total - progress.bytes_ready;
         self.program.start(config, || StartMode::Preload.announce_load(config, missing, when))?;

@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
@@ -15,6 +15,7 @@ use crate::agent::learn::AccessLearner;
 use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
 use ossc_config::Config;
 use ossc_fetch::{FetchError, Fetcher};
+use ossc_gate::{GateMetrics, WaitingReader};
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{FAILED, READY, REQUEST_END};
 use ossc_sys::unix_socket;
@@ -36,7 +37,8 @@ pub(super) struct Server {
     /// The request by which another `run` joins.
     identity: Identity,
     /// Connections that wait for whole files.
-    waiting: Mutex<Vec<(FileId, Arc<OwnedFd>)>>,
+    waiting: Mutex<Vec<(FileId, Arc<HeldReader>)>>,
+    readers: GateMetrics,
     /// The library does not tell of files that have arrived before the program asks.
     inotify: Option<Inotify>,
     watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
@@ -67,10 +69,33 @@ fn reply(socket: &OwnedFd, answer: u8) {
     unix_socket::send(socket.as_fd(), &[answer], &[], false).ok();
 }
 
-/// After a stop of the download, the library gets no answer, and asks the downloader that takes over.
-fn on_fetched(socket: &OwnedFd, fetched: Result<(), FetchError>) {
-    if fetched.is_err_and(|error| !error.is_shutdown()) {
-        reply(socket, FAILED);
+/// The connection of a program that waits. The status lists it until it is dropped.
+struct HeldReader {
+    socket: OwnedFd,
+    readers: GateMetrics,
+    id: u64,
+    since: Instant,
+}
+
+impl HeldReader {
+    fn new(socket: OwnedFd, file: &File, range: ByteRange, readers: &GateMetrics) -> Self {
+        let (pid, since) = (unix_socket::peer_pid(socket.as_fd()).unwrap_or(0), Instant::now());
+        let id = readers.on_held(WaitingReader { pid, file: file.id(), range, since });
+        Self { socket, readers: readers.clone(), id, since }
+    }
+
+    /// After a stop of the download, the library gets no answer, and asks the downloader that takes over.
+    fn on_fetched(&self, fetched: Result<(), FetchError>) {
+        if fetched.is_err_and(|error| !error.is_shutdown()) {
+            self.readers.on_denied();
+            reply(&self.socket, FAILED);
+        }
+    }
+}
+
+impl Drop for HeldReader {
+    fn drop(&mut self) {
+        self.readers.on_released(self.id, self.since.elapsed());
     }
 }
 
@@ -81,6 +106,7 @@ impl Server {
         model: &Arc<ModelFiles>,
         fetcher: &Fetcher,
         learner: Arc<AccessLearner>,
+        readers: GateMetrics,
     ) -> io::Result<Arc<Self>> {
         let listener = ControlSocket::READERS.listen(model.model_dir())?;
         let server = Arc::new(Self {
@@ -89,6 +115,7 @@ impl Server {
             fetcher: fetcher.clone(),
             learner,
             identity,
+            readers,
             waiting: Mutex::default(),
             inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
             watched: Mutex::default(),
@@ -123,22 +150,20 @@ impl Server {
         let (offset, size) = (u64::from_ne_bytes(*offset), file.size());
         let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
         if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
+            let reader = HeldReader::new(socket, file, range, &self.readers);
             self.fetcher.demand(
                 file.id(),
                 range,
-                Box::new(move |fetched| on_fetched(&socket, fetched.map(|()| reply(&socket, READY)))),
+                Box::new(move |fetched| reader.on_fetched(fetched.map(|()| reply(&reader.socket, READY)))),
             );
             return Some(());
         }
-        let (socket, mut waiting) = (Arc::new(socket), lock(&self.waiting));
+        let mut waiting = lock(&self.waiting);
         if !file.is_visible() {
+            let reader = Arc::new(HeldReader::new(socket, file, file.range(), &self.readers));
             tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
-            waiting.push((file.id(), Arc::clone(&socket)));
-            self.fetcher.demand(
-                file.id(),
-                ByteRange::new(0, size),
-                Box::new(move |fetched| on_fetched(&socket, fetched)),
-            );
+            waiting.push((file.id(), Arc::clone(&reader)));
+            self.fetcher.demand(file.id(), file.range(), Box::new(move |fetched| reader.on_fetched(fetched)));
             self.record_opens();
             self.record(file);
         }

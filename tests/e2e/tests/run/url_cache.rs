@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, wait_for_line};
 
 /// Exit status of `status` without an agent.
-const NO_AGENT: i32 = 9;
+pub(super) const NO_AGENT: i32 = 9;
 
 /// A machine whose engine prints its model, reads the files of a folder, and waits for `WAIT_FOR`.
 fn machine() -> anyhow::Result<(Machine, String)> {
@@ -48,7 +48,7 @@ fn load(machine: &Machine, start: AgentCommand, words: &[&str]) -> anyhow::Resul
 }
 
 /// `ossc-agent` as the user, without the options that a load takes.
-fn agent(machine: &Machine, words: &[&str]) -> anyhow::Result<Command> {
+pub(super) fn agent(machine: &Machine, words: &[&str]) -> anyhow::Result<Command> {
     let binary = Build::UnderTest.binary()?;
     let mut command = user::command_with(&binary, &Vec::from_iter(binary.parent().map(Into::into)))?;
     command.args(words).env_clear().envs(machine.site.origin().environment()).env_remove("OSSC_FROM");
@@ -57,7 +57,7 @@ fn agent(machine: &Machine, words: &[&str]) -> anyhow::Result<Command> {
 }
 
 /// Checks the exit status, and returns standard output and standard error.
-fn expect(command: &mut Command, status: i32) -> anyhow::Result<String> {
+pub(super) fn expect(command: &mut Command, status: i32) -> anyhow::Result<String> {
     let Output { status: found, stdout, stderr } = command.output()?;
     let text = String::from_utf8([stdout, stderr].concat())?;
     ensure!(found.code() == Some(status), "{command:?}: {found}: {text}");

@@ -374,10 +374,10 @@ fn verify_and_run_name_an_option_that_they_cannot_follow() -> anyhow::Result<()>
     let verify = site.node.agent().subcommand("verify");
     verify.clone().arg("--offline").run()?.expect_status(exit::USAGE)?;
     for command in [verify, site.run_as_user()] {
-        let ended = command.option("--http", "0").option("--memory-budget", "1G").run()?;
+        let ended = command.option("--expire-time", "60").option("--memory-budget", "1G").run()?;
         ended.expect_status(exit::OK)?;
         let log = ended.log_text();
-        for option in ["--http", "--memory-budget"] {
+        for option in ["--expire-time", "--memory-budget"] {
             ensure!(log.lines().any(|line| line.contains(option) && line.contains("has no effect")), "{log}");
         }
     }
@@ -393,8 +393,6 @@ fn an_option_of_download_has_its_effect_or_is_refused() -> anyhow::Result<()> {
         &["--in-memory"],
         &["--copy-dir", "copy"],
         &["--log-path", "log"],
-        &["--audit-path", "audit"],
-        &["--http", "0"],
         &["--memory-budget", "1G"],
         &["--model-dir", "other"],
     ] {

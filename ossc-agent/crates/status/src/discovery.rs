@@ -1,0 +1,69 @@
+//! Finds the running loads of this machine by their abstract Unix sockets.
+//!
+//! Such a socket needs no writable folder, and goes with its process, also after a kill (unix(7)). Its name has the identity of the
+//! model directory. Any process can take such a name, so the name has a random end, and both sides check the user at the other end.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::os::fd::AsFd as _;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::path::Path;
+use std::{fs, io};
+
+use nix::unistd::geteuid;
+
+use super::snapshot::LoaderKind;
+use ossc_sys::unix_socket;
+
+/// The Unix sockets of this network namespace. The name is the last word of a line, and begins with `@` if it is abstract (proc_net(5)).
+const SOCKET_TABLE: &str = "/proc/net/unix";
+const PREFIX: &str = "ossc-status/";
+
+/// The name of the socket of one load.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Address(String);
+
+/// The beginning of the names of all loads of this kind into this directory.
+fn prefix_of(kind: LoaderKind, model_dir: &Path) -> io::Result<String> {
+    let directory = model_dir.metadata()?;
+    Ok(format!("{PREFIX}{kind:?}/{:x}:{:x}/", directory.dev(), directory.ino()))
+}
+
+/// Makes a load known until the listener is dropped.
+pub(super) fn listen(kind: LoaderKind, model_dir: &Path) -> io::Result<UnixListener> {
+    let name = format!("{}{:x}", prefix_of(kind, model_dir)?, RandomState::new().hash_one(()));
+    UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
+}
+
+/// The loads of all users.
+pub(super) fn all() -> Vec<Address> {
+    let table = fs::read(SOCKET_TABLE).unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let names = table.lines().filter_map(|line| line.rsplit_once(" @"));
+    let mut all: Vec<_> = names
+        .filter(|(_, name)| name.starts_with(PREFIX))
+        .map(|(_, name)| Address(name.to_owned()))
+        .collect();
+    // Each accepted connection has the name, too.
+    all.sort();
+    all.dedup();
+    all
+}
+
+/// Connects to the download into this directory, if this user has one. Root reaches those of all users.
+pub(super) fn connect_to_download(model_dir: &Path) -> Option<UnixStream> {
+    let prefix = prefix_of(LoaderKind::Download, model_dir).ok()?;
+    all()
+        .iter()
+        .filter(|address| address.0.starts_with(&prefix))
+        .find_map(|address| address.connect(geteuid().is_root()))
+}
+
+impl Address {
+    /// `None` if the load has ended, or is that of another user and not `of_any_user`.
+    pub(super) fn connect(&self, of_any_user: bool) -> Option<UnixStream> {
+        let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(&self.0).ok()?).ok()?;
+        (of_any_user || unix_socket::peer_uid(socket.as_fd()).ok()? == geteuid().as_raw()).then_some(socket)
+    }
+}

@@ -1,0 +1,97 @@
+//! Opens, rotates and flushes the audit log and the trace of a process.
+//!
+//! An agent reopens its log files on SIGHUP. It handles the signal as soon as it starts, because the default action would end the
+//! process. The loop of `load` also forwards the signal to a PROGRAM.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::Error;
+use ossc_config::Config;
+use ossc_origin::Observers;
+use ossc_sys::log_file::LogFile;
+
+/// How long the end of a run waits for the last lines of the audit log to be written, and for the last trace spans to
+/// be sent.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The log files and the trace. Dropping it waits a short time until the last lines and spans have left.
+#[derive(Debug, Default)]
+pub(crate) struct Telemetry {
+    files: Vec<Arc<LogFile>>,
+    /// For the clients that send requests.
+    pub(crate) observers: Observers,
+}
+
+impl Telemetry {
+    /// `log` is the log file, if there is one.
+    pub(super) fn new(log: Option<Arc<LogFile>>) -> Self {
+        Self { files: log.into_iter().collect(), observers: Observers::default() }
+    }
+
+    /// Opens the audit log, if one is configured.
+    pub(crate) fn open_audit_log(&mut self, config: &Config) -> Result<(), Error> {
+        let Some(path) = &config.audit_path else { return Ok(()) };
+        let file =
+            Arc::new(LogFile::open(path).map_err(|source| Error::Audit { path: path.clone(), source })?);
+        self.files.push(Arc::clone(&file));
+        let audit = ossc_origin::AuditLog::start(file);
+        self.observers.audit = Some(audit.map_err(ossc_sys::Error::context("start the audit log's thread"))?);
+        Ok(())
+    }
+
+    /// Starts the trace, if a collector is configured.
+    pub(super) fn start_trace(&mut self, config: &Config) -> Result<(), Error> {
+        let spans = config.otlp_endpoint.as_ref().map(ossc_origin::export_spans).transpose();
+        self.observers.spans =
+            spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
+        Ok(())
+    }
+
+    /// Reopens the files at each SIGHUP from now on, on another thread. To be called in the runtime.
+    pub(super) fn reopen_on_hangup(&self) -> Result<(), Error> {
+        let mut hangups = signal(SignalKind::hangup()).map_err(ossc_sys::Error::context("receive SIGHUP"))?;
+        let files = self.files.clone();
+        tokio::spawn(async move {
+            while hangups.recv().await.is_some() {
+                let files = files.clone();
+                if let Err(error) = tokio::task::spawn_blocking(move || reopen(&files)).await {
+                    tracing::error!(
+                        event = "log_reopen_failed",
+                        %error,
+                        "task that reopens the log files failed; new lines may still go to the old files"
+                    );
+                }
+            }
+        });
+        Ok(())
+    }
+}
+
+impl Drop for Telemetry {
+    fn drop(&mut self) {
+        if let Some(audit) = &self.observers.audit {
+            audit.shutdown(FLUSH_TIMEOUT);
+        }
+        if let Some(spans) = &self.observers.spans {
+            spans.shutdown(FLUSH_TIMEOUT);
+        }
+    }
+}
+
+fn reopen(files: &[Arc<LogFile>]) {
+    for file in files {
+        let path = file.path().display();
+        match file.reopen() {
+            Ok(()) => tracing::info!(event = "log_reopened", %path, "log file reopened"),
+            Err(error) => tracing::error!(
+                event = "log_reopen_failed",
+                %path,
+                %error,
+                "cannot reopen the log file; new lines still go to the old file"
+            ),
+        }
+    }
+}
