@@ -186,6 +186,10 @@ impl Evictor {
         {
             let file = Arc::clone(&task.file);
             let skipped = match file.is_in_use() {
+                // No request could fetch the bytes again.
+                _ if task.is_data_removed() && file.object().is_unpacked() => {
+                    Some(Ok(EvictOutcome::NotEvictable))
+                }
                 _ if !file.is_complete() => Some(Ok(EvictOutcome::NotEvictable)),
                 Ok(false) => None,
                 Ok(true) => Some(Ok(EvictOutcome::InUse)),

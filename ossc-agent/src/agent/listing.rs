@@ -10,8 +10,11 @@ use ossc_config::Config;
 use ossc_load::listing::{
     add_checksums, complete_listing, initial_connections, list, pinned_listing, recorded_listing,
 };
+use ossc_load::unpack::Unpacker;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, Error as LoadError, Listing};
+use ossc_modeldir::Gating;
+use ossc_status::ProgressReporter;
 use ossc_sys::systemd;
 
 /// Pause of a service between two attempts to reach the store.
@@ -99,6 +102,15 @@ async fn list_for_load(
     let started = Instant::now();
     let listed = list(config, client, initial_connections(config)).await.map_err(Error::from);
     let mut listing = volume::keep_version(config, listed)?;
+    let unpacker =
+        Unpacker { spec: config, client, model_dir: destination.model_dir(), gating: Gating::Gated };
+    let mut reporter = None;
+    let mut show =
+        |progress: &_| reporter.get_or_insert_with(|| ProgressReporter::start(progress)).update(progress);
+    let expanded =
+        unpacker.expand(&mut listing, |listing| volume::add_folder(config, listing), &mut show).await;
+    reporter.iter_mut().for_each(ProgressReporter::finish);
+    expanded?;
     listing.log(destination, started);
     let loader = if is_takeover { Loader::Takeover } else { Loader::Agent };
     update::check(config, destination, client, &listing, loader).await?;

@@ -26,12 +26,12 @@ pub(crate) struct Monitor<'a> {
     pub(crate) show: Option<fn(&LoadProgress)>,
     telemetry: Telemetry,
     port: Option<TcpListener>,
+    reporter: Option<ProgressReporter>,
     running: Option<RunningLoad>,
 }
 
 /// The reports that exist while the files are laid out.
 struct RunningLoad {
-    reporter: Option<ProgressReporter>,
     disk: DiskBottleneckDetector,
     view: Arc<StatusCollector>,
     _server: Option<Server>,
@@ -55,7 +55,22 @@ impl<'a> Monitor<'a> {
                 Ok(()) => {}
             }
         }
-        Ok(Self { config, readers: GateMetrics::default(), show: None, telemetry, port, running: None })
+        Ok(Self {
+            config,
+            readers: GateMetrics::default(),
+            show: None,
+            telemetry,
+            port,
+            reporter: None,
+            running: None,
+        })
+    }
+
+    fn report(&mut self, progress: &LoadProgress) {
+        match self.show {
+            Some(show) => show(progress),
+            None => self.reporter.get_or_insert_with(|| ProgressReporter::start(progress)).update(progress),
+        }
     }
 }
 
@@ -64,13 +79,15 @@ impl DownloadMonitor for Monitor<'_> {
         self.telemetry.observers.clone()
     }
 
+    fn unpacking(&mut self, progress: &LoadProgress) {
+        self.report(progress);
+    }
+
     fn started(&mut self, load: &Load) {
         let port = self.port.as_ref().and_then(|port| port.try_clone().ok());
         let (view, server) = status_server::serve_download(self.config, load, self.readers.clone(), port);
-        let progress = load.progress();
-        self.show.inspect(|show| show(&progress));
+        self.report(&load.progress());
         self.running = Some(RunningLoad {
-            reporter: self.show.is_none().then(|| ProgressReporter::start(&progress)),
             disk: DiskBottleneckDetector::new(self.config, load.model.model_dir()),
             view,
             _server: server,
@@ -82,17 +99,16 @@ impl DownloadMonitor for Monitor<'_> {
         if progress.files.is_load_complete() {
             return self.fetched();
         }
-        let Some(RunningLoad { reporter, disk, view, .. }) = &mut self.running else { return };
+        let Some(RunningLoad { disk, view, .. }) = &mut self.running else { return };
         view.set_refused_files(load.pending.refused());
         if let Some(bottleneck) = disk.check(&progress) {
             view.set_disk_bottleneck(bottleneck);
         }
-        reporter.iter_mut().for_each(|reporter| reporter.update(&progress));
-        self.show.inspect(|show| show(&progress));
+        self.report(&progress);
     }
 
     fn fetched(&mut self) {
-        if let Some(RunningLoad { reporter: Some(reporter), .. }) = &mut self.running {
+        if let Some(mut reporter) = self.reporter.take() {
             reporter.finish();
         }
     }

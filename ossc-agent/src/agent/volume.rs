@@ -21,11 +21,12 @@ pub(super) fn complete_listing(config: &Config) -> Option<Listing> {
 fn recorded_listing(config: &Config) -> Option<Listing> {
     let wanted = &config.agent.volume.as_ref()?.version;
     let objects = ossc_modeldir::recorded_objects(&config.files.model_dir).ok()?;
-    (version_of(&objects) == *wanted).then_some(Listing {
+    (ossc_modeldir::listed_version(&config.files.model_dir, &objects) == *wanted).then_some(Listing {
         objects,
         excluded: Vec::new(),
         is_recorded: false,
         hub: None,
+        layer_bytes: 0,
     })
 }
 
@@ -35,12 +36,7 @@ pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> R
     let Some(volume) = &config.agent.volume else { return listed };
     let error = match listed {
         Ok(mut listing) if version_of(&listing.objects) == volume.version => {
-            if let Some(folder) = &volume.folder {
-                listing
-                    .objects
-                    .iter_mut()
-                    .for_each(|object| object.name = format!("{folder}/{}", object.name));
-            }
+            add_folder(config, &mut listing);
             return Ok(listing);
         }
         Ok(_) => Error::VersionChanged { url: config.urls() },
@@ -53,4 +49,11 @@ pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> R
         "continuing with the version that the pods have"
     );
     Ok(recorded)
+}
+
+/// Moves the objects into the folder of the volume, if it has one.
+pub(super) fn add_folder(config: &Config, listing: &mut Listing) {
+    if let Some(folder) = config.agent.volume.as_ref().and_then(|volume| volume.folder.as_ref()) {
+        listing.objects.iter_mut().for_each(|object| object.name = format!("{folder}/{}", object.name));
+    }
 }

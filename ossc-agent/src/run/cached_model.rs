@@ -6,7 +6,7 @@ use super::url_version;
 use super::version_dirs::VersionDirs;
 use crate::agent::{self, Outcome};
 use crate::error::Error;
-use ossc_base::{total_size, version_of};
+use ossc_base::total_size;
 use ossc_config::{Config, UrlCache, Weights};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
@@ -28,7 +28,7 @@ pub(crate) fn download(
         return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
     }
     config.load.files.model_dir = model_dir;
-    config.load.version = Some(version_of(&version.objects));
+    config.load.version = Some(version.name());
     let result = agent::download::download(&config, Target::ModelDir, show);
     VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
     result

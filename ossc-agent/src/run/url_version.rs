@@ -23,7 +23,7 @@ use ossc_load::download::DownloadObserver as _;
 use ossc_load::other_users::is_unfinished;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, listing, outage};
-use ossc_modeldir::{compare_read_only, link_equal_files, recorded_objects};
+use ossc_modeldir::{compare_read_only, link_equal_files, listed_version, recorded_objects};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
 
@@ -48,6 +48,11 @@ impl Version {
     pub(super) fn is_offline(&self) -> bool {
         self.copy.is_some()
     }
+
+    /// The name that its directory has for it.
+    pub(super) fn name(&self) -> String {
+        self.copy.as_ref().map_or_else(|| version_of(&self.objects), |dir| listed_version(dir, &self.objects))
+    }
 }
 
 /// Gives the version a model directory, and executes `run` again for it.
@@ -65,7 +70,7 @@ pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<In
     }
     // No load may change the directory of another choice.
     let is_offline = version.is_offline() || is_superset(cache, &dir);
-    let chosen = ChosenVersion { model_dir: dir.path, version: version_of(&version.objects), is_offline };
+    let chosen = ChosenVersion { model_dir: dir.path, version: version.name(), is_offline };
     let text = serde_json::to_string(&chosen).map_err(|error| failed(error.into()))?;
     Ok(role::execute_again(std::env::args_os(), ChosenVersion::VARIABLE, &text)
         .map_err(ossc_sys::Error::context("start ossc-agent again"))?)
@@ -189,7 +194,7 @@ fn reserve(
     version: &Version,
 ) -> Result<VersionDir, Error> {
     let failed = |source| Error::Cache { path: cache.folder.clone(), source };
-    let (name, mut missing_bytes) = (version_of(&version.objects), 0);
+    let (name, mut missing_bytes) = (version.name(), 0);
     // A directory whose load has never laid out the files may lack links and space.
     let fits = |dir: &VersionDir| dir.has_version(&name) && (dir.is_in_use() || dir.objects().is_some());
     let found = version_dirs::list(cache).into_iter().find(fits);

@@ -19,10 +19,10 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::geteuid;
 
 use super::downloader::FIRST_DESCRIPTOR;
-use ossc_base::{Object, version_of};
+use ossc_base::Object;
 use ossc_config::UrlCache;
 use ossc_load::other_users::is_unfinished;
-use ossc_modeldir::{UsageLock, recorded_objects};
+use ossc_modeldir::{UsageLock, listed_version, recorded_objects};
 use ossc_sys::file::{create_public_dirs, ignore_missing};
 use ossc_sys::file_tree::FileTree;
 use ossc_sys::procfs;
@@ -190,7 +190,7 @@ impl VersionDir {
     pub(super) fn objects(&self) -> Option<Vec<Object>> {
         recorded_objects(&self.path)
             .ok()
-            .filter(|objects| self.is_legacy || self.has_version(&version_of(objects)))
+            .filter(|objects| self.is_legacy || self.has_version(&listed_version(&self.path, objects)))
     }
 
     pub(super) fn is_in_use(&self) -> bool {

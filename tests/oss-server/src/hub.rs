@@ -47,6 +47,8 @@ pub struct HubConfig {
 /// Form of the signed address of a file in the storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StorageAddress {
+    /// At another server with the same objects, without TLS.
+    OtherServer(std::net::SocketAddr),
     /// Another host, with the file in the path.
     OtherHost,
     /// Another host without a path, as Azure's registry has behind a private endpoint.
@@ -244,6 +246,7 @@ pub(crate) fn signed_address(service: &Service, request: &Request, key: &str, no
     let (key, ends) = (utf8_percent_encode(key, NON_ALPHANUMERIC), now + service.config.hub.lifetime);
     let signature = format!("Expires={ends}&Signature=STORAGE-SIGNATURE");
     match service.config.hub.storage_address {
+        StorageAddress::OtherServer(address) => format!("http://{address}{STORAGE}{key}?{signature}"),
         StorageAddress::OtherHost => format!("http://{host}:{port}{STORAGE}{key}?{signature}"),
         StorageAddress::QueryOnly => format!("http://{host}:{port}?Blob={key}&{signature}"),
         StorageAddress::OwnHost => format!("{STORAGE}{key}?{signature}"),

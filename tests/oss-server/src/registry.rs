@@ -62,7 +62,8 @@ pub(crate) fn answer(
     {
         let host = request.header("host").unwrap_or_default();
         let bearer = format!(
-            "Bearer realm=\"http://{host}/token\",service=\"test\",scope=\"repository:{}:pull\"",
+            "Bearer realm=\"{}://{host}/token\",service=\"test\",scope=\"repository:{}:pull\"",
+            if config.tls { "https" } else { "http" },
             config.bucket
         );
         let mut response = error(request, 401, "UNAUTHORIZED");

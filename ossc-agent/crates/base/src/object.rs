@@ -32,6 +32,22 @@ impl Object {
     /// Bytes of the largest object of any store: 48.8 TiB (OSS, its limits page). A larger size means a broken response, and its block
     /// tables could use up the memory.
     pub const MAX_SIZE: u64 = 50_000 << 30;
+    /// Ends the ETag of a layer of a registry that stands for its files, because only unpacking reveals them.
+    pub const LAYER_MARK: &str = "_layer";
+    /// Is in the ETag of each file of such a layer.
+    pub const UNPACKED_MARK: &str = "_unpacked_";
+
+    /// Whether it is a layer that has to be unpacked. It never becomes a file itself.
+    #[must_use]
+    pub fn is_layer(&self) -> bool {
+        self.etag.0.trim_matches('"').ends_with(Self::LAYER_MARK)
+    }
+
+    /// Whether it is a file of such a layer. No request can fetch a range of it.
+    #[must_use]
+    pub fn is_unpacked(&self) -> bool {
+        self.etag.0.contains(Self::UNPACKED_MARK)
+    }
 
     /// The digest, if it is a CRC-64 that can be combined from the checksums of the blocks.
     #[must_use]

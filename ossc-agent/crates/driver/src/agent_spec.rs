@@ -196,8 +196,10 @@ impl Connected {
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
         let patterns = self.config.sources.iter().take(1).flat_map(|source| source.include.clone());
-        content.unmatched =
-            patterns.filter(|it| !matches_any(it, objects.iter().map(|object| &*object.name))).collect();
+        if !objects.iter().any(Object::is_layer) {
+            content.unmatched =
+                patterns.filter(|it| !matches_any(it, objects.iter().map(|object| &*object.name))).collect();
+        }
         objects.sort_by_key(|object| object.size);
         if let Some(largest) = objects.pop() {
             self.client.check_readable(&largest).await?;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::publisher::Publisher;
 use super::shards::ShardCheck;
 pub use super::target::Target;
+use super::unpack::Unpacker;
 use super::update::{self, Loader};
 use super::{
     Destination, End, FetchOptions, IdleTimeouts, Listing, Load, LoadEvent, LoadTrace, PeerUse, Prepared,
@@ -30,7 +31,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a download begins again after the load of another node has replaced its files.
 const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A download that did not fail.
 #[derive(Debug, Default)]
@@ -73,6 +74,8 @@ pub trait DownloadMonitor {
     fn observers(&self) -> Observers {
         Observers::default()
     }
+    /// Called several times a second while layers of a registry are unpacked, which precedes the layout.
+    fn unpacking(&mut self, _progress: &LoadProgress) {}
     /// The files are laid out. A download may begin again after [`Self::ended`].
     fn started(&mut self, _load: &Load) {}
     /// Called several times a second while files are fetched.
@@ -108,17 +111,25 @@ pub async fn download<O: DownloadObserver>(
             return Ok(Download::default());
         };
         let (client, destination, mut listing) = listed?;
-        let offered = listing.objects.clone();
-        observer.listed(&client, &listing).await;
-        observer.claim(spec, &mut listing.objects)?;
-        let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
-        for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
-            listing.hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
-            listing.excluded.push(object);
+        if listing.has_layers() {
+            destination.create_for_caller(spec);
         }
-        let start =
-            trace.step("lay out", start(spec, &destination, client, listing, observers.clone(), started));
-        let error = match unless_ended(observer, &mut demanded, start).await {
+        let unpacker =
+            Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: Gating::Ungated };
+        let mut show = |progress: &LoadProgress| monitor.unpacking(progress);
+        let expanded =
+            unless_ended(observer, &mut demanded, unpacker.expand(&mut listing, |_| (), &mut show)).await;
+        monitor.fetched();
+        let started = match expanded {
+            Some(Ok(())) => {
+                offer(observer, spec, &client, &mut listing).await?;
+                let start = start(spec, &destination, client, listing, observers.clone(), started);
+                unless_ended(observer, &mut demanded, trace.step("lay out", start)).await
+            }
+            Some(Err(error)) => Some(Err(error)),
+            None => None,
+        };
+        let error = match started {
             Some(Ok(Start::Complete(download, objects))) => {
                 objects.iter().for_each(|object| observer.completed(object));
                 trace.end(&download.progress, 0);
@@ -161,12 +172,40 @@ pub async fn download<O: DownloadObserver>(
     }
 }
 
+/// Shows the listing to the observer, and excludes the objects that it keeps from the download.
+async fn offer(
+    observer: &mut impl DownloadObserver,
+    spec: &LoadSpec,
+    client: &Client,
+    listing: &mut Listing,
+) -> Result<()> {
+    let offered = listing.objects.clone();
+    observer.listed(client, listing).await;
+    observer.claim(spec, &mut listing.objects)?;
+    let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
+    for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
+        listing.hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
+        listing.excluded.push(object);
+    }
+    Ok(())
+}
+
 /// Tells what [`download`] would change, without a write.
 ///
 /// # Errors
 /// Those of the listing.
 pub async fn dry_run(spec: &LoadSpec, target: Target) -> Result<update::Preview> {
-    let (client, destination, listing) = list(spec, target, Observers::default(), Instant::now()).await?;
+    let (client, destination, mut listing) = list(spec, target, Observers::default(), Instant::now()).await?;
+    if listing.has_layers() {
+        super::unpack::use_indexes(&client, destination.model_dir());
+        listing = listing::list_source(spec, &client, 0..=0).await?;
+    }
+    if listing.has_layers() {
+        // Only the layers tell which files go.
+        let fetched =
+            listing.objects.into_iter().filter(Object::is_layer).map(|it| (it.name, it.size)).collect();
+        return Ok(update::Preview { fetched, removed: Vec::new(), refusal: None });
+    }
     Ok(update::preview(spec, &destination, &client, &listing).await)
 }
 
@@ -225,7 +264,13 @@ async fn start(
 ) -> Result<Start> {
     let (files, bytes) = listing.totals();
     let files = FileCounts { total: files, complete: files, evicted: 0 };
-    let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
+    let whole = LoadProgress {
+        ready: bytes,
+        total: bytes,
+        fetched: listing.layer_bytes,
+        files,
+        ..LoadProgress::default()
+    };
     let lacks_nothing = destination.moves_files() && listing.objects.is_empty();
     let needs_load = |condition| match condition {
         Condition::Complete { durable, .. } => spec.sync_at_exit && !durable,

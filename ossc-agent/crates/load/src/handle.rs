@@ -47,6 +47,8 @@ pub struct Load {
     pub event_sender: UnboundedSender<Event>,
     /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
     pub cancel_sender: UnboundedSender<()>,
+    /// Fetched before the layout.
+    pub(super) layer_bytes: u64,
     pub(super) events: UnboundedReceiver<Event>,
     pub(super) cancellations: UnboundedReceiver<()>,
     pub(super) tick: Interval,
@@ -77,7 +79,8 @@ impl Load {
     /// The progress at this moment.
     #[must_use]
     pub fn progress(&self) -> LoadProgress {
-        self.fetcher.load_progress()
+        let progress = self.fetcher.load_progress();
+        LoadProgress { fetched: progress.fetched + self.layer_bytes, ..progress }
     }
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.

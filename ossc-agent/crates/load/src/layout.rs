@@ -27,7 +27,7 @@ use ossc_spec::LoadSpec;
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 /// Interval of progress updates; a progress bar looks live at this rate.
-const TICK: Duration = Duration::from_millis(250);
+pub(crate) const TICK: Duration = Duration::from_millis(250);
 
 /// The event loop of a command that has no readers.
 pub fn runtime() -> Result<Runtime> {
@@ -44,6 +44,10 @@ pub async fn lay_out(
     started: Instant,
 ) -> Result<Layout> {
     let destination = prepared.destination;
+    if listing.has_layers() {
+        let reason = "the indexes of its unpacked layers cannot be read from the model directory".to_owned();
+        return Err(ossc_origin::Error::Listing { target: spec.urls(), reason }.into());
+    }
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size) <= limit;
@@ -64,7 +68,7 @@ pub async fn lay_out(
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
     let replaces_commit = update::replaces_commit(spec, &listing);
-    let Listing { objects, excluded, is_recorded, hub } = listing;
+    let Listing { objects, excluded, is_recorded, hub, layer_bytes } = listing;
     let keep_edited = start.keep_edited || is_recorded;
     let start = StartOptions {
         excluded,
@@ -101,6 +105,7 @@ pub async fn lay_out(
         hub,
         has_descriptors,
         started,
+        layer_bytes,
     })
 }
 
@@ -125,6 +130,7 @@ pub struct Layout {
     /// Every file stays open, as uploads to peers require.
     has_descriptors: bool,
     started: Instant,
+    layer_bytes: u64,
 }
 
 /// How a load fetches.
@@ -171,7 +177,7 @@ impl Layout {
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let Self { model, destination, shards, hub, has_descriptors, started } = self;
+        let Self { model, destination, shards, hub, has_descriptors, started, layer_bytes } = self;
         if !has_descriptors && spec.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",
@@ -226,6 +232,7 @@ impl Layout {
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Load {
             requests,
+            layer_bytes,
             trace: LoadTrace::start(&options.observers),
             started,
             initial_bytes_ready: fetcher.progress().bytes_ready,

@@ -26,6 +26,7 @@ mod rollback;
 pub mod shards;
 mod target;
 mod trace;
+pub mod unpack;
 pub mod update;
 
 pub use self::destination::{Destination, release_abandoned};

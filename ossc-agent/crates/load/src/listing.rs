@@ -37,6 +37,8 @@ pub struct Listing {
     pub is_recorded: bool,
     /// What the cache of a hub's clients shows of them; None: not in such a cache, or as it is.
     pub hub: Option<HubFiles>,
+    /// Bytes of the layers that this load has fetched to learn them.
+    pub layer_bytes: u64,
 }
 
 impl Listing {
@@ -51,6 +53,11 @@ impl Listing {
             ms = millis(started.elapsed()),
             "objects listed"
         );
+    }
+
+    /// Whether layers of a registry stand for files of the model ([`crate::unpack`]).
+    pub fn has_layers(&self) -> bool {
+        self.objects.iter().any(Object::is_layer)
     }
 
     /// Number and size of all objects of the model, also of those that need no load.
@@ -98,7 +105,8 @@ pub fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Op
 
 /// The model as an earlier load has recorded it.
 pub fn recorded_listing(spec: &LoadSpec, destination: &Destination) -> Result<Listing> {
-    let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
+    let listing =
+        |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub, layer_bytes: 0 };
     let copy_dir = copy_dir(spec, destination);
     let Some(cache) = destination.cache() else {
         return Ok(listing(recorded_objects(spec, destination.model_dir(), copy_dir)?, Vec::new(), None));
@@ -193,7 +201,11 @@ pub async fn list(spec: &LoadSpec, client: &Client, connections: RangeInclusive<
 
 /// Puts the recorded objects in the place of the listed ones, if only those are the version of the program.
 fn keep_version(spec: &LoadSpec, mut listing: Listing) -> Result<Listing> {
-    let is_other = |objects: &[Object]| spec.version.as_ref().is_some_and(|it| *it != version_of(objects));
+    let is_other = |objects: &[Object]| {
+        let versions =
+            || [version_of(objects), ossc_modeldir::listed_version(&spec.files.model_dir, objects)];
+        spec.version.as_ref().is_some_and(|wanted| !versions().contains(wanted))
+    };
     if is_other(&listing.objects) {
         listing.objects = recorded_objects(spec, &spec.files.model_dir, None).unwrap_or_default();
     }
@@ -209,6 +221,9 @@ pub async fn list_source(
     let (began, opened) = (Instant::now(), *connections.end());
     let select = async {
         let mut listing = client.list_and_connect(connections).await?;
+        if listing.objects.iter().any(Object::is_layer) {
+            return Ok((None, listing));
+        }
         Ok::<_, Error>((HubFiles::select(spec, client, &mut listing).await?, listing))
     };
     let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
@@ -237,12 +252,23 @@ pub async fn list_source(
             client.on_late_listing(wanted - opened);
         }
     }
-    Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
+    Ok(Listing {
+        objects: listing.objects,
+        excluded: listing.excluded,
+        is_recorded: false,
+        hub,
+        layer_bytes: 0,
+    })
 }
 
 /// The client of all sources of the model.
 pub fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
-    Ok(Client::for_sources(spec.sources.iter(), observers)?)
+    let client = Client::for_sources(spec.sources.iter(), observers)?;
+    // A chosen version is that of a listing without a model directory.
+    if spec.version.is_none() && !spec.is_volume {
+        super::unpack::use_indexes(&client, &spec.files.model_dir);
+    }
+    Ok(client)
 }
 
 /// The places of all sources of the model.

@@ -59,6 +59,10 @@ pub async fn check(
     listing: &Listing,
     loader: Loader,
 ) -> Result<()> {
+    // The load checks again when it knows the files.
+    if listing.has_layers() {
+        return Ok(());
+    }
     // A share lists a file while it is written, and its headers are near.
     let is_share = spec.sources.iter().any(|source| source.path().is_some());
     if is_share
@@ -87,6 +91,9 @@ pub async fn check(
         if may_name_files || may_be_pointer && is_fetched && is_replacement {
             let bytes = match intact.get(&object.name).map(fs::read) {
                 Some(Ok(bytes)) => bytes,
+                _ if object.is_unpacked() => {
+                    ossc_modeldir::read_unpacked(destination.model_dir(), object).unwrap_or_default()
+                }
                 _ => client.read(object).await?,
             };
             update.contents.insert(object.name.clone(), bytes);
@@ -107,7 +114,7 @@ pub async fn check(
         return Ok(());
     }
     // A listing does not prove the permission to read, and the old version may have to make room.
-    let fetched = listing.objects.iter().filter(|object| update.fetched.contains(&object.name));
+    let fetched = listing.objects.iter().filter(|it| update.fetched.contains(&it.name) && !it.is_unpacked());
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
         && !FreeSpace::has_room(&directory, ossc_base::total_size(fetched))
     {

@@ -51,6 +51,7 @@ mod start_plan;
 mod state_dir;
 #[cfg(test)]
 mod tests;
+mod unpacked;
 mod verifier;
 
 use std::sync::atomic;
@@ -77,4 +78,5 @@ pub use ready_map::ReadyMap;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};
+pub use unpacked::{UnpackedFile, UnpackedFiles, layer_index, listed_version, read_unpacked};
 pub use verifier::{Hasher, digest_of};

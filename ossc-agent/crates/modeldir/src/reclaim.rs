@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use super::dir::{open_for_reading, open_path};
 use super::error::{Context, Error, Result};
+use super::model_dir::ModelDir;
 use super::object_path::{FileTree, ObjectPath};
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
@@ -65,8 +66,13 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
 /// The space and the inodes that a plan needs, with this number of listed folders.
 fn space_needed(start_plan: &StartPlan, folders: usize) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
+    // An unpacked file has its space, but each further name of it becomes a copy.
+    let mut unpacked = HashSet::new();
     for PlannedFile { object, plan, .. } in &start_plan.files {
         match plan {
+            FilePlan::New { .. } if object.is_unpacked() && unpacked.insert(object.etag.as_str()) => {
+                needed.add_file(0)
+            }
             FilePlan::New { .. } => needed.add_file(object.size),
             FilePlan::Resume { missing, .. } => needed.add_missing(*missing),
             FilePlan::Keep { .. } | FilePlan::Compare(_) | FilePlan::KeepEdited => {}
@@ -75,6 +81,13 @@ fn space_needed(start_plan: &StartPlan, folders: usize) -> SpaceNeeded {
     let above: HashSet<&str> = start_plan.files.iter().flat_map(|file| file.name.ancestors()).collect();
     needed.new_directories = (above.len() + folders) as u64;
     needed
+}
+
+/// Checks the free space for one new file.
+pub(super) fn check_room_for_file(model: &ModelDir, size: u64) -> Result<()> {
+    let mut needed = SpaceNeeded::new(page_size() as u64);
+    needed.add_file(size);
+    needed.check(FreeSpace::of(&**model.root()).context("examine", model.path())?, model.path())
 }
 
 /// Checks the free space for a plan and this number of listed folders, and removes files if it is too small.

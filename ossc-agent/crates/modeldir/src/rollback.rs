@@ -33,3 +33,9 @@ impl Drop for Rollback {
         }
     }
 }
+
+impl std::fmt::Debug for Rollback {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Rollback({} steps)", self.0.len())
+    }
+}

@@ -48,6 +48,9 @@ pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// A write of one page is never interrupted.
 const PAGE_BYTES: usize = 4096;
+/// End of the names of notes about layers, and of the hidden files that layers have left (`unpacked`).
+pub(super) const LAYER_SUFFIX: &str = ".layer";
+pub(super) const UNPACKED_SUFFIX: &str = ".unpacked";
 /// The open and locked state directory.
 #[derive(Debug)]
 pub(super) struct StateDir {
@@ -218,7 +221,7 @@ impl StateDir {
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
-    /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, so it is not read as one.
+    /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, or in [`LAYER_SUFFIX`], so it is not read as one.
     /// With `sync`, it survives a power loss.
     pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
         let written = self.write_ready(name, bytes, sync, true);
@@ -375,7 +378,8 @@ impl StateDir {
     /// Every hidden data file: its file name and the bytes it occupies.
     pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>> {
         let mut sized = Vec::new();
-        for name in file_names(&self.incoming).context("list", &self.path.join(INCOMING_DIR))? {
+        let names = file_names(&self.incoming).context("list", &self.path.join(INCOMING_DIR))?;
+        for name in names.into_iter().filter(|name| !name.ends_with(UNPACKED_SUFFIX)) {
             match open_path(&self.incoming, &name).and_then(|found| FileStat::of(&found)) {
                 Ok(stat) => sized.push((name, stat.allocated)),
                 // The load of another node may have published it meanwhile.
@@ -453,7 +457,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
     let names = file_names(ready).context("list", path)?;
     let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
     for hash in names {
-        if hash.ends_with(TEMPORARY_SUFFIX) || hash.ends_with(JOURNAL_SUFFIX) {
+        if [TEMPORARY_SUFFIX, JOURNAL_SUFFIX, LAYER_SUFFIX].iter().any(|suffix| hash.ends_with(suffix)) {
             continue;
         }
         if let Some(of) = hash.strip_suffix(COMPARED_SUFFIX) {

@@ -19,6 +19,8 @@ use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
 use super::session::RetryState;
 use super::source::Source;
+use crate::layer::{LayerIndexes, PackedLayer};
+use crate::list::patterns::FilterResult;
 use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
@@ -124,6 +126,31 @@ impl Client {
     /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
     pub async fn check_readable(&self, object: &Object) -> Result<()> {
         self.read_start(object, 1).await.map(drop)
+    }
+
+    /// Lets later listings have the files of the layers that these indexes know, in place of those layers.
+    pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
+        self.sources
+            .iter()
+            .filter_map(|it| it.source.http())
+            .for_each(|source| source.set_layer_indexes(indexes));
+    }
+
+    /// The layer that a listed object is, or is unpacked from.
+    #[must_use]
+    pub fn layer_of(&self, object: &Object) -> Option<PackedLayer> {
+        let mut layer = source_of(&self.sources, object).ok()?.source.http()?.layer_of(object)?;
+        layer.object.source = object.source;
+        Some(layer)
+    }
+
+    /// Whether the prefix and the patterns of the source of a layer admit its file with this key.
+    #[must_use]
+    pub fn admits(&self, layer: &PackedLayer, key: &str) -> bool {
+        let Ok(located) = source_of(&self.sources, &layer.object) else { return false };
+        let (filter, name) = (&located.filter, located.session().map_or(key, |session| session.name(key)));
+        key.starts_with(&located.prefix)
+            && filter.classify(name, &mut filter.no_matches()) == FilterResult::Included
     }
 
     /// Whether the object is a file of a directory that its owner may execute, as a listing of this client has seen it.

@@ -283,7 +283,8 @@ impl Connection {
         );
         let mut error = session.service_error("GET", target, &response, is_signed);
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
-            let next = session.follow(location.expose(), &route.server);
+            let follow = if object.is_layer() { Session::follow_anywhere } else { Session::follow };
+            let next = follow(session, location.expose(), &route.server);
             session.routes.of(&object.key).set(next.map_err(|reason| Error::protocol(target, reason))?);
             get.redirects += 1;
             if get.redirects <= MAX_REDIRECTS {

@@ -13,6 +13,7 @@ use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
+use crate::layer::{LayerIndexes, PackedLayer};
 use ossc_base::{Digest, Object, Polynomial};
 
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
@@ -93,6 +94,14 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
 
     /// The archive whose digest covers a listed object.
     fn archive_of(&self, _: &Object) -> Option<Arc<Archive>> {
+        None
+    }
+
+    /// Lets later listings have the files of the layers that these indexes know.
+    fn set_layer_indexes(&self, _: &Arc<dyn LayerIndexes>) {}
+
+    /// The layer that a listed object is, or is unpacked from.
+    fn layer_of(&self, _: &Object) -> Option<PackedLayer> {
         None
     }
 

@@ -22,6 +22,7 @@ mod error;
 #[path = "../../../../tests/fuzz/targets/origin.rs"]
 pub mod fuzzing;
 mod http_source;
+mod layer;
 mod list;
 mod located;
 mod location;
@@ -49,6 +50,7 @@ pub use self::directory::{DirectoryAccess, MAX_PARALLEL_READS};
 pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::http_source::Archive;
+pub use self::layer::{LayerEntry, LayerIndexes, PackedLayer};
 pub use self::list::choose::summarize_names;
 pub use self::list::listed::Listing;
 pub use self::list::patterns::{is_default_excluded, is_excluded, matches_any};

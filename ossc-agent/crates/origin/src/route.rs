@@ -67,9 +67,6 @@ impl Route {
             }
             (Authority { proxy: hub.proxy.clone(), ..Authority::parse(address)? }, target)
         };
-        if from.tls && !server.tls {
-            return Err("it leads from https to http");
-        }
         let is_at_hub = server == *hub;
         let until = (!is_at_hub).then(|| Instant::now() + lifetime(&target, now));
         Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
@@ -179,16 +176,7 @@ mod tests {
             assert_eq!(route.until.is_none(), is_at_hub);
             assert!(!format!("{route:?}").contains("SIG"));
         }
-        for wrong in [
-            "",
-            "x",
-            "//a/b",
-            "ftp://a/b",
-            "http://hub.example/y",
-            "https:///a",
-            "https://a/b c",
-            "https://a/b\r\nx: y",
-        ] {
+        for wrong in ["", "x", "//a/b", "ftp://a/b", "https:///a", "https://a/b c", "https://a/b\r\nx: y"] {
             assert!(Route::parse(wrong, &hub, &hub, now).is_err(), "{wrong}");
         }
         for (target, seconds) in [

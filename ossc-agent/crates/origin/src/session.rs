@@ -189,6 +189,15 @@ impl Session {
 
     /// The address in a redirect of the server `from`, or what is wrong with it.
     pub(crate) fn follow(&self, location: &str, from: &Authority) -> Result<Route, String> {
+        let route = self.follow_anywhere(location, from)?;
+        if from.tls && !route.server.tls {
+            return Err("it redirects to an unusable address: it leads from https to http".to_owned());
+        }
+        Ok(route)
+    }
+
+    /// [`Self::follow`] for bytes that are not used before their digest is checked, and so need no TLS. Such an address gets no token.
+    pub(crate) fn follow_anywhere(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
             Route::parse(location, from, self.endpoint.authority(), self.clock.now()).map_err(unusable)?;

@@ -207,7 +207,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
                 continue;
             }
             Ok(EvictOutcome::InUse) => "a program has it open or mapped (`fuser -v` names it)".to_owned(),
-            Ok(EvictOutcome::NotEvictable) => "it is not complete".to_owned(),
+            Ok(EvictOutcome::NotEvictable) => "it is not complete, or was unpacked from a layer".to_owned(),
             Err(error) => error,
         };
         kept.push(escape_control(&format!("{}: {why}", file.name())));

@@ -19,7 +19,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 use ossc_base::Polynomial;
 
 /// Computes the checksum of bytes that arrive in pieces.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub struct Crc64 {
     polynomial: Polynomial,
     digest: Digest,

@@ -11,11 +11,10 @@ use oss_server::{
     ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
     Server, StorageAddress,
 };
-use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
+use serde_json::json;
 
 use crate::download::MISSING;
-use crate::download::small::{CONTENTS, FILE, SmallDownload, document, expect_failure};
+use crate::download::small::{CONTENTS, FILE, SmallDownload, expect_failure};
 
 /// The files of a tar layer. The shards are not read with its headers.
 const MEMBERS: [(&str, usize); 4] =
@@ -146,14 +145,14 @@ fn a_name_with_capitals_is_requested_as_it_is_written() -> anyhow::Result<()> {
 }
 
 #[test]
-fn names_of_a_publisher_stay_in_the_directory_and_compressed_layers_are_refused() -> anyhow::Result<()> {
+fn names_of_a_publisher_stay_in_the_directory() -> anyhow::Result<()> {
     let site = site(Config::default())?;
     for (key, object, words) in [
         ("../outside", Object::bytes("x"), "'..'"),
         ("a.tar", archive(&[("sub/../../outside", 1)])?, "'..'"),
         ("a.tar", archive(&[("a//b", 1)])?, "empty component"),
         ("a.tar", archive(&[(FILE, 1)])?, "two files named model.bin"),
-        ("a.tar+gzip", Object::bytes("x"), "oras push"),
+        ("a.tar+gzip", Object::bytes("x"), "cannot be unpacked"),
     ] {
         site.server.put(key, object);
         let ended = with_keys(&site).run()?;
@@ -163,57 +162,6 @@ fn names_of_a_publisher_stay_in_the_directory_and_compressed_layers_are_refused(
             "{key} left a file"
         );
         site.server.delete(key);
-    }
-    Ok(())
-}
-
-/// Stores a layer of a container image with one file, and returns its descriptor. olot names the file in an annotation.
-fn image_layer(site: &SmallDownload, packing: &str, path: &str, is_named: bool) -> anyhow::Result<Value> {
-    // Of a compressed layer, the agent sees only the descriptor.
-    let bytes = tar_of(&[(path, 1000)])?;
-    let hash = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    let annotations = if is_named { json!({"org.opencontainers.image.title": path}) } else { json!({}) };
-    let descriptor = json!({
-        "mediaType": format!("application/vnd.oci.image.layer.v1.{packing}"), "digest": format!("sha256:{hash}"),
-        "size": bytes.len(), "annotations": annotations,
-    });
-    site.server.put(&hash, Object::bytes(bytes));
-    Ok(descriptor)
-}
-
-#[test]
-fn an_image_whose_weights_may_be_in_a_compressed_layer_is_refused() -> anyhow::Result<()> {
-    let site = site(Config::default())?;
-    let serve = |layers: &[(&str, &str, bool)]| {
-        let base = [("tar+gzip", "bin/sh", false)];
-        let layers = base.iter().chain(layers);
-        let layers = layers.map(|(packing, path, is_named)| image_layer(&site, packing, path, *is_named));
-        let layers = layers.collect::<anyhow::Result<Vec<_>>>()?;
-        let manifest =
-            json!({"config": {"mediaType": "application/vnd.oci.image.config.v1+json"}, "layers": layers});
-        anyhow::Ok(
-            site.server.faults().add(Rule::new(document(manifest.to_string())).operation(Operation::List)),
-        )
-    };
-    let (weights, more, config) = ("models/a.safetensors", "models/b.safetensors", "models/config.json");
-    for (layers, words) in [
-        ([("tar+gzip", weights, false), ("tar", config, false)], "layer 1 "),
-        ([("tar+gzip", weights, false), ("tar", more, false)], "layer 1 "),
-        ([("tar+gzip", weights, true), ("tar", more, true)], "layer 2 "),
-        ([("tar+gzip", weights, false), ("tar", config, true)], "no weights in /models"),
-        ([("tar+gzip", weights, false), ("tar", "models/tokenizer.model", true)], "no weights in /models"),
-    ] {
-        let manifest = serve(&layers)?;
-        let log = expect_failure(&with_keys(&site), exit::REFUSED, words)?;
-        ensure!(log.contains("compressed") && log.contains("oras push"), "{log}");
-        manifest.remove();
-    }
-    for name in ["a.safetensors", "classifier.joblib", "model.json"] {
-        let manifest = serve(&[("tar", &format!("models/{name}"), true), ("tar", config, true)])?;
-        with_keys(&site).run()?.expect_status(exit::OK)?;
-        ensure!(fs::read(site.path("model").join(name))? == contents(1000), "{name} differs");
-        fs::remove_dir_all(site.path("model"))?;
-        manifest.remove();
     }
     Ok(())
 }

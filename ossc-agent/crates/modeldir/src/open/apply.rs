@@ -4,7 +4,7 @@
 //! [`PendingStart`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
@@ -26,8 +26,12 @@ use crate::rollback::Rollback;
 use crate::start_options::{DirectoryRole, Gating, ObjectsFrom};
 use crate::start_plan::{PlannedFile, StartPlan};
 use crate::state_dir::{self, DATA_MODE, StateDir, earlier_name};
+use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
 use ossc_sys::file::{self, FileStat};
+
+/// The unpacked files that a start has taken, by their ETags: the name, and the checksums of the blocks.
+type Adopted = HashMap<String, (ObjectPath, Vec<u64>)>;
 
 impl Start {
     /// Carries out `plan`, and creates the listed `folders`. On success the result has the steps of `rollback`.
@@ -74,6 +78,7 @@ impl Start {
         let unused = unused.other_objects.into_iter().map(|(name, _)| name);
         let unused = plan.hidden_to_remove(self.options.gating, unused);
         let files = self.open_files(plan.files, rollback)?;
+        unpacked::remove(state, |_| true)?;
 
         let above: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
         let above = above.into_iter().filter_map(|name| model.parse_name(name));
@@ -105,11 +110,17 @@ impl Start {
         by_size.sort_unstable();
         let on_demand: HashSet<usize> =
             by_size.iter().skip(self.options.descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
-        let mut files = Vec::new();
+        let (mut files, mut adopted) = (Vec::new(), Adopted::new());
         for (at, file) in planned.into_iter().enumerate() {
             if !matches!(file.plan, FilePlan::KeepEdited) {
                 let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
-                files.push(Arc::new(self.open_file(id, file, !on_demand.contains(&at), rollback)?));
+                files.push(Arc::new(self.open_file(
+                    id,
+                    file,
+                    !on_demand.contains(&at),
+                    &mut adopted,
+                    rollback,
+                )?));
             }
         }
         Ok(files)
@@ -121,14 +132,20 @@ impl Start {
         id: FileId,
         PlannedFile { name, object, plan }: PlannedFile,
         keeps_descriptor: bool,
+        adopted: &mut Adopted,
         rollback: &mut Rollback,
     ) -> Result<File> {
+        let (unpacked, crcs) = match plan {
+            FilePlan::New { .. } => self.adopt_unpacked(&name, &object, adopted, rollback)?.unzip(),
+            _ => (None, None),
+        };
         // A complete file keeps the block size that it was fetched with.
         let (block_size, keeps_mode) = match &plan {
             FilePlan::Keep { record, .. } => {
                 (record.layout.block_size(), self.options.role == DirectoryRole::Staging)
             }
             FilePlan::Compare(unproven) => (unproven.layout.block_size(), true),
+            _ if unpacked.is_some() => (unpacked::BLOCK_SIZE, false),
             _ => (self.block_size, false),
         };
         let layout = Layout::new(object.size, block_size)
@@ -148,7 +165,7 @@ impl Start {
         let is_unchangeable = self.is_unchangeable(&name, &plan)?;
         let Directories { model, state } = &*self.directories;
         let handle = match plan.inode().map(|ino| self.inherited.take(ino)) {
-            None => self.create_data_file(&name, object.size, rollback),
+            None => unpacked.map_or_else(|| self.create_data_file(&name, object.size, rollback), Ok),
             Some(Some(handle)) => Ok(handle),
             _ if is_unchangeable && visible => model.open_read_only(&name),
             _ if is_unchangeable => state.open_data_read_only(&name),
@@ -191,6 +208,10 @@ impl Start {
             FilePlan::New { known, .. } => self.record_new(&file, *known, former, rollback)?,
             FilePlan::Compare(unproven) => file.set_unproven(*unproven),
             FilePlan::KeepEdited => {}
+        }
+        if let Some(crcs) = crcs {
+            layout.blocks().zip(crcs).for_each(|(block, crc)| file.commit(block, crc));
+            file.finalize().and_then(|_| file.persist())?;
         }
         // The ready file has taken over what `verify` found, or the file is another one.
         state.remove_wrong_mark(&file.name.hash())?;
@@ -243,13 +264,42 @@ impl Start {
         let Directories { model, state } = &*self.directories;
         let handle = state.create_data(name, rollback)?;
         let path = model.path_of(name);
-        let marked = model.own_files().mark(&handle, name);
-        marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &path)?;
+        self.mark(&handle, name)?;
         handle.set_len(size).context("set the size of", &path)?;
         if size > 0 && !self.options.is_sparse && model.is_on_disk() {
             file::preallocate(&handle, size).context("reserve space for", &path)?;
         }
         Ok(handle)
+    }
+
+    /// Makes the data file of a new object from its unpacked bytes, if these exist. Also returns the checksums of its blocks.
+    fn adopt_unpacked(
+        &self,
+        name: &ObjectPath,
+        object: &Object,
+        adopted: &mut Adopted,
+        rollback: &mut Rollback,
+    ) -> Result<Option<(std::fs::File, Vec<u64>)>> {
+        let Directories { model, state } = &*self.directories;
+        if let Some((first, crcs)) = adopted.get(object.etag.as_str()) {
+            let mut handle = self.create_data_file(name, 0, rollback)?;
+            std::io::copy(&mut state.open_data_read_only(first)?, &mut handle)
+                .context("write", &model.path_of(name))?;
+            return Ok(Some((handle, crcs.clone())));
+        }
+        let Some(crcs) = unpacked::block_crcs(state, object, &self.cache_epoch) else { return Ok(None) };
+        state.rename_data(&Part::Verified.name(&object.etag, &self.cache_epoch), &state.data_name(name))?;
+        self.directories.add_undo(rollback, name, |it, name| it.state.remove_data(&it.state.data_name(name)));
+        let handle = state.open_data(name)?;
+        self.mark(&handle, name)?;
+        adopted.insert(object.etag.as_str().to_owned(), (name.clone(), crcs.clone()));
+        Ok(Some((handle, crcs)))
+    }
+
+    fn mark(&self, handle: &std::fs::File, name: &ObjectPath) -> Result<()> {
+        let model = &self.directories.model;
+        let marked = model.own_files().mark(handle, name);
+        marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &model.path_of(name))
     }
 
     /// Writes the ready files of a complete file that stays, and that `record` has described so far.

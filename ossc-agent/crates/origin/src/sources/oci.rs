@@ -1,11 +1,12 @@
 //! OCI registries as a kind of source, with the keys of Docker's configuration.
 //!
-//! The files of a model are the raw layers of an artifact, or the members of plain tar layers. Protocol: the OCI Distribution
-//! Specification 1.1.
+//! The files of a model are the raw layers of an artifact, or the members of tar layers. Those of a plain tar are fetched by
+//! ranges, and any other layer is left to the caller (`layer`). Protocol: the OCI Distribution Specification 1.1.
 
 pub(crate) mod keys;
 mod login;
 pub(crate) mod manifest;
+mod overlay;
 pub(crate) mod reference;
 mod registry;
 pub(crate) mod tar;

@@ -23,9 +23,6 @@ const MAX_BASE_BYTES: u64 = 256 << 20;
 /// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation.
 const COMPANION_EXTENSIONS: [&str; 12] =
     ["", "json", "yaml", "yml", "txt", "model", "tiktoken", "jinja", "py", "md", "png", "jpg"];
-/// What to do about a compressed layer.
-const REPACK: &str = "push the files, not their folder, with `oras push`, or pack all of them with modctl, with olot and \
-    `oras cp`, or with `kit pack --compression none`";
 /// Annotations with the name of a layer's file.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
@@ -46,7 +43,7 @@ const ROLES: [(&str, &str, &str); 12] = [
 ];
 
 /// A manifest, or an index of them.
-#[derive(Deserialize, Default)]
+#[derive(Debug, Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Manifest {
     manifests: Vec<Descriptor>,
@@ -56,7 +53,7 @@ pub(crate) struct Manifest {
     annotations: Value,
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Debug, Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 struct Descriptor {
     media_type: String,
@@ -72,6 +69,9 @@ pub(crate) struct Layer {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
     pub(crate) packing: Packing,
+    pub(crate) is_compressed: bool,
+    /// It belongs to the base image below the layers of olot.
+    pub(crate) is_base: bool,
 }
 
 /// How a layer has its files.
@@ -99,7 +99,7 @@ impl Descriptor {
 }
 
 /// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as `model.json`.
-fn may_be_weights(file: &Object) -> bool {
+pub(super) fn may_be_weights(file: &Object) -> bool {
     let path = Path::new(&file.key);
     let extension = path.extension().unwrap_or_default();
     let is_companion = COMPANION_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
@@ -125,13 +125,13 @@ impl Manifest {
     }
 
     /// Whether it is a container image. Ollama's configuration has the type of one, too.
-    fn is_image(&self) -> bool {
+    pub(super) fn is_image(&self) -> bool {
         self.artifact_type.is_none()
             && self.config.media_type.contains(".image.")
             && self.layers.iter().all(|layer| layer.media_type.contains(".tar"))
     }
 
-    /// Number of the compressed layers at the bottom that are left out as the base image.
+    /// Number of the compressed layers at the bottom that are the base image.
     ///
     /// olot names each layer that it adds for the model, which tells these from the base image. Without such names, any layer may
     /// have a part of the model.
@@ -143,16 +143,6 @@ impl Manifest {
         if has_names && self.is_image() { self.layers.iter().take_while(is_base).count() } else { 0 }
     }
 
-    /// Fails if the files of [`Self::layers`] have no weights, which may then be in the base image.
-    pub(super) fn check_weights(&self, files: &[Object]) -> Result<(), String> {
-        if self.base_layers() == 0 || files.iter().any(may_be_weights) {
-            return Ok(());
-        }
-        Err(format!(
-            "its plain layers have no weights in /models, and its compressed layers cannot be read by ranges: {REPACK}"
-        ))
-    }
-
     /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do.
     pub(crate) fn layers(&self) -> Result<Vec<Layer>, String> {
         if !(1..=MAX_LAYERS).contains(&self.layers.len()) {
@@ -161,8 +151,7 @@ impl Manifest {
                 self.layers.len()
             ));
         }
-        let is_image = self.is_image();
-        let own = self.layers.iter().enumerate().skip(self.base_layers());
+        let (is_image, base_layers) = (self.is_image(), self.base_layers());
         let layer = |(index, layer): (usize, &Descriptor)| {
             let fail = |reason: &str| {
                 format!("layer {} ({}, {}) {reason}", index + 1, layer.media_type, ByteSize(layer.size))
@@ -172,10 +161,12 @@ impl Manifest {
             Ok(Layer {
                 digest,
                 size: layer.size,
+                is_compressed: layer.is_compressed(),
+                is_base: index < base_layers,
                 packing: self.packing(index, layer, is_image).map_err(|reason| fail(&reason))?,
             })
         };
-        own.filter(|(_, layer)| !layer.is_model_card()).map(layer).collect()
+        self.layers.iter().enumerate().filter(|(_, layer)| !layer.is_model_card()).map(layer).collect()
     }
 
     fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, String> {
@@ -183,9 +174,7 @@ impl Manifest {
         let name = layer.name();
         // oras labels each file as a tar.
         let is_of_oras = !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
-        if layer.is_compressed() {
-            Err(format!("is compressed, so it has no ranges, and it may have files of the model: {REPACK}"))
-        } else if kind.ends_with(".tar") && !is_of_oras {
+        if layer.is_compressed() || kind.ends_with(".tar") && !is_of_oras {
             let of_file = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
             Ok(Packing::Tar { folder: if is_image || of_file.is_some() { "models/" } else { "" }, of_file })
         } else if let Some(name) = name {
@@ -227,6 +216,8 @@ mod tests {
             json!({"config": {"mediaType": format!("application/vnd.{config}")}, "layers": layers});
         let name = |layer: Layer| match layer.packing {
             Packing::Raw(name) => name,
+            Packing::Tar { .. } if layer.is_base => "base".to_owned(),
+            Packing::Tar { folder, .. } if layer.is_compressed => format!("gzip:{folder}"),
             Packing::Tar { folder, .. } => format!("tar:{folder}"),
         };
         let layers = Manifest::parse(manifest.to_string().as_bytes()).unwrap().layers();
@@ -245,7 +236,11 @@ mod tests {
                 "a.bin tar:",
             ),
             ("kitops.modelkit.config.v1+json", &[("kitops.modelkit.model.v1.tar", "")], "tar:"),
-            (IMAGE, &[(GZIP, ""), (TAR, title), (GZIP, "io.opendatahub.modelcar.layer.type")], "tar:models/"),
+            (
+                IMAGE,
+                &[(GZIP, ""), (TAR, title), (GZIP, "io.opendatahub.modelcar.layer.type")],
+                "base tar:models/",
+            ),
             ("docker.container.image.v1+json", &[("ollama.image.model", ""), license], "model.gguf LICENSE"),
             (
                 "docker.ai.model.config.v0.1+json",
@@ -260,16 +255,12 @@ mod tests {
     #[test]
     fn a_layer_that_may_have_weights_is_never_left_out() {
         for (config, layers, words) in [
-            (
-                IMAGE,
-                &[(GZIP, ""), (GZIP, "")][..],
-                "layer 1 (application/vnd.oci.image.layer.v1.tar+gzip, 9 B) is compressed",
-            ),
-            (IMAGE, &[(GZIP, "large"), (TAR, NAME_KEYS[2])], "layer 1 "),
-            (IMAGE, &[(GZIP, ""), (TAR, "")], "layer 1 "),
-            (IMAGE, &[(GZIP, ""), (GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "layer 2 "),
-            (IMAGE, &[(TAR, ""), ("docker.image.rootfs.diff.tar.gzip", "")], "layer 2 "),
-            ("oci.empty.v1+json", &[(GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "with `oras push`"),
+            (IMAGE, &[(GZIP, ""), (GZIP, "")][..], "gzip:models/ gzip:models/"),
+            (IMAGE, &[(GZIP, "large"), (TAR, NAME_KEYS[2])], "gzip:models/ tar:"),
+            (IMAGE, &[(GZIP, ""), (TAR, "")], "gzip:models/ tar:"),
+            (IMAGE, &[(GZIP, ""), (GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "base gzip:models/ tar:"),
+            (IMAGE, &[(TAR, ""), ("docker.image.rootfs.diff.tar.gzip", "")], "tar:models/ gzip:"),
+            ("oci.empty.v1+json", &[(GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "gzip: a.bin"),
             ("docker.container.image.v1+json", &[("ollama.image.tensor", "")], "has no file name"),
             (IMAGE, &[], "has 0 layers"),
         ] {

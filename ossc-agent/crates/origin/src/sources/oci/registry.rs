@@ -2,18 +2,23 @@
 //!
 //! The ETag of a file is the digest of its layer. That of a file in a tar also has its offset and the size of the layer, so a
 //! recorded listing is enough to fetch it.
+//!
+//! A layer is left to the caller as a stream (`layer`) if it has no useful ranges, or if the registry redirects to an address
+//! without TLS, whose bytes must not be used before their digest is checked. In an image, one such layer or one replaced file makes
+//! streams of all layers, because a tar is verified only with all of its files.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use hyper::Method;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
 use super::login::Login;
-use super::manifest::{Layer, MEDIA_TYPES, Manifest, Packing};
+use super::manifest::{Layer, MEDIA_TYPES, Manifest, Packing, may_be_weights};
+use super::overlay::{Change, Overlay};
 use super::reference::sha256;
 use super::tar::TarIndex;
 use crate::config::Config;
@@ -21,13 +26,15 @@ use crate::credentials::cache::CredentialCache;
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, Result, sanitize_for_log};
 use crate::http_source::{Archive, HeaderLookup, HttpSource};
+use crate::layer::{LayerEntry, LayerIndexes, PackedLayer};
 use crate::list::choose::Selection;
+use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::route::Route;
 use crate::session::{RetryState, Session};
 use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file};
-use ossc_base::{Digest, Object, validate_object_name};
+use ossc_base::{Digest, Object, Polynomial, lock, validate_object_name};
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::RequestObserver;
 
@@ -42,16 +49,38 @@ struct Registry {
     /// Tag or digest of the settings.
     reference: String,
     /// Read once, so that a tag that moves changes nothing.
-    contents: OnceCell<Contents>,
+    image: OnceCell<Image>,
+    /// Whether the registry has TLS, and its storage has none.
+    redirects_to_http: OnceCell<bool>,
+    indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
+    /// By the keys of their files.
+    archives: Mutex<HashMap<String, Arc<Archive>>>,
+}
+
+/// A manifest and its layers.
+#[derive(Debug)]
+struct Image {
+    /// Digest of the manifest.
+    version: String,
+    manifest: Manifest,
+    layers: Vec<ImageLayer>,
 }
 
 #[derive(Debug)]
+struct ImageLayer {
+    layer: Layer,
+    packed: PackedLayer,
+    /// Its files if they are read by ranges. `None` inside: it needs a stream.
+    ranged: OnceCell<Option<Vec<Object>>>,
+}
+
+/// What some layers add up to.
+#[derive(Debug, Default)]
 struct Contents {
-    /// Digest of the manifest.
-    version: String,
-    files: Vec<Object>,
-    /// By the keys of their files.
-    archives: HashMap<String, Arc<Archive>>,
+    overlay: Overlay,
+    /// The layers that have yet to be unpacked.
+    packed: Vec<Object>,
+    has_streams: bool,
 }
 
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
@@ -76,7 +105,15 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
         shell: Default::default(),
     };
     session.credentials = CredentialCache::new(CredentialSource::provider(login), session.clock.clone());
-    Ok(Source::Http(Box::new(Registry { repository, path, reference, contents: OnceCell::new() })))
+    Ok(Source::Http(Box::new(Registry {
+        repository,
+        path,
+        reference,
+        image: OnceCell::new(),
+        redirects_to_http: OnceCell::new(),
+        indexes: Mutex::default(),
+        archives: Mutex::default(),
+    })))
 }
 
 impl Registry {
@@ -97,32 +134,110 @@ impl Registry {
         Ok((manifest, format!("sha256:{}", ossc_base::text::hex(&found))))
     }
 
-    /// The files of a layer, and how to check those that have no digest.
-    async fn files(&self, layer: Layer, created: SystemTime) -> Result<(Vec<Object>, Option<Archive>)> {
-        let object = |name: &str, size, id: &str, digest| {
-            let name = name.strip_prefix("./").unwrap_or(name);
-            let checked =
-                validate_object_name(name).map_err(|reason| format!("{name} cannot be a file: {reason}"));
-            checked
-                .and(file(name.to_owned(), size, Some(id), digest, created))
-                .map_err(|reason| self.repository.bad_listing(&reason))
-        };
-        let Layer { digest, size, packing } = layer;
+    /// A file of the model.
+    fn object(
+        &self,
+        image: &Image,
+        name: &str,
+        size: u64,
+        id: &str,
+        digest: Option<Digest>,
+    ) -> Result<Object> {
+        let name = name.strip_prefix("./").unwrap_or(name);
+        let checked =
+            validate_object_name(name).map_err(|reason| format!("{name} cannot be a file: {reason}"));
+        checked
+            .and(file(name.to_owned(), size, Some(id), digest, image.manifest.created()))
+            .map_err(|reason| self.repository.bad_listing(&reason))
+    }
+
+    /// The files of a layer that is not compressed, or `None` if it needs a stream. Records how to check those that have no digest.
+    async fn ranged_files(&self, image: &Image, layer: &Layer) -> Result<Option<Vec<Object>>> {
+        let Layer { digest, size, packing, .. } = layer;
         let (folder, of_file) = match packing {
             Packing::Raw(name) => {
-                return Ok((vec![object(&name, size, &digest.to_string(), Some(digest))?], None));
+                return Ok(Some(vec![self.object(
+                    image,
+                    name,
+                    *size,
+                    &digest.to_string(),
+                    Some(digest.clone()),
+                )?]));
             }
             Packing::Tar { folder, of_file } => (folder, of_file),
         };
-        let TarIndex { members, unread, tail, .. } = self.index(&digest, size, folder).await?;
-        let of_file = of_file.filter(|_| members.len() == 1);
+        let TarIndex { members, unread, tail, needs_stream, .. } = self.index(digest, *size, folder).await?;
+        if needs_stream {
+            return Ok(None);
+        }
+        let of_file = of_file.clone().filter(|_| members.len() == 1);
         let mut files = Vec::new();
         for member in members {
             let id = format!("{digest}-{}-{size}", member.range.start());
-            files.push(object(&member.name, member.range.len(), &id, member.digest.or(of_file.clone()))?);
+            files.push(self.object(
+                image,
+                &member.name,
+                member.range.len(),
+                &id,
+                member.digest.or(of_file.clone()),
+            )?);
         }
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
-        Ok((files, parts.filter(|_| of_file.is_none()).map(|parts| Archive { digest, size, parts, tail })))
+        if let (Some(parts), None) = (parts, of_file) {
+            let archive = Arc::new(Archive { digest: digest.clone(), size: *size, parts, tail });
+            lock(&self.archives)
+                .extend(archive.parts.iter().map(|(_, key)| (key.clone(), Arc::clone(&archive))));
+        }
+        Ok(Some(files))
+    }
+
+    /// The changes of a layer that has been unpacked before.
+    fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
+        let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
+        let change = |(index, entry)| {
+            Ok(match entry {
+                LayerEntry::File { name, size, crc64 } => {
+                    let name = if let Packing::Raw(name) = &layer.layer.packing { name } else { &name };
+                    let (etag, digest) =
+                        (layer.packed.etag_of(index), Digest::from_crc64(Polynomial::Xz, crc64));
+                    Change::File(self.object(image, name, size, etag.as_str(), Some(digest))?)
+                }
+                LayerEntry::HardLink { name, target } => Change::HardLink { name, target },
+                LayerEntry::Symlink { name, target } => Change::Symlink { name, target },
+                LayerEntry::Whiteout { name } => Change::Whiteout(name),
+                LayerEntry::Opaque { name } => Change::Opaque(name),
+            })
+        };
+        Some(entries.into_iter().enumerate().map(change).collect())
+    }
+
+    /// Whether a layer is read as a stream, and its changes if they are known.
+    async fn changes(
+        &self,
+        image: &Image,
+        layer: &ImageLayer,
+        must_stream: bool,
+    ) -> Result<(bool, Option<Vec<Change>>)> {
+        if let Some(changes) = self.unpacked_changes(image, layer) {
+            return Ok((true, Some(changes?)));
+        } else if must_stream || layer.layer.is_compressed || self.redirects_to_http(image).await {
+            return Ok((true, None));
+        }
+        let files = layer.ranged.get_or_try_init(|| self.ranged_files(image, &layer.layer)).await?;
+        Ok((files.is_none(), files.clone().map(|files| files.into_iter().map(Change::File).collect())))
+    }
+
+    /// Asks where the largest layer is. The load reports an error of this request, which it meets again.
+    async fn redirects_to_http(&self, image: &Image) -> bool {
+        let ask = async || {
+            let largest = image.layers.iter().map(|it| &it.layer).max_by_key(|it| it.size)?;
+            let route = self.repository.at_hub(&format!("{}/blobs/sha256:{}", self.path, largest.digest));
+            let response =
+                self.repository.ask(Method::GET, "", &route, &[("range", "bytes=0-0")]).await.ok()?;
+            Some(response.header("location")?.starts_with("http://"))
+        };
+        self.session().endpoint.authority().tls
+            && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
     }
 
     /// The headers of a tar layer. They may have changed on the way, so each error allows another try.
@@ -146,42 +261,92 @@ impl Registry {
             }
             index.add(&response.body, size, folder).map_err(|reason| invalid(&reason))?;
         }
-        if index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
+        if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
             return Err(invalid("it does not have its digest"));
         }
         Ok(index)
     }
 
-    async fn read_contents(&self) -> Result<Contents> {
+    async fn read_image(&self) -> Result<Image> {
         let (mut manifest, version) = self.manifest(&self.reference).await?;
         if let Some(digest) = manifest.in_index() {
             manifest = self.manifest(&format!("sha256:{digest}")).await?.0;
         }
-        let layers = manifest.layers().map_err(|reason| self.repository.bad_listing(&reason))?;
-        let mut layers = stream::iter(layers)
-            .map(|layer| self.files(layer, manifest.created()))
-            .buffer_unordered(MAX_PARALLEL_LAYERS);
-        let (mut files, mut archives) = (Vec::new(), HashMap::new());
-        while let Some((of_layer, archive)) = layers.try_next().await? {
-            files.extend(of_layer);
-            if let Some(archive) = archive.map(Arc::new) {
-                archives.extend(archive.parts.iter().map(|(_, key)| (key.clone(), Arc::clone(&archive))));
-            }
-        }
-        manifest.check_weights(&files).map_err(|reason| self.repository.bad_listing(&reason))?;
-        files.sort_by(|a, b| a.key.cmp(&b.key));
-        match files.array_windows().find(|[a, b]| a.key == b.key) {
-            Some([twice, _]) => {
-                Err(self.repository.bad_listing(&format!("it has two files named {}", twice.key)))
-            }
-            None => Ok(Contents { version, files, archives }),
-        }
+        let with_stream = |layer: Layer| {
+            let (folder, way) = match layer.packing {
+                Packing::Raw(_) => (None, "file"),
+                Packing::Tar { folder, .. } => {
+                    (Some(folder), if folder.is_empty() { "tar" } else { "image" })
+                }
+            };
+            let (id, name) =
+                (format!("{}_{way}", layer.digest), format!("layer sha256:{:.12}", layer.digest.to_string()));
+            let etag = format!("{id}{}", Object::LAYER_MARK);
+            let object = file(name, layer.size, Some(&etag), Some(layer.digest.clone()), manifest.created())?;
+            Ok(ImageLayer { layer, packed: PackedLayer { id, object, folder }, ranged: OnceCell::new() })
+        };
+        let layers = manifest.layers().and_then(|layers| layers.into_iter().map(with_stream).collect());
+        Ok(Image {
+            version,
+            layers: layers.map_err(|reason| self.repository.bad_listing(&reason))?,
+            manifest,
+        })
     }
 
-    async fn contents(&self) -> Result<&Contents> {
+    /// Adds up all layers as streams, or else those above the base image in the way that suits each.
+    async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
+        let layers: Vec<_> = image.layers.iter().filter(|it| must_stream || !it.layer.is_base).collect();
+        let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, must_stream)).collect();
+        let changes: Vec<_> = stream::iter(changes).buffered(MAX_PARALLEL_LAYERS).try_collect().await?;
+        let mut contents = Contents::default();
+        for (layer, (is_stream, changes)) in layers.into_iter().zip(changes) {
+            contents.has_streams |= is_stream;
+            match changes {
+                None => contents.packed.push(layer.packed.object.clone()),
+                // A link may lead into a layer that is not unpacked yet.
+                Some(_) if is_stream && !contents.packed.is_empty() => {}
+                Some(changes) => {
+                    contents.overlay.apply(changes).map_err(|reason| self.repository.bad_listing(&reason))?
+                }
+            }
+        }
+        Ok(contents)
+    }
+
+    /// All files of the model. While layers have to be unpacked, those layers and the files that have ranges.
+    async fn read_files(&self) -> Result<Vec<Object>> {
+        let image = self.image.get_or_try_init(|| self.read_image()).await?;
+        let refuse = |reason: String| self.repository.bad_listing(&reason);
+        let has_compressed = image.layers.iter().any(|it| it.layer.is_compressed && !it.layer.is_base);
+        let is_image = image.manifest.is_image();
+        let mut contents = self.contents(image, is_image && has_compressed).await?;
+        if is_image && !has_compressed {
+            let has_weights = || contents.overlay.files().is_ok_and(|files| files.iter().any(may_be_weights));
+            let needs_base = image.layers.iter().any(|it| it.layer.is_base) && !has_weights();
+            if contents.has_streams || contents.overlay.replaced.is_some() || needs_base {
+                contents = self.contents(image, true).await?;
+            }
+        }
+        let Contents { overlay, mut packed, .. } = contents;
+        if !packed.is_empty() {
+            packed.extend(overlay.files().unwrap_or_default());
+            return Ok(packed);
+        } else if let Some(name) = overlay.replaced.as_ref().filter(|_| !is_image) {
+            return Err(refuse(format!("it has two files named {name}")));
+        }
+        let files = overlay.files().map_err(refuse)?;
+        if files.is_empty() && is_image {
+            return Err(refuse(
+                "the image has no files in /models, where a modelcar has its model".to_owned(),
+            ));
+        }
+        Ok(files)
+    }
+
+    async fn files(&self) -> Result<Vec<Object>> {
         let mut retry = RetryState::default();
         loop {
-            match self.contents.get_or_try_init(|| self.read_contents()).await {
+            match self.read_files().await {
                 // The session has repeated a request that failed in another way.
                 Err(error @ Error::Protocol { .. }) => {
                     tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
@@ -199,7 +364,23 @@ impl HttpSource for Registry {
     }
 
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
-        self.repository.select(self.contents().await?.files.clone(), filter)
+        let files = self.files().await?;
+        if !files.iter().any(Object::is_layer) {
+            return self.repository.select(files, filter);
+        }
+        // Any layer may have files that the prefix and the patterns choose.
+        let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
+        Ok((files.into_iter().map(listed).collect(), Vec::new()))
+    }
+
+    fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
+        *lock(&self.indexes) = Some(Arc::clone(indexes));
+    }
+
+    fn layer_of(&self, object: &Object) -> Option<PackedLayer> {
+        let etag = object.etag.as_str().trim_matches('"');
+        let mut layers = self.image.get()?.layers.iter();
+        layers.find(|layer| etag.starts_with(&layer.packed.id)).map(|layer| layer.packed.clone())
     }
 
     /// The checksum of the storage would be that of the whole layer.
@@ -213,17 +394,22 @@ impl HttpSource for Registry {
     }
 
     fn archive_of(&self, object: &Object) -> Option<Arc<Archive>> {
-        self.contents.get()?.archives.get(&object.key).cloned()
+        lock(&self.archives).get(&object.key).cloned().filter(|_| !object.is_unpacked())
     }
 
     /// No HEAD asks for the address of a blob, because public ECR refuses that (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
+        if object.is_unpacked() {
+            let reason =
+                format!("{} exists only inside of a layer; load the model again to unpack that", object.key);
+            return Err(self.repository.bad_listing(&reason));
+        }
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
         let file = self.session().routes.of(&object.key);
         Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))
     }
 
     async fn commit(&self) -> Result<Option<String>> {
-        Ok(Some(self.contents().await?.version.clone()))
+        Ok(Some(self.image.get_or_try_init(|| self.read_image()).await?.version.clone()))
     }
 }

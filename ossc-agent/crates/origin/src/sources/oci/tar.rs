@@ -16,6 +16,10 @@ const RECORD_BYTES: u64 = 512;
 /// Most entries of a layer, and most bytes of it that stay in memory for the check of its digest.
 const MAX_ENTRIES: usize = 100_000;
 const MAX_KEPT_BYTES: usize = 64 << 20;
+/// A layer of up to a gibibyte is faster as one stream if so many ranges have each led less than a mebibyte further.
+const MAX_SHORT_STEPS: u32 = 4;
+const SHORT_STEP_BYTES: u64 = 1 << 20;
+const MAX_STREAMED_BYTES: u64 = 1 << 30;
 
 /// A file in a layer.
 #[derive(Debug)]
@@ -35,6 +39,9 @@ pub(crate) struct TarIndex {
     pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
     /// The bytes after the last of these files.
     pub(crate) tail: Vec<u8>,
+    /// The layer has links, whiteouts or many small files, so it has to be read as a stream, and this index is incomplete.
+    pub(crate) needs_stream: bool,
+    short_steps: u32,
     /// Offset of the first byte that is not accounted for.
     position: u64,
     entries: usize,
@@ -44,11 +51,20 @@ pub(crate) struct TarIndex {
 impl TarIndex {
     /// The range of a layer of `size` bytes that [`Self::add`] needs next. None after its end.
     pub(crate) fn next_range(&self, size: u64) -> Option<ByteRange> {
-        (self.position < size).then(|| ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
+        (self.position < size && !self.needs_stream)
+            .then(|| ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
     }
 
     /// Takes the bytes of that range. The model is in `folder`.
     pub(crate) fn add(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
+        let start = self.position;
+        self.add_entries(window, size, folder)?;
+        self.short_steps += u32::from(self.position < size && self.position - start < SHORT_STEP_BYTES);
+        self.needs_stream |= self.short_steps >= MAX_SHORT_STEPS && size <= MAX_STREAMED_BYTES;
+        Ok(())
+    }
+
+    fn add_entries(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let (start, end) = (self.position, self.position + window.len() as u64);
         let first = start.next_multiple_of(RECORD_BYTES);
         let part = |from: u64, to: u64| {
@@ -73,14 +89,14 @@ impl TarIndex {
                 String::from_utf8(entry.path_bytes().into_owned()).map_err(|_| "a name is not UTF-8")?;
             let name =
                 path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder).map(str::to_owned);
+            // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
+            let is_whiteout = path.starts_with(".wh.") || path.contains("/.wh.");
             let name = match (entry.header().entry_type(), name) {
-                (EntryType::Directory | EntryType::XGlobalHeader, _) | (_, None) => None,
-                // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
-                (EntryType::Regular, name) if !path.contains("/.wh.") => name,
+                (EntryType::Directory | EntryType::XGlobalHeader, _) | (_, None) if !is_whiteout => None,
+                (EntryType::Regular, name) if !is_whiteout => name,
                 _ => {
-                    return Err(format!(
-                        "{path} is not a regular file: pack the files themselves, not links to them"
-                    ));
+                    self.needs_stream = true;
+                    return Ok(());
                 }
             };
             let is_read = stop <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
@@ -170,7 +186,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn links_whiteouts_and_broken_archives_are_refused() {
+    fn links_whiteouts_and_small_files_need_a_stream_and_broken_archives_are_refused() {
         let mut builder = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(EntryType::Symlink);
@@ -181,9 +197,11 @@ pub(crate) mod tests {
         let (whole, mut flipped) =
             (archive(&[("models/w", 1 << 20)]), archive(&[("models/a", 1), ("models/w", 1)]));
         flipped[1024 + 7] ^= 1;
+        for layer in [link, archive(&[("models/.wh.w", 0)]), archive(&[("models/small", 200_000); 9])] {
+            let (found, ranges) = index(&layer, "models/").unwrap();
+            assert!(found.needs_stream && ranges <= 4);
+        }
         for (layer, words) in [
-            (link, "not a regular file"),
-            (archive(&[("models/.wh.w", 0)]), "not a regular file"),
             (whole[..1 << 19].to_vec(), "ends after the layer"),
             ([whole, vec![0; 1 << 20]].concat(), "further data"),
             (flipped, "no tar archive at byte 1024"),

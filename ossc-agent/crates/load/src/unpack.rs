@@ -1,0 +1,246 @@
+//! Turns the layers of a listing into their files, before the layout.
+//!
+//! Each layer has two threads: `stream` fetches its ranges in parallel and hashes them, and `archive` decodes them in order and writes
+//! the files. No layer is stored. The files of a layer count only when it has its digest, and the layout adopts them
+//! (`ossc_modeldir::UnpackedFiles`).
+
+mod archive;
+mod stream;
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+
+use futures_util::{StreamExt as _, stream as streams};
+use tokio::sync::watch;
+
+use self::archive::Fault;
+use self::stream::Streams;
+use crate::error::{Error, Result};
+use crate::layout::{TICK, on_thread};
+use crate::listing::{self, Listing};
+use ossc_base::text::escape_control;
+use ossc_base::{ByteSize, Object, total_size, version_of};
+use ossc_fetch::{FileCounts, LoadProgress};
+use ossc_modeldir::{Gating, UnpackedFiles, compare_read_only, listed_version};
+use ossc_origin::{Client, LayerEntry, LayerIndexes, PackedLayer};
+use ossc_spec::{LoadSpec, WaitMode};
+
+/// Most layers at a time. Their decoders together are faster than the ranges that fit into memory.
+const MAX_PARALLEL_LAYERS: usize = 8;
+/// Tries of a layer whose bytes are wrong in another way each time.
+const TRIES: u32 = 3;
+
+/// The indexes that a model directory has stored.
+#[derive(Debug)]
+struct StoredIndexes(PathBuf);
+
+impl LayerIndexes for StoredIndexes {
+    fn entries(&self, id: &str) -> Option<Vec<LayerEntry>> {
+        serde_json::from_slice(&ossc_modeldir::layer_index(&self.0, id)?).ok()
+    }
+}
+
+/// Lets the listings of this client have the files of the layers that were unpacked into this directory.
+pub(crate) fn use_indexes(client: &Client, model_dir: &Path) {
+    client.set_layer_indexes(&(Arc::new(StoredIndexes(model_dir.to_owned())) as _));
+}
+
+/// A layer to unpack.
+#[derive(Debug)]
+struct Job {
+    layer: PackedLayer,
+    /// The ETags of the files to keep. `None` while the layer is unknown: those that the patterns admit.
+    wanted: Option<HashSet<String>>,
+}
+
+/// The place into which a load unpacks.
+#[derive(Debug, Clone, Copy)]
+pub struct Unpacker<'a> {
+    /// The load.
+    pub spec: &'a LoadSpec,
+    /// The client that has made the listing.
+    pub client: &'a Client,
+    /// Gets the files.
+    pub model_dir: &'a Path,
+    /// That of the layout.
+    pub gating: Gating,
+}
+
+impl Unpacker<'_> {
+    /// Replaces the layers in a listing by their files, and unpacks those that the directory lacks. `rename` gives the objects of a new
+    /// listing their names.
+    ///
+    /// # Errors
+    /// If a layer cannot be fetched, is no valid archive, or does not fit. Verified layers are kept for the next load.
+    pub async fn expand(
+        self,
+        listing: &mut Listing,
+        rename: impl Fn(&mut Listing),
+        show: &mut dyn FnMut(&LoadProgress),
+    ) -> Result<()> {
+        if listing.is_recorded || !listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
+            return Ok(());
+        }
+        let (version, has_layers) = (version_of(&listing.objects), listing.has_layers());
+        let list = async || {
+            let listed = Box::pin(listing::list_source(self.spec, self.client, 0..=0)).await;
+            listed.map(|mut listing| {
+                rename(&mut listing);
+                listing
+            })
+        };
+        let (mut files, mut fetched) = (None, 0);
+        if has_layers {
+            use_indexes(self.client, self.model_dir);
+            *listing = list().await?;
+        }
+        // A known layer can show that an image needs its other layers as streams, too.
+        for _ in 0..2 {
+            let layers =
+                listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
+            let jobs: BTreeMap<_, _> =
+                layers.map(|layer| (layer.id.clone(), Job { layer, wanted: None })).collect();
+            if !jobs.is_empty() {
+                fetched += self.unpack(self.lock(&mut files).await?, jobs, show).await?;
+                *listing = list().await?;
+            }
+        }
+        let missing = self.missing_files(listing).await?;
+        if !missing.is_empty() {
+            let (files, mut jobs) = (self.lock(&mut files).await?, BTreeMap::new());
+            for object in missing.iter().filter(|object| !files.has(&object.etag)) {
+                let Some(layer) = self.client.layer_of(object) else { continue };
+                let job = jobs.entry(layer.id.clone()).or_insert(Job { layer, wanted: None });
+                job.wanted.get_or_insert_default().insert(object.etag.as_str().to_owned());
+            }
+            fetched += self.unpack(files, jobs, show).await?;
+        }
+        let is_pinned = self.spec.version.is_some() || self.spec.is_volume;
+        if has_layers && is_pinned && listed_version(self.model_dir, &listing.objects) != version {
+            self.lock(&mut files).await?.record_version(&listing.objects, &version)?;
+        }
+        listing.layer_bytes = fetched;
+        Ok(())
+    }
+
+    /// Locks the directory, unless that is done. A complete model needs no lock, and may be read-only.
+    async fn lock(self, files: &mut Option<Arc<UnpackedFiles>>) -> Result<Arc<UnpackedFiles>> {
+        if let Some(files) = files {
+            return Ok(Arc::clone(files));
+        }
+        let (model_dir, gating) = (self.model_dir.to_owned(), self.gating);
+        let opened = on_thread(move || UnpackedFiles::open(&model_dir, gating)).await??;
+        Ok(Arc::clone(files.insert(Arc::new(opened))))
+    }
+
+    /// The files of layers that the directory lacks. After a reboot, this reads those that were not flushed.
+    async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
+        let objects: Vec<_> =
+            listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
+        let model_dir = self.model_dir.to_owned();
+        on_thread(move || {
+            let missing = listing::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
+            if compare_read_only(&model_dir, &missing).is_some() { Vec::new() } else { missing }
+        })
+        .await
+    }
+
+    /// Returns the fetched bytes. Dropping the future ends the threads.
+    async fn unpack(
+        self,
+        files: Arc<UnpackedFiles>,
+        jobs: BTreeMap<String, Job>,
+        show: &mut dyn FnMut(&LoadProgress),
+    ) -> Result<u64> {
+        let mut jobs: Vec<_> = jobs.into_values().collect();
+        if jobs.is_empty() {
+            return Ok(0);
+        }
+        jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.object.size));
+        let total = total_size(jobs.iter().map(|job| &job.layer.object));
+        self.announce(total);
+        let mut counts = FileCounts { total: jobs.len(), ..FileCounts::default() };
+        let (running, stopped) = watch::channel(());
+        let (mut running, shared) = (Some(running), Arc::new(Streams::new(self.spec, self.client, stopped)));
+        let start = |job: Job| {
+            let (files, shared, url) = (Arc::clone(&files), Arc::clone(&shared), self.spec.urls());
+            on_thread(move || unpack_layer(&job, &files, &shared, url))
+        };
+        let parallel = thread::available_parallelism().map_or(2, usize::from).clamp(2, MAX_PARALLEL_LAYERS);
+        let mut layers = pin!(
+            streams::iter(jobs)
+                .take_while(|_| std::future::ready(!shared.is_stopped()))
+                .map(start)
+                .buffer_unordered(parallel)
+        );
+        let (mut tick, mut failure) = (tokio::time::interval(TICK), None);
+        loop {
+            tokio::select! {
+                result = layers.next() => match result.map(Result::flatten) {
+                    None => return failure.map_or(Ok(shared.fetched.load(Ordering::Relaxed)), Err),
+                    Some(Ok(())) => counts.complete += 1,
+                    // The other threads remove their files first.
+                    Some(Err(error)) => {
+                        failure.get_or_insert(error);
+                        running.take();
+                    }
+                },
+                _ = tick.tick() => {
+                    let fetched = shared.fetched.load(Ordering::Relaxed);
+                    show(&LoadProgress { ready: fetched.min(total), total, fetched, files: counts, ..LoadProgress::default() });
+                }
+            }
+        }
+    }
+
+    fn announce(self, bytes: u64) {
+        let (url, bytes) = (self.spec.urls(), ByteSize(bytes));
+        if self.spec.wait_mode == WaitMode::User {
+            tracing::info!(event = "layers_unpacking", "downloading and unpacking {bytes} of {url}");
+        } else {
+            tracing::warn!(
+                event = "layers_unpacking",
+                "downloading and unpacking {bytes} of {url} before programs can read the model; they start at once if the files \
+                 are pushed one by one, with `oras push HOST/NAME:TAG FILE...` or modctl, to a registry whose storage has TLS"
+            );
+        }
+    }
+}
+
+/// Unpacks one layer. Its bytes may have changed on the way, so a fault is final only when it repeats.
+fn unpack_layer(job: &Job, files: &UnpackedFiles, shared: &Streams, url: String) -> Result<()> {
+    let (layer, mut last_reason) = (&job.layer, String::new());
+    let is_wanted = |name: &str, etag: &str| match &job.wanted {
+        Some(wanted) => wanted.contains(etag),
+        None => layer.folder.is_none() || shared.client.admits(layer, name),
+    };
+    for _ in 0..TRIES {
+        let (has_digest, unpacked) =
+            shared.read(&layer.object, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
+        let reason = match unpacked {
+            Err(Fault::Local(error)) => return Err(error.into()),
+            Err(Fault::Invalid(reason)) => reason,
+            Ok(_) if !has_digest => "its bytes do not have its SHA-256".to_owned(),
+            Ok((entries, unpacked)) => {
+                let index = serde_json::to_vec(&entries).unwrap_or_default();
+                return Ok(files.keep_layer(&layer.id, &index, unpacked)?);
+            }
+        };
+        if reason == last_reason {
+            break;
+        }
+        tracing::warn!(
+            event = "layer_invalid",
+            layer = layer.object.name,
+            reason,
+            "fetching the layer again"
+        );
+        last_reason = reason;
+    }
+    let reason = format!("{} cannot be unpacked: {}", layer.object.name, escape_control(&last_reason));
+    Err(Error::Origin(ossc_origin::Error::Listing { target: url, reason }))
+}

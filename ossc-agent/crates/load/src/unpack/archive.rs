@@ -1,0 +1,235 @@
+//! Decodes the stream of a layer, and writes its files.
+//!
+//! Formats: RFC 1952 (gzip), RFC 8878 (zstd), tar(5), and the whiteouts of the OCI Image Specification (layer.md). The first bytes tell the
+//! compression, as in containerd, because packers get media types wrong.
+
+use std::cell::Cell;
+use std::io::{self, BufRead, Read};
+
+use flate2::bufread::MultiGzDecoder;
+use tar::EntryType;
+
+use ossc_base::{ByteSize, validate_object_name};
+use ossc_modeldir::{UnpackedFile, UnpackedFiles};
+use ossc_origin::{LayerEntry, PackedLayer};
+
+/// A layer may unpack to a fixed amount, and this many times its size. Weights shrink to a half at most, and gzip packs zeros 1032 to 1.
+const FREE_BYTES: u64 = 1 << 30;
+const MAX_RATIO: u64 = 100;
+/// Most entries of a layer in the folder of the model, and most bytes of all their names. They stay in memory.
+const MAX_ENTRIES: usize = 100_000;
+const MAX_NAME_BYTES: usize = 16 << 20;
+/// Most bytes of the headers of one entry. The tar library keeps a long name in memory, whatever its length.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// Bytes of a write, which stay in the cache of a processor.
+const WRITE_BYTES: usize = 256 << 10;
+const WHITEOUT: &str = ".wh.";
+const OPAQUE: &str = ".wh..wh..opq";
+
+/// Why a layer is not unpacked.
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// Its bytes are wrong, or pass a limit.
+    Invalid(String),
+    /// Its files cannot be stored.
+    Local(ossc_modeldir::Error),
+}
+
+impl From<io::Error> for Fault {
+    fn from(error: io::Error) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+/// The entries of a layer, and its files.
+pub(super) type Unpacked<'a> = (Vec<LayerEntry>, Vec<UnpackedFile<'a>>);
+
+/// Fails when it has given as many bytes as its owner allows.
+struct Limited<'a, R> {
+    inner: R,
+    allowed: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        let rest = self.allowed.get().checked_sub(count as u64);
+        self.allowed.set(rest.ok_or_else(|| {
+            io::Error::other(format!("an entry has more than {} of headers", ByteSize(MAX_HEADER_BYTES)))
+        })?);
+        Ok(count)
+    }
+}
+
+/// Unpacks a layer. Only the files that `is_wanted` accepts by name and ETag are written.
+pub(super) fn unpack<'a>(
+    bytes: &mut impl BufRead,
+    layer: &PackedLayer,
+    files: &'a UnpackedFiles,
+    is_wanted: &dyn Fn(&str, &str) -> bool,
+) -> Result<Unpacked<'a>, Fault> {
+    let (mut entries, mut unpacked, mut buffer) = (Vec::new(), Vec::new(), vec![0; WRITE_BYTES]);
+    let mut write_file = |index, name: String, size, contents: &mut dyn Read| {
+        let etag = layer.etag_of(index);
+        let is_kept = size > 0 && is_wanted(&name, etag.as_str());
+        let mut file = files.create(etag, size, is_kept).map_err(Fault::Local)?;
+        let mut left = size;
+        while left > 0 {
+            let piece =
+                buffer.get_mut(..WRITE_BYTES.min(left.try_into().unwrap_or(usize::MAX))).unwrap_or_default();
+            contents
+                .read_exact(piece)
+                .map_err(|error| Fault::Invalid(format!("{name} is damaged or cut short: {error}")))?;
+            file.write(piece).map_err(Fault::Local)?;
+            left -= piece.len() as u64;
+        }
+        let crc64 = file.finish().map_err(Fault::Local)?;
+        unpacked.push(file);
+        Ok::<_, Fault>(LayerEntry::File { name, size, crc64 })
+    };
+    let Some(folder) = layer.folder else {
+        let entry = write_file(0, String::new(), layer.object.size, bytes)?;
+        return Ok((vec![entry], unpacked));
+    };
+    let allowed = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(Limited { inner: decoder(bytes)?, allowed: &allowed });
+    let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(FREE_BYTES);
+    let (mut total, mut name_bytes) = (0u64, 0);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let size = entry.size();
+        // The size of a sparse file includes its holes.
+        total = total.max(entry.raw_file_position()).saturating_add(size);
+        if total > limit {
+            let (size, limit) = (ByteSize(layer.object.size), ByteSize(limit));
+            return Err(Fault::Invalid(format!(
+                "its {size} unpack to more than the limit of {limit}; push its files uncompressed"
+            )));
+        }
+        allowed.set(size.saturating_add(MAX_HEADER_BYTES));
+        let (path, link) =
+            (entry.path_bytes().into_owned(), entry.link_name_bytes().unwrap_or_default().into_owned());
+        let change = match classify(entry.header().entry_type(), &path, &link, folder)
+            .map_err(Fault::Invalid)?
+        {
+            Some(LayerEntry::File { name, .. }) => Some(write_file(entries.len(), name, size, &mut entry)?),
+            change => change,
+        };
+        io::copy(&mut entry, &mut io::sink())?;
+        allowed.set(MAX_HEADER_BYTES);
+        name_bytes += if change.is_some() { path.len() + link.len() } else { 0 };
+        entries.extend(change);
+        if entries.len() > MAX_ENTRIES || name_bytes > MAX_NAME_BYTES {
+            let names = ByteSize(MAX_NAME_BYTES as u64);
+            return Err(Fault::Invalid(format!(
+                "it has more than {MAX_ENTRIES} files, or {names} of their names"
+            )));
+        }
+    }
+    Ok((entries, unpacked))
+}
+
+/// zstd refuses a window of more than 128 MiB (`ZSTD_WINDOWLOG_LIMIT_DEFAULT` in zstd.h).
+fn decoder<'a>(bytes: &'a mut impl BufRead) -> io::Result<Box<dyn Read + 'a>> {
+    Ok(match bytes.fill_buf()? {
+        [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(bytes)),
+        // A frame, or a skippable one.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            Box::new(zstd::Decoder::with_buffer(bytes)?)
+        }
+        _ => Box::new(bytes),
+    })
+}
+
+/// A path without `.`, `..` and empty parts. `None` if it leads above its root.
+fn normalize(path: &str) -> Option<String> {
+    let mut parts = Vec::new();
+    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        if part == ".." {
+            parts.pop()?;
+        } else {
+            parts.push(part);
+        }
+    }
+    Some(parts.join("/"))
+}
+
+/// What an entry of a tar archive changes in `folder`. The size and the checksum of a file are left to the caller.
+fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<Option<LayerEntry>, String> {
+    let (written, target) = (String::from_utf8_lossy(path), String::from_utf8_lossy(link));
+    let normal = normalize(&written).filter(|_| !written.split('/').any(|part| part == ".."));
+    let normal = normal.ok_or_else(|| format!("{written} has '..' in its name"))?;
+    let (above, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
+    // A file or link with the name of the folder replaces that, too.
+    let replaces_folder =
+        kind != EntryType::Directory && folder.strip_suffix('/') == Some(leaf.trim_start_matches(WHITEOUT));
+    if above.is_empty() && (leaf == OPAQUE || replaces_folder) {
+        return Ok(Some(LayerEntry::Opaque { name: String::new() }));
+    }
+    let Some(name) = normal.strip_prefix(folder) else { return Ok(None) };
+    if matches!(kind, EntryType::Directory | EntryType::XGlobalHeader) {
+        return Ok(None);
+    } else if str::from_utf8(path).is_err() {
+        return Err(format!("the name {written} is not UTF-8"));
+    }
+    validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
+    let in_model = |target: &str| {
+        let inside = normalize(target).and_then(|target| Some(target.strip_prefix(folder)?.to_owned()));
+        inside.ok_or_else(|| {
+            format!("{written} is a link that leaves the folder of the model: pack the file itself")
+        })
+    };
+    let (name, beside) = (name.to_owned(), name.strip_suffix(leaf).unwrap_or_default());
+    Ok(Some(match (kind, leaf.strip_prefix(WHITEOUT)) {
+        _ if leaf == OPAQUE => LayerEntry::Opaque { name: beside.trim_end_matches('/').to_owned() },
+        (_, Some(hidden)) => LayerEntry::Whiteout { name: format!("{beside}{hidden}") },
+        (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
+            LayerEntry::File { name, size: 0, crc64: 0 }
+        }
+        (EntryType::Link, _) => LayerEntry::HardLink { name, target: in_model(&target)? },
+        // Only an image has a root.
+        (EntryType::Symlink, _) if target.starts_with('/') => {
+            LayerEntry::Symlink { name, target: in_model(if folder.is_empty() { ".." } else { &target })? }
+        }
+        (EntryType::Symlink, _) => {
+            LayerEntry::Symlink { name, target: in_model(&format!("{above}/{target}"))? }
+        }
+        _ => return Err(format!("{written} is a device or another special file")),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EntryType as T, *};
+
+    #[test]
+    fn an_entry_changes_only_the_folder_of_the_model() {
+        for (kind, path, link, folder, wanted) in [
+            (T::Regular, "./models//a/b", "", "models/", r#"File { name: "a/b""#),
+            (T::Regular, "/models/a", "", "", r#"File { name: "models/a""#),
+            (T::Regular, "models2/a", "", "models/", "None"),
+            (T::Char, "dev/null", "", "models/", "None"),
+            (T::Directory, "models/", "", "models/", "None"),
+            (T::Directory, "./", "", "", "None"),
+            (T::Regular, "models/d/.wh.a", "", "models/", r#"Whiteout { name: "d/a""#),
+            (T::Regular, "models/d/.wh..wh..opq", "", "models/", r#"Opaque { name: "d""#),
+            (T::Regular, "models/.wh..wh..opq", "", "models/", r#"Opaque { name: """#),
+            (T::Regular, ".wh.models", "", "models/", r#"Opaque { name: """#),
+            (T::Symlink, "models", "opt/m", "models/", r#"Opaque { name: """#),
+            (T::Regular, "etc/.wh.models", "", "models/", "None"),
+            (T::Link, "models/a", "models/b", "models/", r#"HardLink { name: "a", target: "b""#),
+            (T::Symlink, "models/d/a", "../b", "models/", r#"Symlink { name: "d/a", target: "b""#),
+            (T::Symlink, "models/a", "/models/b", "models/", r#"target: "b""#),
+            (T::Symlink, "bin/sh", "/bin/busybox", "models/", "None"),
+            (T::Symlink, "models/a", "../etc/passwd", "models/", "leaves the folder"),
+            (T::Symlink, "a", "/b", "", "leaves the folder"),
+            (T::Symlink, "a", "../b", "", "leaves the folder"),
+            (T::Link, "models/a", "etc/passwd", "models/", "leaves the folder"),
+            (T::Regular, "models/../a", "", "models/", "'..'"),
+            (T::Fifo, "models/a", "", "models/", "special file"),
+        ] {
+            let found = format!("{:?}", classify(kind, path.as_bytes(), link.as_bytes(), folder));
+            assert!(found.contains(wanted), "{path}: {found}");
+        }
+    }
+}

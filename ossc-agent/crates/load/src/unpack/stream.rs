@@ -1,0 +1,258 @@
+//! Fetches a layer in parallel ranges, and passes them on in order.
+
+use std::cell::RefCell;
+use std::io::{self, BufRead, Read};
+use std::num::NonZeroU64;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use sha2::{Digest as _, Sha256};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use crate::download::IDLE_TIMEOUT;
+use crate::error::{Error, Result};
+use ossc_base::{Backoff, ByteRange, Nic, Object, error_chain};
+use ossc_origin::{Client, Connection, Error as OriginError};
+use ossc_spec::LoadSpec;
+
+/// Bytes of a range, and most ranges of all layers in memory. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
+const RANGE_BYTES: usize = 2 << 20;
+const MAX_RANGES: usize = 32;
+/// Pauses between the tries of a range.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
+
+/// What the layers of a load share.
+#[derive(Debug)]
+pub(super) struct Streams {
+    pub(super) client: Client,
+    /// Bytes that have arrived.
+    pub(super) fetched: AtomicU64,
+    /// Bytes that were requested, for the rate limit.
+    requested: AtomicU64,
+    rate_limit: Option<NonZeroU64>,
+    started: Instant,
+    nics: Vec<Nic>,
+    /// Most connections of a layer.
+    connections: usize,
+    /// How long a range may fail.
+    timeout: Duration,
+    /// A permit for each range in memory.
+    memory: Arc<Semaphore>,
+    /// Closed when the load ends.
+    stopped: watch::Receiver<()>,
+}
+
+/// The next bytes of a layer.
+type Piece = (Vec<u8>, OwnedSemaphorePermit);
+
+/// The bytes of a layer, in order. They end early after an error.
+#[derive(Debug)]
+pub(super) struct LayerReader {
+    pieces: UnboundedReceiver<Piece>,
+    current: Option<Piece>,
+    position: usize,
+}
+
+impl BufRead for LayerReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.current.as_ref().is_none_or(|(bytes, _)| self.position == bytes.len()) {
+            // The next piece may need the memory of this one.
+            self.current = None;
+            (self.current, self.position) = (self.pieces.blocking_recv(), 0);
+        }
+        Ok(self.current.as_ref().and_then(|(bytes, _)| bytes.get(self.position..)).unwrap_or_default())
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.position += count;
+    }
+}
+
+impl Read for LayerReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(buffer)?;
+        self.consume(count);
+        Ok(count)
+    }
+}
+
+/// The receiving end of a layer.
+struct Sink {
+    pieces: UnboundedSender<Piece>,
+    hasher: Sha256,
+}
+
+impl Sink {
+    fn send(&mut self, piece: Piece) {
+        self.hasher.update(&piece.0);
+        // The fetch notices that the reader has gone.
+        self.pieces.send(piece).ok();
+    }
+}
+
+impl Streams {
+    pub(super) fn new(spec: &LoadSpec, client: &Client, stopped: watch::Receiver<()>) -> Self {
+        let settings = &spec.fetch;
+        Self {
+            client: client.clone(),
+            fetched: AtomicU64::new(0),
+            requested: AtomicU64::new(0),
+            rate_limit: settings.bandwidth_limit.into_iter().chain(settings.origin_max_rate).min(),
+            started: Instant::now(),
+            nics: settings.nics.clone(),
+            connections: MAX_RANGES.min(settings.max_connections.get() as usize),
+            timeout: settings.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT),
+            memory: Arc::new(Semaphore::new(MAX_RANGES)),
+            stopped,
+        }
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped.has_changed().is_err()
+    }
+
+    /// Fetches a layer on a further thread, while `consume` reads it. Also returns whether the layer has its digest, which is known only
+    /// if `consume` succeeds.
+    pub(super) fn read<T, E>(
+        &self,
+        layer: &Object,
+        consume: impl FnOnce(&mut LayerReader) -> Result<T, E>,
+    ) -> Result<(bool, Result<T, E>)> {
+        let (sender, pieces) = unbounded_channel();
+        let fetch = move || {
+            let (mut stopped, closed) = (self.stopped.clone(), sender.clone());
+            crate::runtime()?.block_on(async {
+                tokio::select! {
+                    biased;
+                    _ = stopped.changed() => Err(ossc_sys::Error::context("unpack a layer")(io::Error::from(io::ErrorKind::Interrupted)).into()),
+                    () = closed.closed() => Ok(false),
+                    result = self.fetch(layer, sender) => result.map_err(Error::from),
+                }
+            })
+        };
+        let failed = || ossc_sys::Error::context("run the thread that fetches a layer");
+        thread::scope(|scope| {
+            let fetching = thread::Builder::new()
+                .name("ossc-layer".into())
+                .spawn_scoped(scope, fetch)
+                .map_err(failed())?;
+            let mut reader = LayerReader { pieces, current: None, position: 0 };
+            let consumed = consume(&mut reader);
+            if consumed.is_ok() {
+                // The digest also covers what follows the archive.
+                io::copy(&mut reader, &mut io::sink()).ok();
+            }
+            drop(reader);
+            let has_digest =
+                fetching.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())??;
+            Ok((has_digest, consumed))
+        })
+    }
+
+    /// Returns whether the bytes have the digest of the layer.
+    async fn fetch(&self, layer: &Object, pieces: UnboundedSender<Piece>) -> Result<bool, OriginError> {
+        let (mut sink, mut sent) = (Sink { pieces, hasher: Sha256::new() }, 0);
+        let idle = RefCell::new(Vec::new());
+        let fetch_range = async |(index, start): (usize, u64), permit| {
+            let range = ByteRange::at(start, RANGE_BYTES as u64).clip(layer.size);
+            let nic = self.nics.get(index % self.nics.len().max(1)).cloned();
+            let connection = idle.borrow_mut().pop();
+            let (mut connection, mut bytes) =
+                (connection.unwrap_or_else(|| self.client.connection(nic)), Vec::with_capacity(RANGE_BYTES));
+            self.pace(range.len()).await;
+            self.receive(&mut connection, layer, range, false, async |piece| bytes.extend_from_slice(piece))
+                .await?;
+            idle.borrow_mut().push(connection);
+            Ok((bytes, permit))
+        };
+        {
+            // The permits are taken in the order of the ranges, so that the first one never waits for later ones.
+            let starts = stream::iter((0..layer.size).step_by(RANGE_BYTES).enumerate());
+            let permitted = starts.filter_map(async |start| Some((start, self.permit().await?)));
+            let mut ranges =
+                pin!(permitted.map(|(start, permit)| fetch_range(start, permit)).buffered(self.connections));
+            while let Some(piece) = ranges.next().await {
+                match piece {
+                    Ok(piece) => {
+                        sent += piece.0.len() as u64;
+                        sink.send(piece);
+                    }
+                    Err(OriginError::NoRanges { .. }) => break,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        // The rest is for a server without ranges.
+        let send = async |piece: &[u8]| {
+            self.pace(piece.len() as u64).await;
+            if let Some(permit) = self.permit().await {
+                sink.send((piece.to_vec(), permit));
+            }
+        };
+        self.receive(&mut self.client.connection(None), layer, ByteRange::new(sent, layer.size), true, send)
+            .await?;
+        Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finalize()))
+    }
+
+    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.memory).acquire_owned().await.ok()
+    }
+
+    /// Waits until the rate limit allows the bytes before these.
+    async fn pace(&self, bytes: u64) {
+        if let Some(rate) = self.rate_limit {
+            let millis = self.requested.fetch_add(bytes, Ordering::Relaxed).saturating_mul(1000) / rate;
+            tokio::time::sleep(Duration::from_millis(millis).saturating_sub(self.started.elapsed())).await;
+        }
+    }
+
+    /// Passes the bytes of a range to `take`, and requests the rest again after a failure. `accepts_whole`: the server may ignore the range.
+    async fn receive(
+        &self,
+        connection: &mut Connection,
+        layer: &Object,
+        mut range: ByteRange,
+        accepts_whole: bool,
+        mut take: impl AsyncFnMut(&[u8]),
+    ) -> Result<(), OriginError> {
+        let (mut failures, mut last_byte) = (0, Instant::now());
+        while !range.is_empty() {
+            let attempt = async {
+                if accepts_whole {
+                    connection.accept_whole_object();
+                }
+                let mut body = connection.get(layer, range).await?;
+                while let Some(piece) = body.next(RANGE_BYTES / 8).await? {
+                    take(piece).await;
+                    self.fetched.fetch_add(piece.len() as u64, Ordering::Relaxed);
+                    range = ByteRange::new(range.start() + piece.len() as u64, range.end());
+                    (failures, last_byte) = (0, Instant::now());
+                }
+                Ok::<_, OriginError>(())
+            };
+            let Err(error) = attempt.await else { break };
+            if !error.is_retryable()
+                || matches!(error, OriginError::NoRanges { .. })
+                || last_byte.elapsed() > self.timeout
+            {
+                return Err(error);
+            }
+            // One of the parallel ranges speaks for all.
+            if failures == 4 && (range.start() / RANGE_BYTES as u64).is_multiple_of(self.connections as u64) {
+                tracing::warn!(
+                    event = "requests_failing",
+                    cause = error_chain(&error),
+                    "requests for a layer fail; trying again"
+                );
+            }
+            tokio::time::sleep(BACKOFF.delay(failures, 0.5)).await;
+            failures += 1;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! Keeps the files of a registry's layers from their unpacking until a start adopts them.
+//!
+//! The names and sizes of such files are known only when their bytes have arrived. So they are written among the hidden files first,
+//! under their ETags, and `open` renames each in place of a new data file. Nothing flushes them, so their names have the cache epoch.
+//! The index of each layer is a note among the ready files, and stays.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write};
+use std::path::Path;
+use std::sync::Mutex;
+
+use nix::fcntl::OFlag;
+
+use super::dir::{create_in, file_names, open_for_reading, open_path};
+use super::error::{Context, Result};
+use super::model_dir::ModelDir;
+use super::ready_file::combine_crcs;
+use super::reclaim;
+use super::rename::Directories;
+use super::rollback::Rollback;
+use super::start_options::Gating;
+use super::state_dir::{self, DATA_MODE, LAYER_SUFFIX, StateDir, UNPACKED_SUFFIX};
+use ossc_base::{BlockSize, ETag, Layout, Object, Polynomial, lock, version_of};
+use ossc_sys::crc64::{Crc64, hex_id};
+use ossc_sys::file;
+
+/// The block size of an unpacked file. The size of its model is unknown when its checksums are computed.
+pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
+
+/// The hidden files that belong to one ETag.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Part {
+    /// The bytes, before their layer is verified.
+    Unverified,
+    /// The bytes, afterwards.
+    Verified,
+    /// The CRC-64 of each block, if there are several.
+    Checksums,
+}
+
+impl Part {
+    pub(super) fn name(self, etag: &ETag, cache_epoch: &str) -> String {
+        format!("{}.{self:?}{}", hex_id(etag.as_str().as_bytes()), suffix_of(cache_epoch))
+    }
+}
+
+fn suffix_of(cache_epoch: &str) -> String {
+    format!(".{}{UNPACKED_SUFFIX}", hex_id(cache_epoch.as_bytes()))
+}
+
+/// A locked model directory into which layers are unpacked.
+#[derive(Debug)]
+pub struct UnpackedFiles {
+    /// Removes a new directory again, unless it has got a layer.
+    rollback: Mutex<Rollback>,
+    directories: Directories,
+    cache_epoch: String,
+}
+
+impl UnpackedFiles {
+    /// Creates and locks the directory. Removes what an interrupted unpacking has left, except for its verified layers.
+    pub fn open(model_dir: &Path, gating: Gating) -> Result<Self> {
+        let mut rollback = Rollback::default();
+        let model = ModelDir::open(model_dir, None, gating == Gating::Ungated, &mut rollback)?;
+        let model = if gating == Gating::Ungated { model.shared_with_team() } else { model };
+        let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
+        state.record_load()?;
+        let cache_epoch = model.cache_epoch()?.to_string();
+        let suffix = suffix_of(&cache_epoch);
+        remove(&state, |name| {
+            !name.ends_with(&suffix) || name.contains(&format!(".{:?}.", Part::Unverified))
+        })?;
+        Ok(Self { rollback: Mutex::new(rollback), directories: Directories { model, state }, cache_epoch })
+    }
+
+    /// Whether the file with this ETag is unpacked and verified.
+    pub fn has(&self, etag: &ETag) -> bool {
+        open_path(self.directories.state.incoming(), Part::Verified.name(etag, &self.cache_epoch)).is_ok()
+    }
+
+    /// Begins a file, or fails if it does not fit. Without `is_kept`, only its checksum is computed.
+    pub fn create(&self, etag: ETag, size: u64, is_kept: bool) -> Result<UnpackedFile<'_>> {
+        let mut unpacked = UnpackedFile {
+            files: self,
+            etag,
+            file: None,
+            is_kept,
+            written: 0,
+            block: Crc64::new(Polynomial::Xz),
+            crcs: Vec::new(),
+        };
+        if is_kept {
+            let model = &self.directories.model;
+            reclaim::check_room_for_file(model, size)?;
+            let file = self.create_part(&unpacked.etag, Part::Unverified)?;
+            if size > 0 && model.is_on_disk() {
+                file::preallocate(&file, size).context("reserve space in", model.path())?;
+            }
+            unpacked.file = Some(file);
+        }
+        Ok(unpacked)
+    }
+
+    fn create_part(&self, etag: &ETag, part: Part) -> Result<File> {
+        let (state, name) = (&self.directories.state, part.name(etag, &self.cache_epoch));
+        state.remove_data(&name)?;
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
+        create_in(state.incoming(), &name, flags, DATA_MODE).context("create", &state.data_path(&name))
+    }
+
+    /// Keeps the files of a layer that has its digest, and stores its index for [`layer_index`].
+    pub fn keep_layer(&self, id: &str, index: &[u8], files: Vec<UnpackedFile<'_>>) -> Result<()> {
+        std::mem::take(&mut *lock(&self.rollback)).disarm();
+        let state = &self.directories.state;
+        for file in files.iter().filter(|file| file.is_kept) {
+            let [from, to] =
+                [Part::Unverified, Part::Verified].map(|part| part.name(&file.etag, &self.cache_epoch));
+            state.rename_data(&from, &to)?;
+        }
+        state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, false)
+    }
+
+    /// Records that these files are what a listing with layers of this `version` has become, for [`listed_version`].
+    pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
+        self.directories.state.write_note(
+            &format!("{}{LAYER_SUFFIX}", version_of(objects)),
+            version.as_bytes(),
+            true,
+        )
+    }
+}
+
+/// A file of a layer. Dropping it removes it, unless its layer is kept.
+#[derive(Debug)]
+pub struct UnpackedFile<'a> {
+    files: &'a UnpackedFiles,
+    etag: ETag,
+    /// Open until it is finished.
+    file: Option<File>,
+    is_kept: bool,
+    written: u64,
+    block: Crc64,
+    crcs: Vec<u64>,
+}
+
+impl UnpackedFile<'_> {
+    /// Appends the next bytes.
+    pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
+        if let Some(file) = &mut self.file {
+            file.write_all(bytes).context("write into", self.files.directories.model.path())?;
+        }
+        while !bytes.is_empty() {
+            let room = BLOCK_SIZE.bytes() - self.written % BLOCK_SIZE.bytes();
+            let (in_block, rest) = bytes.split_at(bytes.len().min(room.try_into().unwrap_or(usize::MAX)));
+            self.block.update(in_block);
+            (self.written, bytes) = (self.written + in_block.len() as u64, rest);
+            if self.written.is_multiple_of(BLOCK_SIZE.bytes()) {
+                self.crcs.push(std::mem::replace(&mut self.block, Crc64::new(Polynomial::Xz)).value());
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the file, and returns its CRC-64/XZ.
+    pub fn finish(&mut self) -> Result<u64> {
+        let mut crcs = std::mem::take(&mut self.crcs);
+        if !self.written.is_multiple_of(BLOCK_SIZE.bytes()) {
+            crcs.push(self.block.value());
+        }
+        let path = self.files.directories.model.path();
+        if let Some(file) = self.file.take() {
+            // A network file system reports a failed write when the file is closed.
+            nix::unistd::close(file).context("write into", path)?;
+            if crcs.len() > 1 {
+                let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
+                self.files
+                    .create_part(&self.etag, Part::Checksums)?
+                    .write_all(&bytes)
+                    .context("write into", path)?;
+            }
+        }
+        Ok(Layout::new(self.written, BLOCK_SIZE)
+            .map_or(0, |layout| combine_crcs(Polynomial::Xz, layout, crcs.into_iter())))
+    }
+}
+
+impl Drop for UnpackedFile<'_> {
+    fn drop(&mut self) {
+        let UnpackedFiles { directories, cache_epoch, .. } = self.files;
+        if self.is_kept {
+            // The next start removes it otherwise.
+            directories.state.remove_data(&Part::Unverified.name(&self.etag, cache_epoch)).ok();
+        }
+    }
+}
+
+/// The checksums of the blocks of an object, if its bytes are unpacked and verified.
+pub(super) fn block_crcs(state: &StateDir, object: &Object, cache_epoch: &str) -> Option<Vec<u64>> {
+    let crc64 = object.crc64().filter(|_| object.is_unpacked() && object.size > 0)?;
+    let verified = open_path(state.incoming(), Part::Verified.name(&object.etag, cache_epoch)).ok()?;
+    if verified.metadata().ok()?.len() != object.size {
+        return None;
+    } else if object.size <= BLOCK_SIZE.bytes() {
+        return Some(vec![crc64]);
+    }
+    let bytes = read(state.incoming(), &Part::Checksums.name(&object.etag, cache_epoch)).ok()?;
+    let crcs: Vec<_> = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
+    let layout = Layout::new(object.size, BLOCK_SIZE)?;
+    let fits = crcs.len() == layout.block_count() as usize
+        && combine_crcs(Polynomial::Xz, layout, crcs.iter().copied()) == crc64;
+    fits.then_some(crcs)
+}
+
+fn read(dir: &File, name: &str) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open_for_reading(dir, name)?.read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// Removes the unpacked files whose names `goes` accepts.
+pub(super) fn remove(state: &StateDir, goes: impl Fn(&str) -> bool) -> Result<()> {
+    let names = file_names(state.incoming()).context("list", &state.data_path(""))?;
+    names
+        .iter()
+        .filter(|name| name.ends_with(UNPACKED_SUFFIX) && goes(name))
+        .try_for_each(|name| state.remove_data(name))
+}
+
+/// The bytes of a small object that is unpacked, and that no start has adopted. Needs no lock.
+#[must_use]
+pub fn read_unpacked(model_dir: &Path, object: &Object) -> Option<Vec<u8>> {
+    let model = ModelDir::open_existing(model_dir).ok()?;
+    let name = Part::Verified.name(&object.etag, &model.cache_epoch().ok()?);
+    read(model.root(), &format!("{}/{}/{name}", super::object_path::STATE_DIR, state_dir::INCOMING_DIR)).ok()
+}
+
+/// What [`UnpackedFiles::keep_layer`] has stored. A power loss may have damaged it. Needs no lock.
+#[must_use]
+pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
+    state_dir::read_note(&ModelDir::open_existing(model_dir).ok()?, &format!("{id}{LAYER_SUFFIX}"))
+}
+
+/// The [`version_of`] the listing from which a model directory has got these objects. That listing had layers in place of their files.
+#[must_use]
+pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
+    let version = version_of(objects);
+    let recorded =
+        objects.iter().any(Object::is_unpacked).then(|| layer_index(model_dir, &version)).flatten();
+    recorded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or(version)
+}
