@@ -85,7 +85,7 @@ pub enum Error {
     #[error("cannot listen on {address} for --http; give another address or port")]
     Http { address: SocketAddr, source: io::Error },
     /// The folder of a URL in the user's cache cannot be used.
-    #[error("cannot write in {}; name another cache with OSSC_CACHE_DIR, or a folder with --model-dir", path.display())]
+    #[error("cannot write in {}; name another cache with OSSC_CACHE_DIR", path.display())]
     Cache { path: PathBuf, source: io::Error },
     /// A command needs a model that the user's cache lacks.
     #[error("the cache has no model of {url} from this endpoint; `ossc-agent cache ls` lists its models")]

@@ -84,10 +84,9 @@ impl Cache {
 }
 
 /// The newest model directory of a URL, for `status`.
-pub(super) fn model_dir_of(url: &str) -> Result<PathBuf, Exit> {
-    let newest = cache_entries::list(&roots()?).into_iter().find(|entry| entry.has_name(url));
-    let text = || format!("this user has no running load of {url}; `ossc-agent status` shows all loads");
-    Ok(newest.ok_or_else(|| exit::with_message(text(), Exit::NOT_YET))?.model_dir)
+pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
+    let roots = UrlCache::roots(&Environment::from_process()).ok()?;
+    Some(cache_entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?.model_dir)
 }
 
 fn roots() -> Result<Vec<PathBuf>, Exit> {

@@ -15,6 +15,7 @@ use crate::agent;
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Environment, Flags};
 use ossc_load::other_users::is_unfinished;
+use ossc_modeldir::UsageLock;
 use ossc_status::snapshot::{LoadState, LoaderKind, Snapshot};
 use ossc_status::{Client, WindowSize};
 
@@ -22,6 +23,7 @@ use ossc_status::{Client, WindowSize};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two messages about what is waited for.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
+const INCOMPLETE: &str = "the download has ended, and the model is incomplete";
 /// Most files in such a message.
 const MAX_REFUSED: usize = 10;
 /// Moves the cursor to the top left corner, and clears everything below (ECMA-48 CUP and ED).
@@ -111,10 +113,10 @@ impl Status {
         if self.ready.is_none() && which.model_dir_of_settings().is_err_and(|error| error.is_missing()) {
             return exit::block_on(self.show_all());
         }
-        with_client(which, async |model_dir, client| match self.ready {
-            Some(ready) => check_ready(model_dir, client, ready, self.wait).await,
-            None => self.show(model_dir, client).await,
-        })
+        match self.ready {
+            Some(ready) => exit::block_on(check_ready(&which, ready, self.wait)),
+            None => with_client(which, async |model_dir, client| self.show(model_dir, client).await),
+        }
     }
 
     /// Shows one load, once or until it ends.
@@ -135,10 +137,7 @@ impl Status {
                 }
                 Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
                     return Ok(if is_unfinished(model_dir) {
-                        exit::with_message(
-                            "the download has ended, and the model is incomplete",
-                            Exit::NOT_YET,
-                        )
+                        exit::with_message(INCOMPLETE, Exit::NOT_YET)
                     } else {
                         exit::with_message("the download has ended", Exit::SUCCESS)
                     });
@@ -213,39 +212,55 @@ fn window_size() -> Option<WindowSize> {
 }
 
 /// Checks whether a load is in this state, once or until it is.
-async fn check_ready(
-    model_dir: &Path,
-    client: &Client,
-    ready: ReadyCondition,
-    wait: bool,
-) -> Result<Exit, ossc_status::Error> {
+async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -> Exit {
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
-    let (mut was_there, mut last_message) = (false, None::<Instant>);
+    let (mut seen, mut last_message) = (None, None::<Instant>);
+    let mut model_dir = which.model_dir().await;
     loop {
-        let why = match client.status().await {
-            Ok(snapshot) => {
-                was_there = true;
-                let Some(why) = unready_reason(&snapshot, ready) else { return Ok(Exit::SUCCESS) };
-                if wait && is_rest_refused(&snapshot) {
-                    return Ok(exit::with_message(why, Exit::MISSING));
+        let why = match &model_dir {
+            Err((why, Exit::NOT_YET)) => why.clone(),
+            Err((why, exit)) => return exit::with_message(why, *exit),
+            Ok(dir) => match Client::of_any_load(dir).status().await {
+                Ok(snapshot) => {
+                    seen = Some(snapshot.agent.kind);
+                    let Some(why) = unready_reason(&snapshot, ready) else { return Exit::SUCCESS };
+                    if wait && is_rest_refused(&snapshot) {
+                        return exit::with_message(why, Exit::MISSING);
+                    }
+                    why
                 }
-                why
-            }
-            // A download ends with its load, and an agent with --exit-when-complete may end between two queries.
-            Err(NoAgent { .. }) if wait && was_there && agent::is_loaded(model_dir) => {
-                return Ok(Exit::SUCCESS);
-            }
-            Err(error @ (NoAgent { .. } | AgentDied { .. } | NoResponse { .. })) if wait => error.to_string(),
-            Err(error) => return Err(error),
+                // A download ends with its load, and an agent with --exit-when-complete may end between two queries.
+                Err(NoAgent { .. })
+                    if wait && (seen.is_some() || which.url().is_some()) && agent::is_loaded(dir) =>
+                {
+                    return Exit::SUCCESS;
+                }
+                // An agent may be restarted, and a downloader of `run` may have a standby.
+                Err(NoAgent { .. }) if seen.take_if(|kind| *kind == LoaderKind::Download).is_some() => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    if UsageLock::is_held(dir) || agent::is_loaded(dir) {
+                        seen = Some(LoaderKind::Download);
+                        continue;
+                    }
+                    return exit::with_message(INCOMPLETE, Exit::NOT_YET);
+                }
+                Err(error @ (NoAgent { .. } | AgentDied { .. } | NoResponse { .. })) if wait => {
+                    error.to_string()
+                }
+                Err(error) => return exit::of_status(&error),
+            },
         };
         if !wait {
-            return Ok(exit::with_message(why, Exit::NOT_YET));
+            return exit::with_message(why, Exit::NOT_YET);
         }
         if last_message.is_none_or(|at| at.elapsed() >= MESSAGE_INTERVAL) {
             print_message(format_args!("waiting: {why}"));
             last_message = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+        if seen.is_none() {
+            model_dir = which.model_dir().await;
+        }
     }
 }
 
@@ -294,19 +309,26 @@ impl AgentSelector {
         ossc_config::model_dir(&flags, &Environment::from_process())
     }
 
-    /// A URL stands for the directory into which this user loads it, or else for its place in a cache.
-    async fn model_dir(&self) -> Result<PathBuf, Exit> {
-        let url = self.model_dir.as_ref().and_then(|path| path.to_str()).filter(|text| text.contains("://"));
-        if let Some((url, (kind, _))) = url.and_then(|url| Some((url, ossc_origin::parse_url(url)?))) {
+    /// The URL that stands for the directory, and whether it is that of a hub.
+    fn url(&self) -> Option<(&str, bool)> {
+        let url = self.model_dir.as_ref()?.to_str().filter(|text| text.contains("://"))?;
+        Some((url, ossc_origin::parse_url(url)?.0.hub.is_some()))
+    }
+
+    /// A URL stands for the directory into which this user loads it, or else for its place in a cache. The error has its message.
+    async fn model_dir(&self) -> Result<PathBuf, (String, Exit)> {
+        if let Some((url, is_of_hub)) = self.url() {
             let is_same = |source: &str| source.trim_end_matches('/') == url.trim_end_matches('/');
             let mut loads = Client::of_this_user().await.into_iter().map(|(_, status)| status);
             if let Some(status) = loads.find(|status| status.source.split(' ').any(is_same)) {
                 return Ok(status.model_dir.into());
-            } else if kind.hub.is_none() {
-                return cache::model_dir_of(url);
+            } else if !is_of_hub {
+                let absent =
+                    || format!("this user has no running load of {url}; `ossc-agent status` shows all loads");
+                return cache::model_dir_of(url).ok_or_else(|| (absent(), Exit::NOT_YET));
             }
         }
-        self.model_dir_of_settings().map_err(|error| exit::with_message(error_chain(&error), Exit::USAGE))
+        self.model_dir_of_settings().map_err(|error| (error_chain(&error), Exit::USAGE))
     }
 }
 
@@ -401,7 +423,7 @@ fn with_client(
             Ok(model_dir) => ask(&model_dir, &Client::of_any_load(&model_dir))
                 .await
                 .unwrap_or_else(|error| exit::of_status(&error)),
-            Err(exit) => exit,
+            Err((why, exit)) => exit::with_message(why, exit),
         }
     })
 }

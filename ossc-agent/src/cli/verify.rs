@@ -121,9 +121,7 @@ fn as_table(report: &Report) -> String {
         }
     }
     for name in &report.others {
-        line(format!(
-            "{name:?} is not part of the model, and ossc-agent did not create it: programs may take it for one"
-        ));
+        line(format!("{name:?} is not part of the model, but programs may take it for one"));
     }
     if let Some(first) = report.left_out.first() {
         line(format!(

@@ -85,7 +85,9 @@ fn entries_in(folder: &Path) -> Option<Vec<Entry>> {
             bytes: tree.files.iter().map(|(_, file)| file.blocks() * BLOCK_BYTES).sum(),
             last_used,
             is_complete: !is_unfinished(&dir.path)
-                && recorded_objects(&dir.path).is_ok_and(|all| !all.is_empty()),
+                && recorded_objects(&dir.path).is_ok_and(|all| {
+                    !all.is_empty() && all.iter().all(|object| dir.path.join(&object.name).exists())
+                }),
             is_in_use: dir.is_in_use(),
             model_dir: dir.path,
         })

@@ -88,13 +88,16 @@ pub(super) fn choose_dir(config: &Config, cache: &UrlCache, version: &Version) -
             return Ok(dir);
         }
     }
-    match VersionDirs::lock(cache, &config.url()) {
-        Ok(dirs) => reserve(config, cache, &dirs, version),
-        // An image may have the model in a read-only cache.
-        Err(source) => (all_dirs(cache).into_iter())
-            .find(|dir| compare_read_only(&dir.path, &version.objects).is_some())
-            .ok_or_else(|| Error::Cache { path: cache.folder.clone(), source }),
-    }
+    let dirs = VersionDirs::lock(cache, &config.url())
+        .map_err(|source| Error::Cache { path: cache.folder.clone(), source });
+    dirs.and_then(|dirs| reserve(config, cache, &dirs, version)).or_else(|error| {
+        // The cache may be full, or the read-only one of an image.
+        let has_version = |dir: &VersionDir| {
+            let _lock = dir.lock_url();
+            reserve_copy(dir, version)
+        };
+        all_dirs(cache).into_iter().find(has_version).ok_or(error)
+    })
 }
 
 /// Reserves a directory if it has all files of the version, and none that the source has dropped. The caller has the lock of its URL.
@@ -203,7 +206,8 @@ fn reserve(
     // The tmpfs of a model in memory needs an empty directory.
     if is_new && !config.in_memory {
         let others: Vec<_> = all_dirs(cache).into_iter().map(|other| other.path).collect();
-        missing_bytes = link_equal_files(&dir.path, &version.objects, &others)?;
+        missing_bytes =
+            link_equal_files(&dir.path, &version.objects, &others).inspect_err(|_| drop(dir.remove()))?;
     }
     // The files of an image have new inodes, so they are not linked.
     if missing_bytes > 0

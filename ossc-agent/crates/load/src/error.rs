@@ -59,7 +59,7 @@ pub enum Error {
     OfOtherUser { model_dir: PathBuf, cause: &'static str },
     /// An offline start needs an earlier load.
     #[error(
-        "cannot start offline: {} has no files of this model from an earlier load; start without --offline",
+        "cannot start offline: {} has no complete copy of this model from an earlier load; start without --offline",
         model_dir.display()
     )]
     NothingRecorded { model_dir: PathBuf },

@@ -22,7 +22,7 @@ impl<'a> Prepared<'a> {
         listing: &mut Listing,
         wanted: impl Fn(Condition) -> bool,
     ) -> Result<Self> {
-        let Listing { objects, excluded, is_recorded, hub } = listing;
+        let Listing { objects, excluded, is_recorded, hub, .. } = listing;
         let is_changed = match (destination, hub) {
             (Destination::HubCache { .. }, Some(hub)) => {
                 hub.prepare(objects, excluded, !*is_recorded, wanted)?

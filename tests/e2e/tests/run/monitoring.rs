@@ -211,3 +211,51 @@ fn a_taken_port_fails_only_a_download_that_names_it() -> anyhow::Result<()> {
     }
     machine.site.verify_files()
 }
+
+#[test]
+fn waiting_for_a_url_ends_with_the_result_of_its_download_slow() -> anyhow::Result<()> {
+    // Other tests load the same URL as this user.
+    let (machine, folder) = (Machine::with_bucket()?, format!("wait{}", std::process::id()));
+    let (server, url) = (machine.site.origin().server(), format!("oss://test-bucket/{folder}"));
+    server.put(&format!("{folder}/model.bin"), oss_server::Object::bytes("weights"));
+    let wait = || agent(&machine, &["status", "--ready", "complete", "--wait", &url]);
+    for is_killed in [true, false] {
+        let stall = server.faults().add(Machine::stall("*.bin"));
+        let mut waiting = Process::spawn(wait()?.stderr(Stdio::piped()))?;
+        let mut lines = BufReader::new(waiting.child().stderr.take().context("its errors")?).lines();
+        ensure!(lines.next().context("no line")??.contains("waiting: "), "it does not wait for the start");
+        let mut running = Process::spawn(&mut agent(&machine, &["download", "--cache", &url])?)?;
+        if is_killed {
+            lines
+                .find(|line| line.as_ref().is_ok_and(|line| line.contains("not complete")))
+                .context("no line")??;
+            running.signal(Signal::SIGKILL)?;
+        }
+        stall.remove();
+        running.wait(TIMEOUT)?;
+        ensure!(waiting.wait(TIMEOUT)?.code() == Some(if is_killed { NO_AGENT } else { exit::OK }));
+    }
+    expect(&mut wait()?, exit::OK).map(drop)
+}
+
+#[test]
+fn an_audit_log_on_an_inherited_file_keeps_every_line() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    // The file belongs to root, and is not opened for appending.
+    let (path, url, dir) =
+        (machine.home().join("output"), machine.site.origin().path(), machine.site.model_dir());
+    let file = fs::File::create(&path)?;
+    let mut start = agent(&machine, &["download", "--audit-path", "-", &url, &dir.to_string_lossy()])?;
+    ensure!(
+        start.stdout(file.try_clone()?).stderr(file).status()?.success(),
+        "{}",
+        fs::read_to_string(&path)?
+    );
+    let text = fs::read_to_string(path)?;
+    let records: Vec<_> = text.lines().filter(|line| line.contains("duration_ms")).collect();
+    ensure!(
+        records.len() >= 3 && records.iter().all(|line| serde_json::from_str::<Value>(line).is_ok()),
+        "{text}"
+    );
+    Ok(())
+}

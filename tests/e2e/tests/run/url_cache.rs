@@ -328,3 +328,19 @@ fn status_and_verify_take_the_url() -> anyhow::Result<()> {
     running.wait()?.expect_status(exit::OK)?;
     machine.wait_until_idle()
 }
+
+#[test]
+fn a_full_cache_serves_its_copy_and_a_removed_file_makes_that_incomplete() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let disk = Scratch::mounted(FileSystem::Tmpfs, 8 << 20)?;
+    run(Command::new("chmod").arg("a+rwx").arg(disk.path()))?;
+    let in_cache =
+        |words: &[&str]| expect(agent(&machine, words)?.env("OSSC_CACHE_DIR", disk.path()), exit::OK);
+    in_cache(&["download", "--cache", &url])?;
+    ensure!(fs::write(disk.path().join("filler"), vec![1; 8 << 20]).is_err(), "the disk has room");
+    let folder = load(&machine, machine.run().env("OSSC_CACHE_DIR", disk.path()), &[&url])?;
+    ensure!(!in_cache(&["cache", "ls"])?.contains("incomplete"), "an empty version is left");
+    fs::remove_file(folder.join(&machine.site.origin().files()[0].name))?;
+    ensure!(in_cache(&["cache", "ls"])?.contains("incomplete"));
+    Ok(())
+}

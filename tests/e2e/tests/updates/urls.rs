@@ -62,7 +62,7 @@ fn only_the_same_tag_starts_on_the_copy_of_a_tag() -> anyhow::Result<()> {
     site.expect_no_start(&site.url_of_tag("v2"))?;
     let pinned = site.url().replace(":latest", &format!("@sha256:{:064}", 1));
     let ended = site.agent().option("--from", pinned).arg("--offline").arg("--exit-when-complete").run()?;
-    ensure!(ended.log_text().contains("has no files of this model"), "{}", ended.log_text());
+    ensure!(ended.log_text().contains("has no complete copy of this model"), "{}", ended.log_text());
     for run in site.runs(&site.url_of_tag("v2")) {
         run.arg("--offline").run()?.expect_status(exit::LOCAL)?;
     }
@@ -99,7 +99,7 @@ fn the_same_prefix_of_another_bucket_is_another_url() -> anyhow::Result<()> {
     let offline = site.agent().arg("--offline").arg("--exit-when-complete");
     let other = site.url().replace(site.node.origin().server().bucket(), "other-bucket");
     let ended = offline.clone().option("--from", other).run()?;
-    ensure!(ended.log_text().contains("has no files of this model"), "{}", ended.log_text());
+    ensure!(ended.log_text().contains("has no complete copy of this model"), "{}", ended.log_text());
     // A final slash makes no other URL.
     offline.option("--from", site.url().trim_end_matches('/')).run()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site.node)

@@ -101,13 +101,13 @@ impl Lock {
         }
         let is_new = stat(&lock)?.size == 0;
         let lock = Arc::new(Self(lock));
-        lock.write_pid(NO_PID).map_err(failed)?;
         // The step holds the lock, so that no other agent starts during the rollback.
         let (dir, held) = (Arc::clone(dir), Arc::clone(&lock));
         rollback.push(move || {
             let _held = held;
             if is_new { remove_if_exists(&dir, LOCK_FILE) } else { Ok(()) }
         });
+        lock.write_pid(NO_PID).map_err(failed)?;
         Ok(lock)
     }
 
