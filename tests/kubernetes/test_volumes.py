@@ -1,13 +1,15 @@
 """A pod names its model in a CSI volume."""
 
+import io
 import json
 import statistics
+import tarfile
 import time
 
 import requests
 from harness import api, nodes, reader, release, store
 from harness.case import ClusterTest
-from harness.layout import NODES
+from harness.layout import CONTROL, NODES
 from harness.machine import Machine
 from harness.process import run, wait_for
 from harness.reader import volume
@@ -90,6 +92,29 @@ class Volumes(ClusterTest):
         self.assertEqual(whole.shell("ls -A /model").split(), sorted(model.files))
         model.files = {name: model.files[name] for name in ("model-2.bin", "model-3.bin")}
         part.expect(model)
+
+    def test_a_compressed_layer_is_unpacked_once_also_over_a_restart_of_the_driver(self) -> None:
+        model, image, layer = Model(8), Model(), io.BytesIO()
+        with tarfile.open(fileobj=layer, mode="w:gz") as archive:
+            for name, content in model.files.items():
+                member = tarfile.TarInfo(name)
+                member.size = len(content)
+                archive.addfile(member, io.BytesIO(content))
+        image.files = {"model.tar+gzip": layer.getvalue()}
+        port, repository = store.SECOND_PORT, f"org/{model.name}"
+        options = ["--public", "--fault=flip=100000,op=get,at=100000,times=1"]
+        server = self.serve(image, port=port, repository=repository, dialect="registry", options=options)
+        model.url = f"oci://{CONTROL}:{port}/{repository}"
+        source = volume(model, secret="", endpoint=store.endpoint(port))
+        first = reader.start(source)
+        first.expect(model)
+        self.assertEqual(first.shell("ls -A /model").split(), sorted(model.files))
+        before = server.sent()
+        for pod in release.pods(release.DRIVERS, "node1"):
+            api.delete(f"pods/{pod['metadata']['name']}", pod["metadata"]["namespace"])
+        reader.start(source).expect(model)
+        first.expect(model)
+        self.assertLess(server.sent() - before, 1024)
 
     def test_ready_complete_starts_the_pod_after_the_load(self) -> None:
         model = Model(24)

@@ -108,8 +108,11 @@ const AZURITE: &str = "azurite@3.35.0";
 /// Azure's SDK, and what it needs besides the packages of the tests.
 const AZURE_WHEELS: [&str; 3] = ["azure-storage-blob==12.31.1", "azure-core==1.41.0", "isodate==0.7.2"];
 
-const REGISTRY_DEPENDENCIES: [Dependency; 1] =
-    [needs("docker-registry", "docker-registry", "a real registry to load from")];
+const REGISTRY_DEPENDENCIES: [Dependency; 3] = [
+    needs("buildah", "buildah", "builds a modelcar from a Containerfile"),
+    needs("docker-registry", "docker-registry", "a real registry to load from"),
+    needs("time", "time", "measures the memory of its clients"),
+];
 /// The packer of modelcars, and what it needs.
 const OLOT_WHEELS: [&str; 6] = [
     "olot==1.2.1",
@@ -315,6 +318,11 @@ pub(crate) fn rclone() -> Result<PathBuf> {
 /// Installs oras from conda-forge, for `stores` and `bench --tcp`. Returns the program.
 pub(crate) fn oras() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("oras"), &["oras=1.2.3"])?.join("oras"))
+}
+
+/// Installs crane and skopeo from conda-forge, for `stores` and `bench --layers`. Returns the folder of the programs.
+pub(crate) fn image_tools() -> Result<PathBuf> {
+    conda(&tools_dir().join("images"), &["crane=0.21.6", "skopeo=1.22.0"])
 }
 
 /// Installs a registry and olot, for `stores`. Returns the folder of olot.

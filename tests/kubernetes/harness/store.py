@@ -53,7 +53,7 @@ class Model:
 
 
 class Store:
-    """A store of S3 with 30 ms of latency. With `repository`, it is Hugging Face with one model."""
+    """A store of S3 with 30 ms of latency. With `repository`, it is Hugging Face or another `dialect` with one model."""
 
     def __init__(
         self,
@@ -63,7 +63,9 @@ class Store:
         keys: Sequence[tuple[str, str]] = (KEY,),
         repository: str = "",
         options: Sequence[str] = (),
+        dialect: str = "hugging-face",
     ) -> None:
+        self.dialect = dialect if repository else "s3"
         self.folder = STATE / f"store-{port}"
         shutil.rmtree(self.folder, ignore_errors=True)
         objects = self.folder / "objects"
@@ -89,7 +91,7 @@ class Store:
         self.process = subprocess.Popen(
             [
                 *["setpriv", "--pdeathsig=KILL", os.environ["OSSC_SERVER"], f"--listen={CONTROL}:{port}"],
-                *[f"--dialect={'hugging-face' if repository else 's3'}", f"--bucket={repository or BUCKET}"],
+                *[f"--dialect={self.dialect}", f"--bucket={repository or BUCKET}"],
                 *["--region=us-east-1", "--latency=30", f"--rate={rate}", f"--dir={objects}", f"--log={self.log}"],
                 *[f"--port-file={self.folder}/port", *options, *(f"--access-key={':'.join(key)}" for key in keys)],
             ],

@@ -79,6 +79,26 @@ impl Downloads<'_> {
         Ok(fs::remove_dir_all(self.dir.join("killed"))?)
     }
 
+    /// Loads compressed layers with a changed bit, after a kill, and for a program. The files appear in `folder` of the model.
+    pub(super) fn with_compression(&self, proxy: &Proxy, folder: &str) -> Result<()> {
+        let check = |name: &str| {
+            self.compare(&format!("{name}/{folder}"))?;
+            anyhow::Ok(fs::remove_dir_all(self.dir.join(name))?)
+        };
+        proxy.flips_next.store(true, Ordering::Relaxed);
+        let line = cmd::output(&mut self.download("flipped"))?;
+        ensure!(!proxy.flips_next.load(Ordering::Relaxed), "no bit was changed");
+        println!("one bit changed: {}", line.trim());
+        check("flipped")?;
+        drop(self.start("killed")?);
+        println!("after a kill: {}", cmd::output(&mut self.download("killed"))?.trim());
+        check("killed")?;
+        let mut run = (self.agent)();
+        run.args(["run", "--from", &self.url, "--model-dir", "run", "--state-dir", "state"]);
+        cmd::run(run.args(["diff", "--recursive", "--exclude=.ossc", "files", &format!("run/{folder}")]))?;
+        check("run")
+    }
+
     /// The second node names the model in another way, and must get blocks from the first. Returns its audit file.
     pub(super) fn with_peers(&self, other_url: &str) -> Result<String> {
         let addresses = free_ports::<2>()?.map(|port| format!("127.0.0.1:{port}"));

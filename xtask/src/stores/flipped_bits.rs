@@ -8,7 +8,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
@@ -88,24 +88,27 @@ pub(super) struct Proxy {
     pub(super) port: u16,
     /// One bit for each file.
     pub(super) flipped: Arc<AtomicU8>,
+    /// Has it change one bit of the next large piece, because compression hides the marks.
+    pub(super) flips_next: Arc<AtomicBool>,
 }
 
 impl Proxy {
     pub(super) fn start(server: u16) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0))?;
-        let proxy = Self { port: listener.local_addr()?.port(), flipped: Arc::default() };
-        let flipped = Arc::clone(&proxy.flipped);
+        let proxy =
+            Self { port: listener.local_addr()?.port(), flipped: Arc::default(), flips_next: Arc::default() };
+        let (flipped, flips_next) = (Arc::clone(&proxy.flipped), Arc::clone(&proxy.flips_next));
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let flipped = Arc::clone(&flipped);
-                thread::spawn(move || relay(&client, server, &flipped));
+                let (flipped, flips_next) = (Arc::clone(&flipped), Arc::clone(&flips_next));
+                thread::spawn(move || relay(&client, server, &flipped, &flips_next));
             }
         });
         Ok(proxy)
     }
 }
 
-fn relay(mut client: &TcpStream, port: u16, flipped: &AtomicU8) -> io::Result<()> {
+fn relay(mut client: &TcpStream, port: u16, flipped: &AtomicU8, flips_next: &AtomicBool) -> io::Result<()> {
     let mut server = TcpStream::connect(("127.0.0.1", port))?;
     let (mut requests, mut to_server) = (client.try_clone()?, server.try_clone()?);
     thread::spawn(move || (io::copy(&mut requests, &mut to_server), to_server.shutdown(Shutdown::Both)));
@@ -118,6 +121,9 @@ fn relay(mut client: &TcpStream, port: u16, flipped: &AtomicU8) -> io::Result<()
             if is_mark && flipped.fetch_or(1 << file, Ordering::Relaxed) & 1 << file == 0 {
                 piece[0] ^= 1;
             }
+        }
+        if count > 16 << 10 && flips_next.swap(false, Ordering::Relaxed) {
+            buffer[count / 2] ^= 1;
         }
         client.write_all(&buffer[..count])?;
     }

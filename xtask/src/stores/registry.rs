@@ -1,6 +1,7 @@
 //! Downloads from Docker's registry, on a disk and on MinIO.
 //!
-//! The tool oras pushes raw layers, and olot packs modelcars. With MinIO, the registry redirects to signed addresses.
+//! The tool oras pushes raw layers, and olot packs modelcars. buildah, crane, skopeo and oras also push compressed layers.
+//! With MinIO, the registry redirects to signed addresses.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -79,7 +80,46 @@ impl Site<'_> {
             let by_digest = downloads.url.replacen(&reference, &format!("{reference}@{}", digest.trim()), 1);
             downloads.with_peers(&by_digest)?;
         }
+        self.push_compressed()?;
+        for (tag, folder) in
+            [("buildah", ""), ("buildah-zstd", ""), ("crane", ""), ("oras", "files"), ("olot-skopeo", "")]
+        {
+            println!("filled by {tag}:");
+            model(&format!("compressed:{tag}")).with_compression(proxy, folder)?;
+        }
         self.with_changes(&model("raw:v1"))
+    }
+
+    /// Pushes the files in compressed layers. The tag names the tool.
+    fn push_compressed(&self) -> Result<()> {
+        let (tools, image) = (setup::image_tools()?, format!("{}/org/compressed", self.host));
+        // The second COPY replaces a file.
+        let containerfile = "FROM scratch\nCOPY passwords /models/small.bin\nCOPY files /models\n";
+        fs::write(self.dir.join("Containerfile"), containerfile)?;
+        fs::write(self.dir.join("policy.json"), r#"{"default": [{"type": "insecureAcceptAnything"}]}"#)?;
+        self.pack(&FILES.map(|(name, _)| format!("files/{name}")))?;
+        let buildah = "/usr/bin/buildah --root storage --runroot storage/run --storage-driver vfs";
+        let push = format!("{buildah} push --signature-policy policy.json --tls-verify=false");
+        let script = format!(
+            "{buildah} build --signature-policy policy.json --layers --isolation chroot -t model .
+            {push} model {image}:buildah
+            {push} --compression-format zstd model oci:zstd:latest
+            crane push --insecure zstd {image}:buildah-zstd
+            crane manifest --insecure {image}:buildah-zstd | grep tar+zstd
+            tar -cf layer.tar --transform s/^files/models/ files
+            crane append --insecure --new_layer layer.tar --new_tag {image}:crane
+            {oras} push --plain-http {image}:oras files
+            skopeo --policy policy.json copy --dest-tls-verify=false oci:layout:latest docker://{host}/org/copied:1
+            crane copy --insecure {host}/org/copied:1 {image}:olot-skopeo
+            crane manifest --insecure {image}:olot-skopeo | grep -v 'layer.v1.tar\"'
+            rm -r layout layer.tar storage zstd",
+            oras = setup::oras()?.display(),
+            host = self.host
+        );
+        let mut shell = self.command(Path::new("sh"));
+        cmd::run_quietly(
+            shell.env("PATH", format!("{}:/usr/bin:/bin", tools.display())).args(["-ec", &script]),
+        )
     }
 
     fn command(&self, program: &Path) -> Command {
@@ -109,6 +149,13 @@ impl Site<'_> {
         ]))
     }
 
+    /// Has olot make the OCI layout `layout`, with a layer for each path.
+    fn pack(&self, paths: &[String]) -> Result<()> {
+        let mut pack = self.command(&toolchain::venv_python()?);
+        pack.env("PYTHONPATH", self.olot).arg(cmd::root().join("xtask/stores/modelcar.py"));
+        cmd::run_quietly(pack.arg("layout").args(paths))
+    }
+
     fn push(&self) -> Result<()> {
         let mut push = self.oras()?;
         push.current_dir(self.dir.join("files")).args([
@@ -119,9 +166,7 @@ impl Site<'_> {
         cmd::run_quietly(push.args(FILES.map(|(name, _)| name)))?;
         let each = FILES.map(|(name, _)| format!("files/{name}"));
         for (tag, paths) in [("files", &each[..]), ("folder", &["files".to_owned()])] {
-            let mut pack = self.command(&toolchain::venv_python()?);
-            pack.env("PYTHONPATH", self.olot).arg(cmd::root().join("xtask/stores/modelcar.py"));
-            cmd::run_quietly(pack.arg("layout").args(paths))?;
+            self.pack(paths)?;
             let to = format!("{}/org/modelcar:{tag}", self.host);
             cmd::run_quietly(self.oras()?.args([
                 "cp",
