@@ -102,7 +102,7 @@ class Volumes(ClusterTest):
                 archive.addfile(member, io.BytesIO(content))
         image.files = {"model.tar+gzip": layer.getvalue()}
         port, repository = store.SECOND_PORT, f"org/{model.name}"
-        options = ["--public", "--fault=flip=100000,op=get,at=100000,times=1"]
+        options = ["--public", "--fault=flip=100000,op=get,range=0-2097151,times=2"]
         server = self.serve(image, port=port, repository=repository, dialect="registry", options=options)
         model.url = f"oci://{CONTROL}:{port}/{repository}"
         source = volume(model, secret="", endpoint=store.endpoint(port))

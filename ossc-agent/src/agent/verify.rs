@@ -100,6 +100,7 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let left_out =
         hub.as_mut().filter(|_| !has_patterns).map(|hub| hub.select_loaded(&mut objects, &mut excluded));
     let model_dir = &config.files.model_dir;
+    let has_layers = objects.iter().any(Object::is_layer);
     let mut inspection = match &hub {
         // A client alone has filled the cache.
         Some(_) if objects.is_empty() && !model_dir.exists() => Inspection::default(),
@@ -107,8 +108,10 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     };
     // What patterns leave out is in the bucket, and an earlier load may have made its file.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
-    inspection.unlisted.retain(|found| !excluded.contains(found.object.name.as_str()));
-    inspection.foreign_files.retain(|name| !excluded.contains(name.as_str()));
+    // A layer that is not unpacked may have any file.
+    let is_gone = |name: &str| !has_layers && !excluded.contains(name);
+    inspection.unlisted.retain(|found| is_gone(&found.object.name));
+    inspection.foreign_files.retain(|name| is_gone(name));
     let mut files = Vec::with_capacity(inspection.files.len());
     let mut scrubbed = Vec::new();
     let present =
@@ -193,6 +196,11 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     let mut file = FileReport::new(object, found.as_ref().map_or(0, InspectedFile::ready_bytes));
     let found = match found {
         Ok(found) => found,
+        Err(_) if object.is_layer() => {
+            let what = "it is not unpacked here, so its files cannot be compared";
+            file.add_finding(Status::Incomplete, what, ADVICE_LOAD);
+            return file;
+        }
         Err(reason) => {
             let (status, advice) = match reason {
                 InvalidReason::NeverLoaded

@@ -156,8 +156,11 @@ fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
 
 fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
     fetched.iter().for_each(|(name, size)| print_result(format_args!("fetch {name} ({})", ByteSize(*size))));
-    removed.iter().for_each(|name| print_result(format_args!("remove {name}")));
-    print_result(format_args!("dry run: {} to fetch, {} to remove", fetched.len(), removed.len()));
+    removed.iter().flatten().for_each(|name| print_result(format_args!("remove {name}")));
+    let removed = removed.map_or("; only unpacking tells which files would go".to_owned(), |names| {
+        format!(", {} to remove", names.len())
+    });
+    print_result(format_args!("dry run: {} to fetch{removed}", fetched.len()));
     refusal.map_or(Exit::SUCCESS, |refusal| exit::report(&refusal.into(), true))
 }
 

@@ -201,10 +201,9 @@ pub async fn dry_run(spec: &LoadSpec, target: Target) -> Result<update::Preview>
         listing = listing::list_source(spec, &client, 0..=0).await?;
     }
     if listing.has_layers() {
-        // Only the layers tell which files go.
         let fetched =
             listing.objects.into_iter().filter(Object::is_layer).map(|it| (it.name, it.size)).collect();
-        return Ok(update::Preview { fetched, removed: Vec::new(), refusal: None });
+        return Ok(update::Preview { fetched, removed: None, refusal: None });
     }
     Ok(update::preview(spec, &destination, &client, &listing).await)
 }

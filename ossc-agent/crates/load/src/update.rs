@@ -263,8 +263,8 @@ pub fn keep_loaded_version(spec: &LoadSpec, destination: &Destination, refusal: 
 pub struct Preview {
     /// The new and changed files, with their sizes.
     pub fetched: Vec<(String, u64)>,
-    /// The loaded files that programs would no longer find.
-    pub removed: Vec<String>,
+    /// The loaded files that programs would no longer find. `None` if only unpacking a layer would tell.
+    pub removed: Option<Vec<String>>,
     /// Why the download would not begin.
     pub refusal: Option<Error>,
 }
@@ -279,7 +279,7 @@ pub(super) async fn preview(
     let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
     let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
     let removes = listing.hub.is_none() || replaces_commit(spec, listing);
-    let removed = update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect();
+    let removed = Some(update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect());
     let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
     Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed, refusal }
 }

@@ -44,14 +44,16 @@ pub enum Error {
     DeadMount { path: PathBuf },
     /// The missing bytes do not fit.
     #[error(
-        "not enough space for the model in {path:?}: {} needed, {} free; remove other files, leave out objects \
-         (--exclude), or use another model directory", ByteSize(*need), ByteSize(*have)
+        "not enough space for the model in {path:?}: {}{} needed, {} free; remove other files, leave out objects \
+         (--exclude), or use another model directory", at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
     )]
     NoSpace {
         path: PathBuf,
         /// Bytes that must be free, reserve included.
         need: u64,
         have: u64,
+        /// The rest of a layer may need more.
+        is_minimum: bool,
     },
     /// The new version fits only in the space of files whose removal would not free it.
     #[error(
@@ -74,15 +76,17 @@ pub enum Error {
     Displaced { path: PathBuf },
     /// The missing bytes do not fit, and the files are in memory.
     #[error(
-        "not enough memory for the model in {path:?}: {} needed, {} free; leave out objects (--exclude), enlarge the \
+        "not enough memory for the model in {path:?}: {}{} needed, {} free; leave out objects (--exclude), enlarge the \
          tmpfs if the machine has more memory (mount -o remount,size=...), or load to a disk",
-        ByteSize(*need), ByteSize(*have)
+        at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
     )]
     NoMemory {
         path: PathBuf,
         /// Bytes that must be available, reserve included.
         need: u64,
         have: u64,
+        /// The rest of a layer may need more.
+        is_minimum: bool,
     },
     /// The file system has too few inodes left.
     #[error(
@@ -174,6 +178,10 @@ fn listed(obstacles: &[(PathBuf, &'static str)]) -> String {
     let more = obstacles.len().saturating_sub(MAX_NAMES);
     let more = (more > 0).then(|| format!("{more} more"));
     named.chain(more).collect::<Vec<_>>().join(", ")
+}
+
+fn at_least(is_minimum: bool) -> &'static str {
+    if is_minimum { "at least " } else { "" }
 }
 
 impl Error {

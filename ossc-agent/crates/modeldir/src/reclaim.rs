@@ -83,11 +83,15 @@ fn space_needed(start_plan: &StartPlan, folders: usize) -> SpaceNeeded {
     needed
 }
 
-/// Checks the free space for one new file.
-pub(super) fn check_room_for_file(model: &ModelDir, size: u64) -> Result<()> {
-    let mut needed = SpaceNeeded::new(page_size() as u64);
-    needed.add_file(size);
-    needed.check(FreeSpace::of(&**model.root()).context("examine", model.path())?, model.path())
+/// Checks the free space for the next file of a layer. The figures of an error include the bytes that are `unpacked` already.
+pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64) -> Result<()> {
+    let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
+    needed.add_file(size.saturating_add(unpacked));
+    let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
+    needed.check(
+        FreeSpace { bytes: space.bytes.map(|free| free.saturating_add(unpacked)), ..space },
+        model.path(),
+    )
 }
 
 /// Checks the free space for a plan and this number of listed folders, and removes files if it is too small.
@@ -141,9 +145,10 @@ pub(super) fn free_space(
         }
         with_pinned.check(space, model.path())?;
         needed.check(space, model.path()).map_err(|error| match (error, pinned) {
-            (Error::NoSpace { path, need, have } | Error::NoMemory { path, need, have }, Some((_, name))) => {
-                Error::SpaceInUse { path, name, need, have }
-            }
+            (
+                Error::NoSpace { path, need, have, .. } | Error::NoMemory { path, need, have, .. },
+                Some((_, name)),
+            ) => Error::SpaceInUse { path, name, need, have },
             (error, _) => error,
         })?;
     }
@@ -228,6 +233,8 @@ struct SpaceNeeded {
     /// Directories that may have to be created.
     new_directories: u64,
     reclaimed: u64,
+    /// Further files may follow.
+    is_minimum: bool,
 }
 
 impl SpaceNeeded {
@@ -260,10 +267,10 @@ impl SpaceNeeded {
             let reserve = fixed + self.bytes / RESERVE_DIVISOR;
             let need = self.bytes.saturating_add(reserve).saturating_sub(self.reclaimed);
             if let Some(have) = space.bytes.filter(|have| *have < need) {
-                let path = path.to_owned();
+                let (path, is_minimum) = (path.to_owned(), self.is_minimum);
                 return Err(match space.is_memory {
-                    true => Error::NoMemory { path, need, have },
-                    false => Error::NoSpace { path, need, have },
+                    true => Error::NoMemory { path, need, have, is_minimum },
+                    false => Error::NoSpace { path, need, have, is_minimum },
                 });
             }
             let need = self.new_files * INODES_PER_FILE + self.new_directories + INODES_RESERVED;

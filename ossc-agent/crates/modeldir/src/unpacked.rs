@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::fcntl::OFlag;
 
@@ -55,6 +56,8 @@ pub struct UnpackedFiles {
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
+    /// Of the files that were begun.
+    bytes: AtomicU64,
 }
 
 impl UnpackedFiles {
@@ -70,7 +73,12 @@ impl UnpackedFiles {
         remove(&state, |name| {
             !name.ends_with(&suffix) || name.contains(&format!(".{:?}.", Part::Unverified))
         })?;
-        Ok(Self { rollback: Mutex::new(rollback), directories: Directories { model, state }, cache_epoch })
+        Ok(Self {
+            rollback: Mutex::new(rollback),
+            directories: Directories { model, state },
+            cache_epoch,
+            bytes: AtomicU64::new(0),
+        })
     }
 
     /// Whether the file with this ETag is unpacked and verified.
@@ -91,7 +99,7 @@ impl UnpackedFiles {
         };
         if is_kept {
             let model = &self.directories.model;
-            reclaim::check_room_for_file(model, size)?;
+            reclaim::check_room_for_file(model, size, self.bytes.fetch_add(size, Ordering::Relaxed))?;
             let file = self.create_part(&unpacked.etag, Part::Unverified)?;
             if size > 0 && model.is_on_disk() {
                 file::preallocate(&file, size).context("reserve space in", model.path())?;

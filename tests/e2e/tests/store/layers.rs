@@ -184,13 +184,17 @@ fn a_modelcar_is_unpacked_once_and_an_update_fetches_only_its_new_layer() -> any
     ensure!(load(&site, &download(&site), &files)?.is_empty(), "a complete copy needs only the manifest");
     let verify =
         AgentCommand::new(&site.path("")).subcommand("verify").arg("--deep").option("--from", url(&site));
-    verify.option("--model-dir", site.path("model")).run()?.expect_status(exit::OK)?;
+    let verify = verify.option("--model-dir", site.path("model"));
+    verify.run()?.expect_status(exit::OK)?;
     fs::remove_file(site.path("model/sub/b.bin"))?;
     let requests = load(&site, &download(&site), &files)?;
     ensure!(!requests.is_empty() && requests.iter().all(|key| *key == layers[2].key()), "{requests:?}");
     manifest.remove();
     (layers[3], files[3].1) = (gzip(&[("models/config.json", 77)])?, 77);
     publish(&site, &layers);
+    let (report, preview) = (verify.run()?.output, download(&site).arg("--dry-run").run()?.output);
+    ensure!(report.contains("is not unpacked") && !report.contains("no longer in the source"), "{report}");
+    ensure!(preview.contains("1 to fetch; only unpacking tells"), "{preview}");
     ensure!(load(&site, &download(&site), &files)? == [layers[3].key()]);
     Ok(())
 }
@@ -306,7 +310,7 @@ fn a_bad_layer_is_refused_at_its_header_with_little_memory() -> anyhow::Result<(
     for (layer, status, words) in [
         (promise(EntryType::Regular, "models/a.bin", 1 << 40, 0)?, exit::REFUSED, "more than the limit"),
         (promise(EntryType::Regular, "other/a.bin", 1 << 40, 0)?, exit::REFUSED, "more than the limit"),
-        (promise(EntryType::Regular, "models/a.bin", 1 << 29, 0)?, exit::LOCAL, "not enough space"),
+        (promise(EntryType::Regular, "models/a.bin", 1 << 29, 0)?, exit::LOCAL, "at least 51"),
         (promise(EntryType::Regular, "models/a.bin", 9000, 10)?, exit::REFUSED, "cut short"),
         (promise(EntryType::GNULongName, "././@LongLink", 1 << 33, 4 << 20)?, exit::REFUSED, "of headers"),
         (gzip(&[("models/../../outside", 1)])?, exit::REFUSED, "'..'"),

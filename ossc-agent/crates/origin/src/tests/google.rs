@@ -10,8 +10,8 @@ const GOOGLE: &str = "https://storage.googleapis.com";
 const LOGIN: &str =
     r#"{"type": "authorized_user", "quota_project_id": "of-login", "token_uri": "http://inner/"}"#;
 
-/// The settings for `gs://` at an endpoint. The home directory has a login of `gcloud`.
-fn configured(endpoint: &str, choice: &str, env: &[(&str, &str)]) -> Config {
+/// The settings for `gs://` at an endpoint, unless they are refused. The home directory has a login of `gcloud`.
+fn configured(endpoint: &str, choice: &str, env: &[(&str, &str)]) -> Option<Config> {
     let home = tempfile::tempdir().unwrap();
     fs::create_dir_all(home.path().join(".config/gcloud")).unwrap();
     fs::write(home.path().join(".config/gcloud/application_default_credentials.json"), LOGIN).unwrap();
@@ -20,8 +20,7 @@ fn configured(endpoint: &str, choice: &str, env: &[(&str, &str)]) -> Config {
     let home = Some(home.path().to_owned());
     let mut settings =
         Settings { has_endpoint_in_url: true, location, home, credentials: choice, ..Settings::new(&env) };
-    (S3.configure)(&mut config, &mut settings).unwrap();
-    config
+    (S3.configure)(&mut config, &mut settings).ok().map(|()| config)
 }
 
 #[test]
@@ -38,20 +37,22 @@ fn credentials_are_taken_in_their_order() {
         (GOOGLE, "auto", &[text, named], text.0),
         (GOOGLE, "auto", &[machine], "application_default_credentials.json"),
         (GOOGLE, "auto", &[machine, ("CLOUDSDK_CONFIG", "/none")], "of this machine"),
+        (GOOGLE, "instance", &[machine], "of this machine"),
         (GOOGLE, "anonymous", &[named], "anonymous"),
         (GOOGLE, "env", &[text], text.0),
         ("http://emulator", "auto", &[machine], "anonymous"),
         ("http://emulator", "auto", &[named], path),
     ] {
-        let name = configured(endpoint, choice, env).credentials.name();
+        let name = configured(endpoint, choice, env).unwrap().credentials.name();
         assert!(name.ends_with(source), "{endpoint} {choice} {env:?}: {name}");
     }
+    assert!(configured("http://emulator", "instance", &[machine]).is_none());
 }
 
 #[test]
 fn the_project_that_pays_is_that_of_a_variable_or_of_the_key() {
     for (env, project) in [(&[][..], "of-login"), (&[("GOOGLE_CLOUD_QUOTA_PROJECT", "named")], "named")] {
-        assert_eq!(configured(GOOGLE, "auto", env).query, [("userProject", project.to_owned())]);
+        assert_eq!(configured(GOOGLE, "auto", env).unwrap().query, [("userProject", project.to_owned())]);
     }
 }
 

@@ -140,6 +140,11 @@ fn credentials(
             container(env).ok_or(missing("role of the container", "AWS_CONTAINER_CREDENTIALS_FULL_URI"))
         }
         "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
+        // The role of EC2 is of another cloud, and Google's token would work for whichever server receives it.
+        "instance" if settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) => {
+            let wanted = "the service account of this machine goes only to Google's endpoint; leave out --endpoint, or use a key";
+            Err(SettingError::invalid("credentials", settings.credentials, wanted))
+        }
         "instance" => Ok(instance(env)),
         "auto" if settings.is_profile_flag && has_keys => Ok(shared),
         "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
