@@ -15,9 +15,9 @@ use crate::cmd::{self, ChildGuard};
 use crate::setup;
 
 const WEIGHTS: &str = "https://huggingface.co/distilbert/distilgpt2/resolve/main/model.safetensors";
-/// With packets of the usual size, the emulation would take a processor.
-const DISTANT: Shape = Shape { mtu: 60_000, ..Shape::new(80, 2000, 50) };
-const NEAR: Shape = Shape { mtu: 60_000, ..Shape::new(1, 10_000, 10) };
+/// Jumbo frames, because the emulation would take a processor with packets of 1,500 bytes.
+const DISTANT: Shape = Shape { mtu: 9000, ..Shape::new(80, 2000, 50) };
+const NEAR: Shape = Shape { mtu: 9000, ..Shape::new(1, 10_000, 10) };
 /// The name of each column, its path, and the tag, which is the number of layers.
 const CASES: [(&str, Shape, &str); 3] =
     [("one layer", DISTANT, "1"), ("four layers", DISTANT, "4"), ("one layer, near", NEAR, "1")];

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread;
 
 use futures_util::{StreamExt as _, stream as streams};
 use tokio::sync::watch;
@@ -170,12 +169,11 @@ impl Unpacker<'_> {
             let (files, shared, url) = (Arc::clone(&files), Arc::clone(&shared), self.spec.urls());
             on_thread(move || unpack_layer(&job, &files, &shared, url))
         };
-        let parallel = thread::available_parallelism().map_or(2, usize::from).clamp(2, MAX_PARALLEL_LAYERS);
         let mut layers = pin!(
             streams::iter(jobs)
                 .take_while(|_| std::future::ready(!shared.is_stopped()))
                 .map(start)
-                .buffer_unordered(parallel)
+                .buffer_unordered(MAX_PARALLEL_LAYERS)
         );
         let (mut tick, mut failure) = (tokio::time::interval(TICK), None);
         loop {

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::io::{self, BufRead, Read};
 use std::num::NonZeroU64;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::download::IDLE_TIMEOUT;
 use crate::error::{Error, Result};
-use ossc_base::{Backoff, ByteRange, Nic, Object, error_chain};
+use ossc_base::{Backoff, ByteRange, Nic, Object, error_chain, lock};
 use ossc_origin::{Client, Connection, Error as OriginError};
 use ossc_spec::LoadSpec;
 
@@ -43,12 +43,28 @@ pub(super) struct Streams {
     timeout: Duration,
     /// A permit for each range in memory.
     memory: Arc<Semaphore>,
+    buffers: Arc<BufferPool>,
     /// Closed when the load ends.
     stopped: watch::Receiver<()>,
 }
 
+/// The buffers that no piece uses. A new one would cost a page fault for each 4 KiB.
+type BufferPool = Mutex<Vec<Vec<u8>>>;
+
 /// The next bytes of a layer.
-type Piece = (Vec<u8>, OwnedSemaphorePermit);
+#[derive(Debug)]
+struct Piece {
+    bytes: Vec<u8>,
+    pool: Arc<BufferPool>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.bytes.clear();
+        lock(&self.pool).push(std::mem::take(&mut self.bytes));
+    }
+}
 
 /// The bytes of a layer, in order. They end early after an error.
 #[derive(Debug)]
@@ -60,12 +76,12 @@ pub(super) struct LayerReader {
 
 impl BufRead for LayerReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.current.as_ref().is_none_or(|(bytes, _)| self.position == bytes.len()) {
+        if self.current.as_ref().is_none_or(|piece| self.position == piece.bytes.len()) {
             // The next piece may need the memory of this one.
             self.current = None;
             (self.current, self.position) = (self.pieces.blocking_recv(), 0);
         }
-        Ok(self.current.as_ref().and_then(|(bytes, _)| bytes.get(self.position..)).unwrap_or_default())
+        Ok(self.current.as_ref().and_then(|piece| piece.bytes.get(self.position..)).unwrap_or_default())
     }
 
     fn consume(&mut self, count: usize) {
@@ -89,7 +105,7 @@ struct Sink {
 
 impl Sink {
     fn send(&mut self, piece: Piece) {
-        self.hasher.update(&piece.0);
+        self.hasher.update(&piece.bytes);
         // The fetch notices that the reader has gone.
         self.pieces.send(piece).ok();
     }
@@ -108,6 +124,7 @@ impl Streams {
             connections: MAX_RANGES.min(settings.max_connections.get() as usize),
             timeout: settings.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT),
             memory: Arc::new(Semaphore::new(MAX_RANGES)),
+            buffers: Arc::default(),
             stopped,
         }
     }
@@ -158,28 +175,29 @@ impl Streams {
     async fn fetch(&self, layer: &Object, pieces: UnboundedSender<Piece>) -> Result<bool, OriginError> {
         let (mut sink, mut sent) = (Sink { pieces, hasher: Sha256::new() }, 0);
         let idle = RefCell::new(Vec::new());
-        let fetch_range = async |(index, start): (usize, u64), permit| {
+        let fetch_range = async |(index, start): (usize, u64), mut piece: Piece| {
             let range = ByteRange::at(start, RANGE_BYTES as u64).clip(layer.size);
             let nic = self.nics.get(index % self.nics.len().max(1)).cloned();
             let connection = idle.borrow_mut().pop();
-            let (mut connection, mut bytes) =
-                (connection.unwrap_or_else(|| self.client.connection(nic)), Vec::with_capacity(RANGE_BYTES));
+            let mut connection = connection.unwrap_or_else(|| self.client.connection(nic));
             self.pace(range.len()).await;
-            self.receive(&mut connection, layer, range, false, async |piece| bytes.extend_from_slice(piece))
-                .await?;
+            self.receive(&mut connection, layer, range, false, async |bytes| {
+                piece.bytes.extend_from_slice(bytes)
+            })
+            .await?;
             idle.borrow_mut().push(connection);
-            Ok((bytes, permit))
+            Ok(piece)
         };
         {
             // The permits are taken in the order of the ranges, so that the first one never waits for later ones.
             let starts = stream::iter((0..layer.size).step_by(RANGE_BYTES).enumerate());
-            let permitted = starts.filter_map(async |start| Some((start, self.permit().await?)));
+            let permitted = starts.filter_map(async |start| Some((start, self.empty_piece().await?)));
             let mut ranges =
-                pin!(permitted.map(|(start, permit)| fetch_range(start, permit)).buffered(self.connections));
+                pin!(permitted.map(|(start, piece)| fetch_range(start, piece)).buffered(self.connections));
             while let Some(piece) = ranges.next().await {
                 match piece {
                     Ok(piece) => {
-                        sent += piece.0.len() as u64;
+                        sent += piece.bytes.len() as u64;
                         sink.send(piece);
                     }
                     Err(OriginError::NoRanges { .. }) => break,
@@ -188,10 +206,11 @@ impl Streams {
             }
         }
         // The rest is for a server without ranges.
-        let send = async |piece: &[u8]| {
-            self.pace(piece.len() as u64).await;
-            if let Some(permit) = self.permit().await {
-                sink.send((piece.to_vec(), permit));
+        let send = async |bytes: &[u8]| {
+            self.pace(bytes.len() as u64).await;
+            if let Some(mut piece) = self.empty_piece().await {
+                piece.bytes.extend_from_slice(bytes);
+                sink.send(piece);
             }
         };
         self.receive(&mut self.client.connection(None), layer, ByteRange::new(sent, layer.size), true, send)
@@ -199,8 +218,10 @@ impl Streams {
         Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finalize()))
     }
 
-    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.memory).acquire_owned().await.ok()
+    async fn empty_piece(&self) -> Option<Piece> {
+        let permit = Arc::clone(&self.memory).acquire_owned().await.ok()?;
+        let bytes = lock(&self.buffers).pop().unwrap_or_else(|| Vec::with_capacity(RANGE_BYTES));
+        Some(Piece { bytes, pool: Arc::clone(&self.buffers), _permit: permit })
     }
 
     /// Waits until the rate limit allows the bytes before these.
@@ -227,7 +248,7 @@ impl Streams {
                     connection.accept_whole_object();
                 }
                 let mut body = connection.get(layer, range).await?;
-                while let Some(piece) = body.next(RANGE_BYTES / 8).await? {
+                while let Some(piece) = body.next(RANGE_BYTES / 16).await? {
                     take(piece).await;
                     self.fetched.fetch_add(piece.len() as u64, Ordering::Relaxed);
                     range = ByteRange::new(range.start() + piece.len() as u64, range.end());
