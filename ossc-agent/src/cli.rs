@@ -3,6 +3,7 @@
 
 mod agent_options;
 mod cache;
+mod connector;
 mod csi;
 mod doctor;
 mod download;
@@ -74,6 +75,12 @@ enum CliCommand {
     /// OSSC_CACHE_DIR moves the cache. Models of hubs are in the caches of their clients: see `hf cache`.
     #[command(subcommand)]
     Cache(cache::Cache),
+    /// Provide the library for the command line of the OSS Connector
+    ///
+    /// A program with LD_PRELOAD=/usr/local/lib/libossc_preload.so, ENABLE_CONNECTOR=1, OSS_PATH and MODEL_DIR then
+    /// starts as with `ossc-agent run --in-memory`. The packages run these commands.
+    #[command(subcommand)]
+    Connector(connector::Connector),
     /// Show which bytes of files a program reads, and in which order
     Trace(trace::Trace),
     /// Create certificates for nodes that share blocks
@@ -206,6 +213,7 @@ impl CliCommand {
             Self::Elevate => run::elevate(),
             Self::Download(download) => download.run(),
             Self::Cache(cache) => cache.run(),
+            Self::Connector(connector) => connector.run(),
             Self::Doctor(doctor) => doctor.run(),
             Self::Plan(plan) => plan.run(),
             Self::Peers(peers) => peers.run(),

@@ -41,12 +41,14 @@ cp -a %{tree}/. %{buildroot}/
 
 # The same as the scripts in packaging/debian, which explain each step.
 %post
+/usr/bin/ossc-agent connector install || true
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
 fi
 
 %preun
 if [ "$1" = 0 ]; then
+    /usr/bin/ossc-agent connector uninstall || true
     if [ -d /run/systemd/system ]; then
         systemctl stop ossc-agent.service 'ossc-agent@*.service' || true
         systemctl stop ossc-keeper.service || true

@@ -14,6 +14,7 @@ use ossc_fetch::LoadProgress;
 use ossc_gate::GateMetrics;
 use ossc_load::Load;
 use ossc_load::download::DownloadMonitor;
+use ossc_load::medium::Medium;
 use ossc_origin::Observers;
 use ossc_status::{ProgressReporter, Server, StatusCollector};
 
@@ -101,7 +102,9 @@ impl DownloadMonitor for Monitor<'_> {
         }
         let Some(RunningLoad { disk, view, .. }) = &mut self.running else { return };
         view.set_refused_files(load.pending.refused());
-        if let Some(bottleneck) = disk.check(&progress) {
+        if let Medium::Disk { .. } = load.medium
+            && let Some(bottleneck) = disk.check(&progress)
+        {
             view.set_disk_bottleneck(bottleneck);
         }
         self.report(&progress);

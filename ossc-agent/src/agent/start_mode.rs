@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use ossc_base::ByteSize;
 use ossc_config::{ChosenVersion, LoadSpec};
+use ossc_load::medium::{Facts, Medium};
 
 /// Target of the log lines that `run` shows at every log level.
 pub const RUN_TARGET: &str = "ossc_agent::run";
@@ -40,7 +41,22 @@ impl StartMode {
     /// Logs how many bytes of the model go where, and `when`.
     pub fn announce_load(self, spec: &LoadSpec, bytes: u64, when: impl Display) {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
-        self.announce(format_args!("downloading {size} of {url} into {folder} {when}"));
+        let is_suggested = matches!(self, Self::Gate | Self::Preload)
+            && spec.hub_cache.is_none()
+            && !spec.in_memory
+            && !matches!(Facts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
+        let advice =
+            if is_suggested { "; --in-memory is faster if the disk is slower than the network" } else { "" };
+        self.announce(format_args!("downloading {size} of {url} into {folder} {when}{advice}"));
+    }
+
+    /// The same for a model in anonymous files.
+    pub fn announce_memory_load(spec: &LoadSpec, bytes: u64, has_room: bool) {
+        let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
+        let copy = if has_room { "gets a copy afterwards" } else { "has no room for a copy" };
+        Self::Preload.announce(format_args!(
+            "downloading {size} of {url} into memory while the program starts; it finds the files in {folder}, which {copy}"
+        ));
     }
 
     /// Logs the line that names this mode.

@@ -20,6 +20,8 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
+use ossc_load::medium::{Facts, Medium};
+use ossc_load::other_users::has_earlier_weights;
 use ossc_load::{
     Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, LoadTrace, PeerUse, Prepared,
 };
@@ -53,6 +55,9 @@ pub(super) async fn prepare(
     let client = ossc_load::connect(config, observers.clone())?;
     let list = listing::find_objects(config, destination, &client, inherited.is_some());
     let listing = unless_stopped(&mut early_signals, trace.step("list", list)).await??;
+    if config.agent.yields_to_library && inherited.is_none() && belongs_in_memory(config, &listing) {
+        return Err(Error::BetterInMemory);
+    }
     let probes = observe::start(config);
     let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
     let layout = trace.step("lay out", lay_out(config, destination, listing, inherited.as_ref(), started));
@@ -81,6 +86,7 @@ pub(super) async fn prepare(
         peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },
         observers,
         is_takeover: inherited.is_some(),
+        has_room: true,
     };
     // From here on, a signal must not end the process before it has dealt with its readers.
     let signals =
@@ -113,6 +119,20 @@ pub(super) async fn prepare(
         };
         Ok((load, parts))
     })
+}
+
+/// The preloaded library serves only a first load. An update keeps its gate.
+fn belongs_in_memory(config: &Config, listing: &Listing) -> bool {
+    let model_dir = &config.files.model_dir;
+    let is_first_load = || {
+        let listed: HashSet<_> = listing.objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+        let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+        !has_earlier_weights(model_dir)
+            && recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
+    };
+    !listing.is_recorded
+        && is_first_load()
+        && matches!(Facts::of_objects(config, &listing.objects).choose(), Ok(Medium::Memory { .. }))
 }
 
 /// Does `work`, unless one of these signals ends the start. SIGHUP only reopens the log.

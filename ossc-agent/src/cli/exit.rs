@@ -138,6 +138,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         | Error::Incomplete { .. }
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
+        | Error::BetterInMemory
         | Error::Cache { .. }
         | Error::NotCached { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
@@ -164,6 +165,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::ServedVersionOutdated { .. }
         | Error::NothingRecorded { .. }
         | Error::MissingOffline { .. }
+        | Error::NotEnoughMemory { .. }
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,
         Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,

@@ -5,6 +5,7 @@ mod hints;
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::Arc;
 
 use clap::Args;
 
@@ -19,9 +20,10 @@ use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
 use crate::run::{readahead, sudo, url_version};
 use ossc_base::error_chain;
-use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Subcommand};
+use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::Error as LoadError;
 use ossc_status::Terminal;
+use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
 pub(super) use hints::{suggest_for, suggest_without_privileges};
@@ -37,6 +39,10 @@ pub(super) struct Run {
     /// Without privileges, let the program wait for files in a preloaded library; auto: only known engines
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     ld_preload: LdPreload,
+
+    /// Load to the disk, even if the model is too large for it or would be in memory sooner
+    #[arg(long, conflicts_with = "in_memory")]
+    on_disk: bool,
 
     #[command(flatten)]
     access: AccessFlags,
@@ -87,7 +93,7 @@ impl Run {
             }
             _ => {}
         }
-        let config = match ossc_config::resolve(&flags, &environment) {
+        let mut config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
             // A file of the settings may have changed since the launcher has read it. Only the launcher starts the program.
             Err(error) if role.is_some() || !error.is_no_model() && names_a_source(&flags, &environment) => {
@@ -98,11 +104,13 @@ impl Run {
                 return report(&launch::execute(&flags.command, Vec::new()), false);
             }
         };
-        if role.is_some() {
+        if !is_launcher(role) {
             // Only the launcher passes them on to the program.
             privileges::wipe_env_vars(&ossc_config::secret_variables());
         }
-        let log = match logging::start_brief(&config.log, flags.log_level.is_some()) {
+        config.load.on_disk = self.on_disk;
+        config.load.in_memory &= !self.on_disk;
+        let log = match start_log(&config, &flags, role) {
             Ok(log) => log,
             Err(error) => return exit::report(&error, false),
         };
@@ -133,6 +141,7 @@ impl Run {
                 url_version::remove_earlier_versions(&launch.config, program);
                 return Exit::SUCCESS;
             }
+            Some(Role::Attached(_)) => launch.attach(),
             Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
             _ => {
                 warn_of_ignored_model_dir(&flags, &launch.config);
@@ -156,12 +165,29 @@ impl Run {
             }
             // The launcher joins the other load, or reports this error.
             Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))
-                if role.is_some() && !has_started =>
+                if !is_launcher(role) && !has_started =>
             {
                 exit::of_error(&error)
             }
             Err(error) => report(&error, log_on_stderr),
         }
+    }
+}
+
+fn is_launcher(role: Option<Role>) -> bool {
+    matches!(role, None | Some(Role::Attached(_)))
+}
+
+/// The log file of a configuration may be that of root's service, so only the one of a flag has to be writable.
+fn start_log(config: &Config, flags: &Flags, role: Option<Role>) -> Result<Option<Arc<LogFile>>, Error> {
+    match logging::start_brief(&config.log, flags.log_level.is_some()) {
+        Err(error @ Error::Log { .. }) if flags.log_path.is_none() => {
+            if is_launcher(role) {
+                print_message(format_args!("logging to standard error: {}", error_chain(&error)));
+            }
+            logging::start_brief(&Log { path: None, ..config.log.clone() }, flags.log_level.is_some())
+        }
+        result => result,
     }
 }
 

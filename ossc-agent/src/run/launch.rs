@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::abandoned_load::withdraw_abandoned_load;
 use super::other_load::{Provided, download_or_join};
+use super::preload::connector;
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy, Unprivileged};
@@ -91,7 +92,10 @@ impl Launch {
         let facts = Facts::of(&self.config);
         self.config.load.wait_mode = facts.behind_agent();
         match facts.choose(privileges) {
-            Strategy::Agent => self.with_agent(),
+            Strategy::Agent => {
+                self.config.agent.yields_to_library = facts.may_use_library;
+                self.with_agent()
+            }
             Strategy::Sudo => self.with_sudo(),
             Strategy::NoAgent(way) => {
                 // A downloader has its own mode, and this process may still have to download first.
@@ -99,6 +103,19 @@ impl Launch {
                 self.without_agent(way, advice)
             }
         }
+    }
+
+    /// Provides the model of a program that runs already, and waits in its library.
+    pub(crate) fn attach(&mut self) -> Result<Outcome, Error> {
+        self.ld_preload = LdPreload::Loaded;
+        let variables = match self.carry_out(Privileges::None, "the program waits for it")? {
+            Next::Execute(variables) => variables,
+            Next::ExecuteAlone => Vec::new(),
+            Next::Exit(outcome) => return Ok(outcome),
+        };
+        connector::release_program(&variables)
+            .map_err(ossc_sys::Error::context("answer the preloaded library"))?;
+        Ok(Outcome::Complete)
     }
 
     /// Provides a model besides the first one, which alone may get an agent.
@@ -135,6 +152,7 @@ impl Launch {
             self.config.load.state_dir = home.join("ossc");
         }
         self.config.load.wait_mode = WaitMode::Preload;
+        self.config.load.idle_timeout = self.config.agent.eviction.idle_timeout;
         self.detach_audit_log();
         preload::downloader::download(self.config, program).map(|()| Outcome::Complete)
     }
@@ -163,10 +181,18 @@ impl Launch {
     /// Returns when the program may start, or with the signal that keeps it from starting.
     fn without_agent(&self, way: Unprivileged, advice: &str) -> Result<Next, Error> {
         let config = &self.config;
-        if config.in_memory {
-            tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
+        let library = match way {
+            Unprivileged::Preload => {
+                self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
+            }
+            _ => Err(advice.to_owned()),
+        };
+        if let (true, Err(reason)) = (config.in_memory, &library) {
+            tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {reason}");
         }
-        for option in &self.agent_options {
+        for option in
+            self.agent_options.iter().filter(|option| **option != "--expire-time" || library.is_err())
+        {
             tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
         }
         if let Some(obstacle) = withdraw_abandoned_load(config)? {
@@ -179,11 +205,7 @@ impl Launch {
             }
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),
             Unprivileged::Locks => {}
-            Unprivileged::Preload => {
-                let library = self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"));
-                return self.wait_for_files(library);
-            }
-            Unprivileged::Download => return self.wait_for_files(Err(advice.to_owned())),
+            Unprivileged::Preload | Unprivileged::Download => return self.wait_for_files(library),
         }
         // The program inherits the descriptor. It comes before the downloader, which does not count as another load.
         std::mem::forget(join_load(&config.files.model_dir));
@@ -221,6 +243,13 @@ impl Launch {
         let mut has_started = false;
         match agent::run(&self.config, None, ListenFds::none(), self.log.clone(), &mut has_started) {
             Err(error) if has_started => Err(error),
+            Err(Error::BetterInMemory) if self.ld_preload.prepare(&self.config).is_ok() => {
+                self.carry_out(Privileges::None, "with --on-disk, reads wait in the kernel")
+            }
+            Err(Error::BetterInMemory) => {
+                self.config.agent.yields_to_library = false;
+                self.with_agent()
+            }
             Err(
                 error @ Error::Load(
                     LoadError::Origin(_)

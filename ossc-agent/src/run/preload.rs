@@ -1,8 +1,9 @@
 //! Starts a program during the download into its directory, without privileges.
 //!
 //! This is the side of the launcher. `library` decides whether the program can wait in the preloaded library, `downloader` is the
-//! process that loads the model, and `server` answers the library there.
+//! process that loads the model, and `server` answers the library there. `connector` serves a program that has the library without `run`.
 
+pub(crate) mod connector;
 pub(crate) mod downloader;
 pub(crate) mod library;
 mod server;
@@ -15,16 +16,15 @@ use tokio::io::AsyncReadExt;
 
 use self::downloader::Report;
 use super::downloader::keep_for_program;
-use super::role::{Role, spawn_beside};
+use super::role::{self, Role, spawn_beside};
 use ossc_config::Config;
-use ossc_load::other_users::is_unfinished;
-use ossc_modeldir::{all_files, is_weights};
+use ossc_load::other_users::has_earlier_weights;
 
 /// Returns when the program finds all names of the model, or cannot start before the download.
 pub(super) async fn start(config: &Config) -> Report {
     let model_dir = &config.files.model_dir;
     // Saves a start on a loaded model a listing.
-    if !is_unfinished(model_dir) && all_files(model_dir).any(|name| is_weights(&name, 0)) {
+    if has_earlier_weights(model_dir) {
         return Report::Declined(downloader::UPDATE.to_owned());
     }
     spawn().await.unwrap_or_else(|error| Report::Declined(format!("its downloader has failed: {error}")))
@@ -33,13 +33,15 @@ pub(super) async fn start(config: &Config) -> Report {
 /// The standard input of the downloader is a socket, whose other end the program inherits.
 async fn spawn() -> io::Result<Report> {
     let ((own, other), mut text) = (UnixStream::pair()?, Vec::new());
-    spawn_beside(Role::PreloadDownloader(std::process::id()), Some(OwnedFd::from(other)))?;
+    spawn_beside(Role::PreloadDownloader(role::program()), Some(OwnedFd::from(other)))?;
     own.set_nonblocking(true)?;
     let mut own = tokio::net::UnixStream::from_std(own)?;
     own.read_to_end(&mut text).await?;
     let report = serde_json::from_slice(&text).map_err(|_| io::Error::other("it has ended"))?;
-    if let Report::Ready = report {
-        keep_for_program(own)?;
+    match report {
+        Report::Ready if role::program() != std::process::id() => connector::pass_to_program(own)?,
+        Report::Ready => keep_for_program(own)?,
+        Report::Declined(_) | Report::Failed(_) => {}
     }
     Ok(report)
 }

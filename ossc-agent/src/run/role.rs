@@ -34,6 +34,8 @@ pub(crate) enum Role {
     Readahead(u32),
     /// Removes the earlier versions of the program's URL when their programs have ended.
     Cleaner(u32),
+    /// The launcher of a program that runs already, and whose library has started it. It has the process id of that program.
+    Attached(u32),
 }
 
 impl Role {
@@ -47,6 +49,7 @@ impl Role {
             "elevated" => Some(Self::Elevated(pid)),
             "readahead" => Some(Self::Readahead(pid)),
             "cleaner" => Some(Self::Cleaner(pid)),
+            "attached" => Some(Self::Attached(pid)),
             _ => None,
         }
     }
@@ -59,8 +62,17 @@ impl Role {
             Self::Elevated(pid) => format!("elevated:{pid}"),
             Self::Readahead(pid) => format!("readahead:{pid}"),
             Self::Cleaner(pid) => format!("cleaner:{pid}"),
+            Self::Attached(pid) => format!("attached:{pid}"),
         };
         (VARIABLE, value)
+    }
+}
+
+/// The process id of the launcher's program.
+pub(super) fn program() -> u32 {
+    match Role::of(&Environment::from_process()) {
+        Some(Role::Attached(pid)) => pid,
+        _ => std::process::id(),
     }
 }
 

@@ -55,6 +55,8 @@ pub(super) struct Facts {
     demand: Demand,
     is_offline: bool,
     is_loaded_by_other_user: bool,
+    /// The preloaded library follows all settings, so it can take a model that belongs in memory from an agent.
+    pub(super) may_use_library: bool,
 }
 
 impl Demand {
@@ -78,7 +80,15 @@ impl Demand {
 
 impl Facts {
     pub(super) fn of(config: &Config) -> Self {
+        let has_agent_settings = config.in_memory
+            || config.copy_dir.is_some()
+            || config.agent.targets != Targets::default()
+            || config.agent.eviction.memory_budget.is_some()
+            || config.agent.on_change != OnChange::default();
         Self {
+            may_use_library: config.hub_client() == HubClient::None
+                && config.hub_cache.is_none()
+                && !has_agent_settings,
             client: config.hub_client(),
             demand: Demand::of(config),
             is_offline: config.offline,
@@ -149,7 +159,7 @@ mod tests {
             (P::None, C::Offline, D::Download, false, true, NoAgent(Download)),
             (P::None, C::None, D::Download, true, false, NoAgent(Offline)),
         ] {
-            let facts = Facts { client, demand, is_offline, is_loaded_by_other_user };
+            let facts = Facts { client, demand, is_offline, is_loaded_by_other_user, may_use_library: false };
             assert_eq!(facts.choose(privileges), expected, "{privileges:?}, {facts:?}");
         }
     }
@@ -164,7 +174,13 @@ mod tests {
             (C::Locking, D::Agent, WaitMode::AgentLocks),
             (C::Locking, D::Gate, WaitMode::Kernel(C::Locking)),
         ] {
-            let facts = Facts { client, demand, is_offline: false, is_loaded_by_other_user: false };
+            let facts = Facts {
+                client,
+                demand,
+                is_offline: false,
+                is_loaded_by_other_user: false,
+                may_use_library: false,
+            };
             assert_eq!(facts.behind_agent(), expected, "{facts:?}");
         }
     }

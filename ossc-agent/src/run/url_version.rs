@@ -29,9 +29,6 @@ use ossc_sys::{procfs, standard_error};
 
 /// Interval of looks at the programs of earlier versions.
 const CLEAN_INTERVAL: Duration = Duration::from_millis(500);
-/// More than a layout needs besides the bytes of its files: a fixed part, and a share of these bytes.
-const RESERVE_BYTES: u64 = 4 << 20;
-const RESERVE_DIVISOR: u64 = 256;
 
 /// The objects that the program gets.
 #[derive(Debug)]
@@ -235,7 +232,7 @@ fn reserve(
 fn needs_their_space(cache: &UrlCache, bytes: u64) -> bool {
     let unused = version_dirs::list_all(cache).into_iter().filter(|dir| !dir.is_in_use());
     let freed: u64 = unused.map(|dir| dir.unshared_bytes()).sum();
-    let needed = bytes.saturating_add(bytes / RESERVE_DIVISOR + RESERVE_BYTES);
+    let needed = ossc_load::medium::with_reserve(bytes);
     bytes > 0 && FreeSpace::bytes_in(&cache.folder).is_some_and(|free| free < needed && free + freed >= bytes)
 }
 

@@ -232,8 +232,8 @@ pub struct Flags {
     #[arg(long)]
     pub force_update: bool,
 
-    /// Keep the model in memory instead of on a disk: on the tmpfs at the model directory, or on one that the agent
-    /// mounts there while it is needed. Faster if the disk is slower than the network
+    /// Load the model into memory, which is faster if the disk is slower than the network. Root uses the tmpfs at the
+    /// model directory, or mounts one there; `run` needs neither
     #[arg(long)]
     pub in_memory: bool,
 

@@ -242,6 +242,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
     let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
     Ok(AgentSettings {
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
+        yields_to_library: false,
         takeover_deadline: seconds(settings.takeover_deadline_sec, takeover_seconds),
         is_takeover_deadline_given: settings.takeover_deadline_sec.is_some(),
         on_change,
@@ -393,7 +394,7 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
     if is_preloaded || env.get("ENABLE_CONNECTOR").is_some() {
         warnings.push(
             "LD_PRELOAD and ENABLE_CONNECTOR of the OSS Connector are not needed: unset them for the program that \
-             reads the model, or it loads the model a second time by itself"
+             reads the model, or it starts a second load by itself"
                 .to_owned(),
         );
     }

@@ -48,6 +48,8 @@ pub struct Config {
 pub struct AgentSettings {
     /// Processes whose accesses are observed; empty = all.
     pub targets: Targets,
+    /// The agent ends before its layout if the model belongs in memory, where the preloaded library of `run` can serve it.
+    pub yields_to_library: bool,
     /// How long readers wait for another agent after this one has died.
     pub takeover_deadline: Duration,
     /// Whether a setting names that time.

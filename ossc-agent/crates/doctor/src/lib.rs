@@ -60,7 +60,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
             checks.push(storage::disk_speed(dir, model, speed, measure_time));
         }
         let sizes = Vec::from_iter(objects.iter().flatten().map(|object| object.size));
-        let found = ossc_load::bottlenecks::find(config, dir, &sizes, speed.is_some());
+        let found = ossc_load::bottlenecks::find(config, Some(dir), &sizes, speed.is_some());
         checks.extend(found.into_iter().map(|(seen, advice)| Check::warn("bottleneck", seen, advice)));
         report.add("storage", checks);
     }

@@ -18,20 +18,20 @@ use ossc_sys::memory;
 const LARGE: u64 = 16 << 30;
 /// About so many files on a disk take 100 Gbit/s together (docs/bench/large.md).
 const FILES_FOR_LINK: u64 = 8;
-const IN_MEMORY: &str = "if the link is faster than that, load into a tmpfs, as --in-memory does for root";
+const IN_MEMORY: &str = "if the link is faster than that, load into memory, with --in-memory or on a tmpfs";
 
 /// What was found, and what helps.
 pub type Bottleneck = (String, &'static str);
 
-/// The bottlenecks of a load into `dir` whose files lack so many bytes. A disk that `is_measured` needs no warning of its speed.
+/// The bottlenecks of a load into `dir`, or else into memory, whose files lack so many bytes. A disk that `is_measured` needs no warning of its speed.
 #[must_use]
-pub fn find(spec: &LoadSpec, dir: &Path, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
+pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
     if total < LARGE {
         return Vec::new();
     }
-    let is_on_disk =
-        !spec.in_memory && File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
+    let is_on_disk = !spec.in_memory
+        && dir.is_some_and(|dir| File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk));
     let mut found = Vec::new();
     if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
         found = of_disk(missing, memory::dirty_limit().filter(|_| !is_measured));

@@ -9,6 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::layout::has_blocks_on_disk;
+use super::medium::{Facts, Medium};
 use super::publisher::Publisher;
 use super::shards::ShardCheck;
 pub use super::target::Target;
@@ -16,12 +18,13 @@ use super::unpack::Unpacker;
 use super::update::{self, Loader};
 use super::{
     Destination, End, FetchOptions, IdleTimeouts, Listing, Load, LoadEvent, LoadTrace, PeerUse, Prepared,
-    listing, other_users, target,
+    listing, other_users, target, write_behind,
 };
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis};
 use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_hub_cache::HubFiles;
+use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{Completeness, Condition, File, Gating, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
@@ -62,6 +65,10 @@ pub trait DownloadObserver {
     fn completed(&mut self, _object: &Object) {}
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
+    /// Returns when the download has to end although it needs no program: it copies a model from memory to the disk. Cancel safe.
+    async fn stopped(&mut self) {
+        while self.next_demand().await.is_some() {}
+    }
     /// Whether an agent serves this model directory. An agent may stay for ever, so a download does not wait for it.
     async fn is_served(_model_dir: &Path) -> bool {
         false
@@ -155,7 +162,7 @@ pub async fn download<O: DownloadObserver>(
         destination.release(None);
         let Some(error) = error else { return Ok(Download::default()) };
         if let Some(cache) = destination.cache().filter(|_| policy.client.is_online())
-            && matches!(error, Error::ModelDir(ossc_modeldir::Error::NoSpace { .. }))
+            && matches!(error, Error::ModelDir(NoSpace { .. }))
         {
             // The client reports it if the space is still too small.
             ossc_hub_cache::discard_hidden_files(cache).ok();
@@ -313,16 +320,33 @@ async fn start(
         destination.create_for_caller(spec);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start =
-        StartOptions { gating: Gating::Ungated, keep_edited: spec.keep_edited, ..StartOptions::default() };
-    let layout = super::lay_out(spec, prepared, listing, start, started).await?;
+    let medium = match spec.wait_mode {
+        WaitMode::Preload => Facts::of_objects(spec, &listing.objects).choose()?,
+        _ => Medium::Disk { suggests_memory: false },
+    };
+    let in_memory = matches!(medium, Medium::Memory { .. });
+    let start = StartOptions {
+        gating: Gating::Ungated,
+        keep_edited: spec.keep_edited,
+        in_memory,
+        ..StartOptions::default()
+    };
+    let layout = super::lay_out(spec, prepared, listing, start, started).await.inspect_err(|error| {
+        if let (Error::ModelDir(NoSpace { .. }), Medium::Disk { suggests_memory: true }) = (error, medium) {
+            tracing::warn!(
+                event = "memory_suggested",
+                "the model takes more than half of the free memory; --in-memory loads it there, if the program needs no copy of it"
+            );
+        }
+    })?;
     let of_client = spec.hub_client().is_online().then(|| IdleTimeouts::for_client(spec));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(spec.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..spec.fetch.clone() };
-    let fetch = FetchOptions { settings, peers: PeerUse::Optional, observers, is_takeover: false };
+    let has_room = medium == Medium::Memory { has_room: true };
+    let fetch = FetchOptions { settings, peers: PeerUse::Optional, observers, is_takeover: false, has_room };
     let load = layout.start(spec, client.clone(), fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
-    let sync = spec.sync_at_exit || lacks_nothing;
+    let sync = spec.sync_at_exit || lacks_nothing || in_memory;
     let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
     Ok(Start::Running(Box::new(RunningDownload { load, client, whole, sync, timeouts })))
 }
@@ -411,7 +435,7 @@ impl RunningDownload {
         monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
         let result = self.fetch(&mut publisher, observer, monitor, spec).await.map_err(|error| {
-            match self.load.model.is_overtaken() {
+            match self.load.placement.model.is_overtaken() {
                 true => {
                     Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
                 }
@@ -435,15 +459,15 @@ impl RunningDownload {
         self.load.end_trace();
         let (mut progress, started) = (self.load.progress(), self.load.started);
         if !self.sync || !matches!(result, Ok(true)) {
-            self.load.model.cancel_sync();
+            self.load.placement.model.cancel_sync();
         }
         let end = match result {
             Ok(true) => End::Complete,
             Ok(false) => End::Stopped,
             Err(_) => End::Fallback,
         };
-        let Load { model, placement, shards, .. } = &mut self.load;
-        let model = Arc::clone(model);
+        let Load { placement, shards, .. } = &mut self.load;
+        let model = Arc::clone(&placement.model);
         let shards = std::mem::take(shards);
         let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
         let moves_files = placement.destination.moves_files();
@@ -480,6 +504,9 @@ impl RunningDownload {
             publish(publisher, &self.load, file, observer)?;
         }
         self.load.fetcher.start_background();
+        if has_blocks_on_disk(&self.load.model, &self.load.placement.model) {
+            self.load.fetcher.fill_from(&self.load.placement.model)?;
+        }
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
                 return Err(error);
@@ -509,6 +536,8 @@ impl RunningDownload {
             observer.completed(file.object());
         }
         self.load.trace.record_completion();
-        Ok(true)
+        let Medium::Memory { has_room } = self.load.medium else { return Ok(true) };
+        monitor.fetched();
+        write_behind::run(&mut self.load, has_room, spec.idle_timeout, observer).await
     }
 }

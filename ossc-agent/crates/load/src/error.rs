@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use ossc_base::ByteSize;
+
 /// The result of an operation of this crate.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -69,6 +71,12 @@ pub enum Error {
         model_dir.display()
     )]
     MissingOffline { model_dir: PathBuf, name: String, missing: usize, files: usize },
+    /// The settings ask for a model in memory that is too large.
+    #[error(
+        "not enough memory for the model: {} needed, {} free on this machine and within the limit of this cgroup; raise that limit, leave \
+         out objects (--exclude), or load to the disk (ossc-agent run --on-disk)", ByteSize(*need), ByteSize(*have)
+    )]
+    NotEnoughMemory { need: u64, have: u64 },
     /// The agent keeps a descriptor open for each file.
     #[error(
         "cannot open the {files} files of the model: this process may open only {limit} descriptors; raise the \

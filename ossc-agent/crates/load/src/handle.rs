@@ -11,6 +11,7 @@ use tokio::time::Interval;
 
 use crate::end::End;
 use crate::error::Result;
+use crate::medium::Medium;
 use crate::pending_files::PendingFiles;
 use crate::placement::Placement;
 use crate::shards::ShardCheck;
@@ -23,8 +24,10 @@ use ossc_telemetry::metrics::RequestMetrics;
 /// A load whose files are laid out, and whose fetch threads run.
 #[derive(Debug)]
 pub struct Load {
-    /// The files.
+    /// The files. In memory, they stand in for those of the placement.
     pub model: Arc<ModelFiles>,
+    /// Where the bytes go.
+    pub medium: Medium,
     /// Puts them into their destination.
     pub placement: Placement,
     /// Fetches their bytes.

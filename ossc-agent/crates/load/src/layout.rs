@@ -13,6 +13,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::error::Result;
 use crate::listing::locations;
+use crate::medium::Medium;
 use crate::shards::ShardCheck;
 use crate::{
     Destination, Error, Listing, Load, LoadTrace, PendingFiles, Placement, Prepared, peer_bridge, update,
@@ -50,7 +51,9 @@ pub async fn lay_out(
     }
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
-    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size) <= limit;
+    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size, false) <= limit;
+    let in_memory =
+        start.in_memory && required_descriptors(&listing.objects, spec.files.block_size, true) <= limit;
     // A gate needs a descriptor of each file.
     if !has_descriptors && start.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
@@ -77,6 +80,7 @@ pub async fn lay_out(
         locations: locations(spec),
         descriptors: kept.filter(|_| !has_descriptors),
         owner: spec.caller,
+        in_memory,
         is_sparse: spec.wait_mode.policy().is_sparse,
         other_copies: spec.other_copies.clone(),
         ..start
@@ -99,6 +103,7 @@ pub async fn lay_out(
     }
     log_report(model.report(), started);
     Ok(Layout {
+        stand_in: in_memory.then(|| model.stand_in()).transpose()?.flatten(),
         model: Arc::new(model),
         destination: destination.clone(),
         shards,
@@ -124,6 +129,7 @@ pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send
 pub struct Layout {
     /// The files.
     pub model: Arc<ModelFiles>,
+    stand_in: Option<ModelFiles>,
     destination: Destination,
     shards: ShardCheck,
     hub: Option<HubFiles>,
@@ -143,6 +149,8 @@ pub struct FetchOptions {
     pub observers: Observers,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
     pub is_takeover: bool,
+    /// The directory of a model in memory gets a copy.
+    pub has_room: bool,
 }
 
 /// Whether a load exchanges blocks with the peers of its settings.
@@ -177,7 +185,12 @@ impl Layout {
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let Self { model, destination, shards, hub, has_descriptors, started, layer_bytes } = self;
+        let Self { model: stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } =
+            self;
+        let (model, medium) = match stand_in {
+            Some(stand_in) => (Arc::new(stand_in), Medium::Memory { has_room: options.has_room }),
+            None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
+        };
         if !has_descriptors && spec.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",
@@ -197,20 +210,22 @@ impl Layout {
             }
             started => started.transpose()?.flatten(),
         };
-        for file in model.files().iter().filter(|file| client.is_executable(file.object())) {
+        for file in stored.files().iter().filter(|file| client.is_executable(file.object())) {
             // Some file systems dictate the mode.
             file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
         }
         let files = model.files().iter().filter(|file| file.lacks_bytes());
         let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
-        for (seen, advice) in crate::bottlenecks::find(spec, model.model_dir(), &missing, false) {
+        let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
+        for (seen, advice) in crate::bottlenecks::find(spec, directory, &missing, false) {
             tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
         }
         let pending = PendingFiles::of(&model);
         let (event_sender, events) = unbounded_channel();
         let requests = client.metrics();
+        let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
         let fetcher = Fetcher::start(
-            &options.settings,
+            &ossc_fetch::Config { has_copy, ..options.settings },
             Arc::clone(&model),
             client,
             peers.clone(),
@@ -226,7 +241,7 @@ impl Layout {
             hub.withdraw(&model)?;
         }
         let policy = spec.wait_mode.policy();
-        let placement = Placement { destination, model: Arc::clone(&model), hub, policy, locks: None };
+        let placement = Placement { destination, model: stored, hub, policy, locks: None };
         let (cancel_sender, cancellations) = unbounded_channel();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -237,6 +252,7 @@ impl Layout {
             started,
             initial_bytes_ready: fetcher.progress().bytes_ready,
             model,
+            medium,
             placement,
             fetcher,
             peers,
@@ -249,6 +265,15 @@ impl Layout {
             tick,
         })
     }
+}
+
+/// Whether an earlier load has left blocks on the disk that an anonymous file can take.
+pub(super) fn has_blocks_on_disk(model: &ModelFiles, stored: &ModelFiles) -> bool {
+    model
+        .files()
+        .iter()
+        .zip(stored.files())
+        .any(|(file, stored)| file.is_anonymous() && stored.ready().bytes() > 0)
 }
 
 /// Number of complete files that were compared with no checksum of their source.
@@ -265,12 +290,12 @@ pub fn unverified_note(files: usize) -> String {
     }
 }
 
-/// Descriptors that a load needs: one for each file, and one for the journal of each file with several blocks.
-fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
+/// Descriptors that a load needs: one for each file, one for the journal of each file with several blocks, and one for each anonymous file.
+fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>, in_memory: bool) -> u64 {
     let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
     let journals = objects.iter().filter(|object| object.size > block).count();
-    (objects.len() + journals) as u64 + DESCRIPTORS_BESIDES_FILES
+    (objects.len() * (1 + usize::from(in_memory)) + journals) as u64 + DESCRIPTORS_BESIDES_FILES
 }
 
 /// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.

@@ -15,6 +15,7 @@ mod error;
 mod handle;
 mod layout;
 pub mod listing;
+pub mod medium;
 pub mod other_users;
 pub mod outage;
 mod peer_bridge;
@@ -28,6 +29,7 @@ mod target;
 mod trace;
 pub mod unpack;
 pub mod update;
+mod write_behind;
 
 pub use self::destination::{Destination, release_abandoned};
 pub use self::end::End;

@@ -21,6 +21,13 @@ pub fn is_unfinished(model_dir: &Path) -> bool {
     fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
 }
 
+/// Whether the directory has weights that no unfinished load accounts for.
+#[must_use]
+pub fn has_earlier_weights(model_dir: &Path) -> bool {
+    !is_unfinished(model_dir)
+        && ossc_modeldir::all_files(model_dir).any(|name| ossc_modeldir::is_weights(&name, 0))
+}
+
 fn owner_of(path: &Path) -> Option<Uid> {
     Some(path.metadata().ok()?.uid().into())
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::medium::Medium;
 use super::{Destination, Load, update};
 use crate::error::Result;
 use ossc_modeldir::{File, FileRole, is_weights};
@@ -79,7 +80,10 @@ impl Publisher {
                 self.show_waiting(load)?;
             }
         }
-        load.model.publish_all()?;
+        // Otherwise the placeholders stay until the disk has their files.
+        if let Medium::Disk { .. } = load.medium {
+            load.model.publish_all()?;
+        }
         if let Some(hub) = &load.placement.hub {
             hub.show(load.model.files())?;
         }

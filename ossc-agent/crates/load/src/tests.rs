@@ -95,6 +95,7 @@ impl Site {
         let prepared = Prepared::new(&destination, &mut listing, |_| false).unwrap();
         let layout = lay_out(spec, prepared, listing, StartOptions::default(), Instant::now()).await.unwrap();
         let options = FetchOptions {
+            has_room: true,
             settings: spec.fetch.clone(),
             peers: PeerUse::Off,
             observers: Observers::default(),

@@ -7,7 +7,9 @@
 //! fetches it again or gives up; nothing is retried here.
 //!
 //! `blocks` says which blocks are ready, `write` takes their bytes, `verification` has the checksums, and `on_disk` what the next run finds.
+//! `anonymous` lets a file in memory stand in for one.
 
+mod anonymous;
 mod blocks;
 mod on_disk;
 mod parallel_writer;
@@ -21,6 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::{fs, io};
 
+use self::anonymous::Anonymous;
 use self::blocks::Blocks;
 use self::on_disk::{Journal, RecordState};
 use self::parallel_writer::ParallelWriter;
@@ -68,6 +71,7 @@ pub struct File {
     path: PathBuf,
     layout: Layout,
     descriptor: Descriptor,
+    anonymous: Option<Anonymous>,
     /// See [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
     is_unchangeable: bool,
     /// When the file was opened first.
@@ -140,6 +144,7 @@ impl File {
             name,
             layout,
             descriptor,
+            anonymous: None,
             is_unchangeable,
             stat,
             blocks: Blocks::new(layout),
@@ -200,7 +205,7 @@ impl File {
         &self.path
     }
 
-    /// Whether the file has its visible name.
+    /// Whether the file has its visible name. An anonymous file is visible when programs may have it.
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.visible.load(Ordering::Acquire)
@@ -209,7 +214,7 @@ impl File {
     /// How another program has changed the file since it became visible. Never waits for a lock.
     #[must_use]
     pub fn external_change(&self) -> Option<ExternalChange> {
-        if !self.is_visible() {
+        if !self.is_visible() || self.is_anonymous() {
             return None;
         }
         let found = fs::symlink_metadata(&self.path);

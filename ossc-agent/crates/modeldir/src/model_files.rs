@@ -26,6 +26,8 @@ use ossc_base::{FileId, lock, natural_order};
 /// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
 /// files took 100 s that way. More files are synced together, with their whole file system.
 pub(super) const MAX_SINGLE_SYNCS: usize = 64;
+/// A smaller file is not worth a second descriptor, and programs without the preloaded library can read it on the disk.
+pub(super) const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
 
 /// All files of one load. Keeps the model directory locked.
 #[derive(Debug)]
@@ -188,6 +190,41 @@ impl ModelFiles {
                 .map(|()| (hidden.into(), Arc::clone(file)))
         };
         self.files.iter().filter(|file| !file.is_visible()).map(show).collect()
+    }
+
+    /// The same load with an anonymous file in the place of each large one that lacks bytes, for a start with
+    /// [`StartOptions::in_memory`](crate::StartOptions::in_memory). Only this one may be published as a whole. `None` if it has no such
+    /// file, or is an update.
+    pub fn stand_in(&self) -> Result<Option<Self>> {
+        let needs_memory = |file: &Arc<File>| {
+            file.size() >= MIN_ANONYMOUS_BYTES && file.lacks_bytes() && !file.ready().is_full()
+        };
+        if self.is_update() || !self.files.iter().any(needs_memory) {
+            return Ok(None);
+        }
+        let choose =
+            |file| if needs_memory(file) { file.stand_in().map(Arc::new) } else { Ok(Arc::clone(file)) };
+        Ok(Some(Self {
+            files: self.files.iter().map(choose).collect::<Result<_>>()?,
+            report: self.report.clone(),
+            directories: Arc::clone(&self.directories),
+            pending: Mutex::default(),
+            has_earlier: AtomicBool::new(false),
+            kept_earlier: HashSet::new(),
+            aside: Vec::new(),
+            is_sync_cancelled: AtomicBool::new(false),
+            needs_sync: AtomicBool::new(false),
+            owner: None,
+        }))
+    }
+
+    /// Fills and publishes the files for which the complete `stand_in` has anonymous ones, unless `is_cancelled` becomes true first.
+    pub fn write_behind(&self, stand_in: &Self, is_cancelled: &AtomicBool) -> Result<()> {
+        let mut pairs: Vec<_> =
+            stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
+        pairs.sort_by_cached_key(|(file, _)| file.name.role());
+        pairs.into_iter().try_for_each(|(file, hidden)| file.write_behind(hidden, is_cancelled))?;
+        if self.is_complete() { self.publish_all() } else { Ok(()) }
     }
 
     /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.

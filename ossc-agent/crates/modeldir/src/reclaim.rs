@@ -16,6 +16,7 @@ use std::sync::Arc;
 use super::dir::{open_for_reading, open_path};
 use super::error::{Context, Error, Result};
 use super::model_dir::ModelDir;
+use super::model_files::MIN_ANONYMOUS_BYTES;
 use super::object_path::{FileTree, ObjectPath};
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
@@ -64,12 +65,14 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
 }
 
 /// The space and the inodes that a plan needs, with this number of listed folders.
-fn space_needed(start_plan: &StartPlan, folders: usize) -> SpaceNeeded {
+pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bool) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
     // An unpacked file has its space, but each further name of it becomes a copy.
     let mut unpacked = HashSet::new();
     for PlannedFile { object, plan, .. } in &start_plan.files {
+        let is_anonymous = in_memory && object.size >= MIN_ANONYMOUS_BYTES && !object.is_unpacked();
         match plan {
+            FilePlan::New { .. } | FilePlan::Resume { .. } if is_anonymous => needed.add_file(0),
             FilePlan::New { .. } if object.is_unpacked() && unpacked.insert(object.etag.as_str()) => {
                 needed.add_file(0)
             }
@@ -94,16 +97,15 @@ pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64) ->
     )
 }
 
-/// Checks the free space for a plan and this number of listed folders, and removes files if it is too small.
+/// Checks the free space for a plan, and removes files if it is too small.
 pub(super) fn free_space(
     directories: &Directories,
     start_plan: &mut StartPlan,
-    folders: usize,
+    mut needed: SpaceNeeded,
     unused: &mut UnusedFiles,
     inherited: &InheritedFds,
 ) -> Result<()> {
     let model = &directories.model;
-    let mut needed = space_needed(start_plan, folders);
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
     unused.in_place.iter().for_each(|(_, bytes)| needed.add_reclaimed(*bytes));
     if needed.check(space, model.path()).is_ok() {
@@ -225,7 +227,7 @@ const INODES_RESERVED: u64 = 1;
 
 /// Space and inodes that a load needs.
 #[derive(Debug, Clone, Copy, Default)]
-struct SpaceNeeded {
+pub(super) struct SpaceNeeded {
     /// Size of a page. Data in memory occupies whole pages, and blocks of a disk are no larger.
     page_size: u64,
     bytes: u64,

@@ -76,6 +76,8 @@ pub struct StartOptions {
     pub other_copies: Vec<PathBuf>,
     /// New files reserve no space, because another program needs it if this load ends early.
     pub is_sparse: bool,
+    /// Large files need no space, because [`ModelFiles::stand_in`](crate::ModelFiles::stand_in) takes their bytes.
+    pub in_memory: bool,
 }
 
 /// The files of earlier loads that a start removes unless it lists them.

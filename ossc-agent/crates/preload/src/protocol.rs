@@ -5,7 +5,7 @@
 //!
 //! A connection to [`SOCKET`] has one request: offset and length, as 64-bit numbers of this machine, the name of the hidden file, and
 //! [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without one when the file has its name, or when the
-//! download ends.
+//! download ends. For a model in memory, the answer is [`PART_IN_MEMORY`] or [`WHOLE_IN_MEMORY`] instead, with a descriptor (SCM_RIGHTS).
 //!
 //! Each downloader has a shared flock(2) of the folder of the hidden files, also while it waits to take over from another one. The
 //! library repeats its request for as long as that lock exists.
@@ -16,9 +16,31 @@ pub const REQUEST_END: u8 = 0;
 pub const READY: u8 = 1;
 /// The download cannot get them.
 pub const FAILED: u8 = 0;
+/// The file that comes with the answer has the bytes of the request.
+pub const PART_IN_MEMORY: u8 = 2;
+/// It has all bytes, and has been compared with its checksum.
+pub const WHOLE_IN_MEMORY: u8 = 3;
+/// Offset and length of a request for no bytes, which is answered at once.
+pub const NO_BYTES: [isize; 2] = [-1, 0];
 /// End of the target of a placeholder.
 pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
 /// Set for a program that maps or reads its weights by the C library, so that their open(2) need not wait.
 pub const LAZY_OPEN_VARIABLE: &str = "OSSC_LAZY_OPEN";
+/// Has the process id of the program of a load, in each of its processes.
+pub const PROGRAM_VARIABLE: &str = "OSSC_RUN_PID";
+/// The library starts the first of these programs that exists.
+pub const AGENTS: [&core::ffi::CStr; 3] =
+    [c"ossc-agent", c"/usr/bin/ossc-agent", c"/usr/local/bin/ossc-agent"];
+
+/// A message of `ossc-agent connector attach` to the library that has started it. A message may also bring a descriptor, which the program
+/// keeps open.
+pub mod attached {
+    /// Further messages follow.
+    pub const NOT_YET: u8 = 1;
+    /// The model directory has all names.
+    pub const READY: u8 = 2;
+    /// The same, for a program that gets headers early.
+    pub const READY_FOR_LAZY_OPEN: u8 = 3;
+}

@@ -42,8 +42,13 @@ pub struct LoadSpec {
     pub keep_edited: bool,
     /// Replace a loaded model without evidence that the source has a whole one.
     pub force_update: bool,
-    /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.
+    /// Keep the model in memory: an agent on a tmpfs, which it mounts at the model directory if there is none, and a download for
+    /// the preloaded library in anonymous files.
     pub in_memory: bool,
+    /// Load into the model directory, even if memory would be faster or the disk is too small.
+    pub on_disk: bool,
+    /// Time without use after which an anonymous file is evicted that the disk has no room for.
+    pub idle_timeout: Option<Duration>,
     /// Directory on a disk for a copy of a model in memory; None = no copy.
     pub copy_dir: Option<PathBuf>,
     /// How long the hub's client of a program waits while no byte arrives; None = its defaults. The reader timeout in

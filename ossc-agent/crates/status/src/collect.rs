@@ -267,6 +267,7 @@ impl StatusCollector {
             files_evicted: file_counts.evicted as u64,
             files_comparing: files.iter().filter(|file| file.is_unproven()).count() as u64,
             files_unverified: files.iter().filter(|file| file.is_unverified()).count() as u64,
+            files_in_memory: files.iter().filter(|file| file.is_only_in_memory()).count() as u64,
             files_total: files.len() as u64,
             displaced: if is_whole { displaced(files) } else { Vec::new() },
             others: if is_whole { model.foreign_files() } else { Vec::new() },

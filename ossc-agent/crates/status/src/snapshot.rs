@@ -44,6 +44,9 @@ pub struct Snapshot {
     /// Complete files whose store has no checksum to compare them with.
     #[serde(default)]
     pub files_unverified: u64,
+    /// Files that only the programs of `run` can read, because the model directory has placeholders for them.
+    #[serde(default)]
+    pub files_in_memory: u64,
     /// Files of the model.
     pub files_total: u64,
     /// Files that other programs deleted, replaced or cut while the agent runs; if there are very many, the first ones.

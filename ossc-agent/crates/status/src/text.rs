@@ -65,6 +65,7 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         (snapshot.files_evicted, "evicted"),
         (snapshot.files_comparing, "being compared"),
         (snapshot.files_unverified, "without a checksum"),
+        (snapshot.files_in_memory, "only in memory"),
     ] {
         if count > 0 {
             write!(files, ", {count} {what}")?;

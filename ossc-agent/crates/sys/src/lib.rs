@@ -2,6 +2,7 @@
 //! Each `unsafe` block contains one operation and has a `SAFETY:` comment.
 #![expect(unsafe_code, reason = "only this crate does what has no safe wrapper")]
 
+pub mod anonymous_file;
 pub mod bind_mount;
 pub mod bpf;
 mod bus_error;

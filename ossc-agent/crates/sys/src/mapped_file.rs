@@ -19,7 +19,12 @@ use nix::unistd::getpid;
 use super::bus_error;
 use super::crc64::Crc64;
 use super::mapping::Mapping;
+use super::pages::PIECE_SIZE;
 use ossc_base::ByteRange;
+
+/// Advice of Linux 5.14 and 6.1 (include/uapi/asm-generic/mman-common.h).
+const MADV_POPULATE_READ: libc::c_int = 22;
+const MADV_COLLAPSE: libc::c_int = 25;
 
 /// A shared mapping of a file. References to its memory exist only while a checksum is calculated.
 #[derive(Debug)]
@@ -36,7 +41,7 @@ impl MappedFile {
     /// Those of mmap(2).
     pub fn new(file: &File, len: u64) -> io::Result<Self> {
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
-        let mapping = Mapping::new(file, ByteRange::new(0, len), access)?;
+        let mapping = Mapping::aligned(file, len, PIECE_SIZE, access)?;
         Ok(Self { mapping, is_lost: AtomicBool::new(false) })
     }
 
@@ -81,11 +86,28 @@ impl MappedFile {
     /// Removes the pages of a range from the mapping, so that they do not count as memory of this process. The file keeps
     /// them.
     pub fn release(&self, range: ByteRange) {
+        self.advise(range, libc::MADV_DONTNEED).ok();
+    }
+
+    /// Gives huge pages to a range of a file in memory, which begins at one. This works for any user, also with
+    /// `shmem_enabled=never` (madvise(2), MADV_COLLAPSE).
+    ///
+    /// # Errors
+    /// EINVAL before Linux 6.1, and ENOMEM if the memory is too fragmented.
+    pub fn collapse(&self, range: ByteRange) -> io::Result<()> {
+        let whole = ByteRange::at(range.start(), range.len() - range.len() % PIECE_SIZE);
+        // The kernel collapses no range that has no page.
+        let mut starts = (0..whole.len() / PIECE_SIZE).map(|index| whole.start() + index * PIECE_SIZE);
+        starts.try_for_each(|start| self.advise(ByteRange::at(start, 1), MADV_POPULATE_READ))?;
+        self.advise(whole, MADV_COLLAPSE)
+    }
+
+    fn advise(&self, range: ByteRange, advice: libc::c_int) -> io::Result<()> {
         let len = usize::try_from(range.len()).unwrap_or(usize::MAX);
-        let Some(at) = self.address_of(range.start(), len) else { return };
-        // SAFETY: only pages of this mapping, to which no reference exists. Those of a shared mapping keep their content
-        // (madvise(2), MADV_DONTNEED).
-        unsafe { libc::madvise(ptr::with_exposed_provenance_mut(at), len, libc::MADV_DONTNEED) };
+        let at = self.address_of(range.start(), len).ok_or(Errno::EFAULT)?;
+        // SAFETY: only pages of this mapping. With each advice of this module, those of a shared mapping keep their content.
+        Ok(Errno::result(unsafe { libc::madvise(ptr::with_exposed_provenance_mut(at), len, advice) })
+            .map(drop)?)
     }
 
     /// Address of `len` bytes at this offset, if the mapping has them.

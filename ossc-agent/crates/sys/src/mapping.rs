@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::ptr::NonNull;
 
 use nix::errno::Errno;
-use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
+use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
 use ossc_base::ByteRange;
 
@@ -27,11 +27,33 @@ unsafe impl Sync for Mapping {}
 
 impl Mapping {
     pub(crate) fn new(file: impl AsFd, range: ByteRange, access: ProtFlags) -> io::Result<Self> {
+        Self::near(None, file, range, access)
+    }
+
+    /// A mapping that begins at a multiple of `alignment`, unless another thread takes that address first.
+    pub(crate) fn aligned(file: impl AsFd, len: u64, alignment: u64, access: ProtFlags) -> io::Result<Self> {
+        let room = usize::try_from(len.saturating_add(alignment))
+            .ok()
+            .and_then(NonZeroUsize::new)
+            .ok_or(Errno::EFBIG)?;
+        // SAFETY: a new mapping at an address of the kernel's choice; it replaces nothing.
+        let free = unsafe { mmap_anonymous(None, room, ProtFlags::PROT_NONE, MapFlags::MAP_PRIVATE) }?;
+        drop(Self { start: free, len: room });
+        let address = usize::try_from((free.addr().get() as u64).next_multiple_of(alignment)).ok();
+        Self::near(address.and_then(NonZeroUsize::new), file, ByteRange::new(0, len), access)
+    }
+
+    fn near(
+        hint: Option<NonZeroUsize>,
+        file: impl AsFd,
+        range: ByteRange,
+        access: ProtFlags,
+    ) -> io::Result<Self> {
         let len = usize::try_from(range.len()).map_err(|_| Errno::EFBIG)?;
         let len = NonZeroUsize::new(len).ok_or(Errno::EINVAL)?;
         let offset = libc::off_t::try_from(range.start()).map_err(|_| Errno::EFBIG)?;
-        // SAFETY: a new mapping at an address of the kernel's choice; it replaces nothing.
-        let start = unsafe { mmap(None, len, access, MapFlags::MAP_SHARED, file, offset) }?;
+        // SAFETY: without MAP_FIXED, the new mapping replaces nothing.
+        let start = unsafe { mmap(hint, len, access, MapFlags::MAP_SHARED, file, offset) }?;
         Ok(Self { start, len })
     }
 

@@ -50,12 +50,14 @@ pub fn free_memory() -> Option<FreeMemory> {
 }
 
 /// Dirty bytes in the page cache from which on writers wait for the disk (vm.dirty_bytes or vm.dirty_ratio,
-/// Documentation/admin-guide/sysctl/vm.rst).
+/// Documentation/admin-guide/sysctl/vm.rst). The ratio also holds within a cgroup (cgroup-v2.rst, "Writeback").
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
     match read_number("/proc/sys/vm/dirty_bytes") {
         Some(bytes) if bytes > 0 => Some(bytes),
-        _ => Some(available_bytes()? / 100 * read_number::<u64>("/proc/sys/vm/dirty_ratio").unwrap_or(20)),
+        _ => Some(
+            free_memory()?.reclaimable / 100 * read_number::<u64>("/proc/sys/vm/dirty_ratio").unwrap_or(20),
+        ),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Downloads a model while its program waits in the preloaded library.
 //!
 //! Each `run` has its own downloader, which lives as long as its program needs files. One of them has the model directory. The others
-//! are standbys, and one of those continues the load when that one ends or is killed.
+//! are standbys, and one of those continues the load when that one ends or is killed. A model in memory lasts only as long as its
+//! downloader, so that one stays for the programs of its standbys.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +10,6 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::library::LAUNCHER_VARIABLE;
 use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on};
 use crate::agent::header_prefetch::HeaderPrefetch;
@@ -22,10 +22,12 @@ use ossc_base::{Object, error_chain, version_of};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::medium::Medium;
 use ossc_load::other_users::is_unfinished;
 use ossc_load::{Listing, Load, LoadSpec};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
+use ossc_preload::protocol::PROGRAM_VARIABLE;
 use ossc_sys::{procfs, unix_socket};
 
 /// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
@@ -69,6 +71,16 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
                 server.record_opens();
                 server.learner.save();
             }
+            // The program of a model in memory has taken a part of the free memory since the first choice.
+            let is_full =
+                matches!(result, Err(Error::Load(LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }))));
+            if is_full
+                && program.has_started()
+                && !config.on_disk
+                && !std::mem::replace(&mut config.load.in_memory, true)
+            {
+                continue;
+            }
             if !matches!(result, Err(Error::Load(LoadError::ModelDir(Busy { .. })))) {
                 obstacle.inspect(|reason| Report::Declined(reason.clone()).send());
                 break result;
@@ -97,7 +109,11 @@ fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Erro
         Err(error) if has_started => return Err(error),
         // A second listing would double the time until the error.
         Err(
-            error @ Error::Load(LoadError::Origin(_) | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })),
+            error @ Error::Load(
+                LoadError::Origin(_)
+                | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })
+                | LoadError::NotEnoughMemory { .. },
+            ),
         ) => return Err(error),
         Err(error) => Report::Declined(error_chain(&error)).send(),
     }
@@ -133,9 +149,15 @@ impl Program {
         // Python's subprocess closes the descriptor by which the others are known.
         let is_marked = |pid| {
             let variables = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            String::from_utf8_lossy(&variables).contains(&format!("{LAUNCHER_VARIABLE}={}\0", self.pid))
+            String::from_utf8_lossy(&variables).contains(&format!("{PROGRAM_VARIABLE}={}\0", self.pid))
         };
         has_processes(self.pid) || procfs::process_ids().into_iter().flatten().any(is_marked)
+    }
+
+    /// Whether the downloader of another program has the same lock.
+    fn has_standbys(&self) -> bool {
+        // A failed conversion loses the lock (flock(2)).
+        self.standby_lock.as_ref().is_some_and(|lock| lock.try_lock().is_err() && lock.lock_shared().is_ok())
     }
 
     /// Waits for the end of the other load, and starts the program if that load serves the same files. Returns whether this process
@@ -174,6 +196,7 @@ struct Downloader<'a> {
     version: String,
     shared_order: Option<Vec<u8>>,
     serving: Option<(Arc<Server>, HeaderPrefetch)>,
+    is_in_memory: bool,
     /// Why the program cannot start before the download.
     obstacle: Option<String>,
 }
@@ -187,18 +210,23 @@ impl<'a> Downloader<'a> {
             version: String::new(),
             shared_order: None,
             serving: None,
+            is_in_memory: false,
             obstacle: None,
         }
     }
 
-    fn serve(&mut self, Load { model, fetcher, peers, .. }: &Load) -> io::Result<()> {
+    fn serve(&mut self, Load { model, medium, fetcher, peers, .. }: &Load) -> io::Result<()> {
         let (config, progress) = (self.config, fetcher.progress());
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
         let server = Server::start(identity, model, fetcher, Arc::clone(&learner), self.readers.clone())?;
         let when = "while the program starts; it waits for each file that it needs";
         let missing = progress.bytes_total - progress.bytes_ready;
-        self.program.start(config, || StartMode::Preload.announce_load(config, missing, when))?;
+        self.program.start(config, || match *medium {
+            Medium::Disk { .. } => StartMode::Preload.announce_load(config, missing, when),
+            Medium::Memory { has_room } => StartMode::announce_memory_load(config, missing, has_room),
+        })?;
+        self.is_in_memory = matches!(medium, Medium::Memory { .. });
         peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
         self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
         Ok(())
@@ -232,9 +260,16 @@ impl DownloadObserver for Downloader<'_> {
         self.serving.iter().for_each(|(server, _)| server.release(object));
     }
 
+    async fn stopped(&mut self) {
+        while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
+            // This closes the standard error after the end of the program.
+            has_processes(self.program.pid);
+        }
+    }
+
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            if !self.program.is_alive() {
+            if !(self.program.is_alive() || self.is_in_memory && self.program.has_standbys()) {
                 return None;
             }
             let plan_header = async {

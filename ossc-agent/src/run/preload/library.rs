@@ -11,11 +11,8 @@ use nix::unistd::{AccessFlags, eaccess, geteuid};
 use ossc_base::command_line;
 use ossc_config::{Config, Environment, Preload};
 use ossc_preload::LIBRARY;
-use ossc_preload::protocol::LAZY_OPEN_VARIABLE;
+use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE};
 use ossc_sys::file::FileSystem;
-
-/// Has the process id of the launcher in each process of its program.
-pub(super) const LAUNCHER_VARIABLE: &str = "OSSC_RUN_PID";
 
 /// The value of `--ld-preload`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -23,6 +20,9 @@ pub(crate) enum LdPreload {
     Auto,
     On,
     Off,
+    /// The program runs already, with the library.
+    #[value(skip)]
+    Loaded,
 }
 
 /// The variables that a program gets besides its own.
@@ -31,7 +31,9 @@ pub(crate) type Variables = Vec<(&'static str, OsString)>;
 impl LdPreload {
     /// The variables with which the program waits in the library, or why it cannot.
     pub(crate) fn prepare(self, config: &Config) -> Result<Variables, String> {
+        let lazy_open = (config.run.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into()));
         let obstacle = match (self, config.run.preload) {
+            (Self::Loaded, _) => return Ok(Vec::from_iter(lazy_open)),
             (Self::Off, _) => Some("--ld-preload is off"),
             (_, Preload::Impossible(reason)) => Some(reason),
             _ if is_static(&config.command) == Some(true) => Some("a static program loads no library"),
@@ -53,9 +55,9 @@ impl LdPreload {
         let libraries: Vec<_> = std::env::var_os("LD_PRELOAD").into_iter().chain([library.into()]).collect();
         let mut variables = vec![
             ("LD_PRELOAD", libraries.join(":".as_ref())),
-            (LAUNCHER_VARIABLE, std::process::id().to_string().into()),
+            (PROGRAM_VARIABLE, std::process::id().to_string().into()),
         ];
-        variables.extend((config.run.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into())));
+        variables.extend(lazy_open);
         Ok(variables)
     }
 }
@@ -90,13 +92,19 @@ fn install(folder: &Path) -> io::Result<PathBuf> {
     } else if path.to_string_lossy().contains([' ', ':', '$']) {
         return Err(io::Error::other("LD_PRELOAD takes no path with a space, a colon or a dollar sign"));
     }
-    if !fs::read(&path).is_ok_and(|bytes| bytes == LIBRARY) {
-        DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
-        let write =
-            |new: &Path| fs::write(new, LIBRARY).and(fs::set_permissions(new, Permissions::from_mode(0o555)));
-        ossc_sys::file::replace(&path, write)?;
-    }
+    write_library(&path)?;
     eaccess(&path, AccessFlags::X_OK).map(|()| path).map_err(|_| io::Error::other("it is mounted noexec"))
+}
+
+/// Creates or replaces the file, unless it is this library.
+pub(crate) fn write_library(path: &Path) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|bytes| bytes == LIBRARY) {
+        return Ok(());
+    }
+    path.parent().map_or(Ok(()), |folder| DirBuilder::new().recursive(true).mode(0o755).create(folder))?;
+    let write =
+        |new: &Path| fs::write(new, LIBRARY).and(fs::set_permissions(new, Permissions::from_mode(0o555)));
+    ossc_sys::file::replace(path, write)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use ossc_config::Config;
 use ossc_fetch::{FetchError, Fetcher};
 use ossc_gate::{GateMetrics, WaitingReader};
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
-use ossc_preload::protocol::{FAILED, READY, REQUEST_END};
+use ossc_preload::protocol::{FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY};
 use ossc_sys::unix_socket;
 
 /// Bytes at the start and at the end of a file that a program gets before the whole file has been compared with its checksum.
@@ -67,6 +67,26 @@ pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
 fn reply(socket: &OwnedFd, answer: u8) {
     // The program may have ended.
     unix_socket::send(socket.as_fd(), &[answer], &[], false).ok();
+}
+
+/// Answers that the file has this range, or without one that it is whole. False if an eviction has taken the bytes.
+fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
+    if !file.is_anonymous() {
+        // For a whole file, the end of the connection is the answer.
+        range.inspect(|_| reply(socket, READY));
+        return true;
+    }
+    let Ok(opened) = file.open_for_program() else {
+        reply(socket, FAILED);
+        return true;
+    };
+    let answer = match range {
+        _ if file.is_visible() && file.is_complete() => WHOLE_IN_MEMORY,
+        Some(range) if file.ready().covers(range) => PART_IN_MEMORY,
+        _ => return false,
+    };
+    unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], false).ok();
+    true
 }
 
 /// The connection of a program that waits. The status lists it until it is dropped.
@@ -147,35 +167,42 @@ impl Server {
             reply(&socket, FAILED);
             return None;
         };
+        if [*offset, *length] == NO_BYTES.map(isize::to_ne_bytes) {
+            return reply_with_bytes(&socket, file, Some(ByteRange::new(0, 0))).then_some(());
+        }
         let (offset, size) = (u64::from_ne_bytes(*offset), file.size());
         let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
         if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
             let reader = HeldReader::new(socket, file, range, &self.readers);
-            self.fetcher.demand(
-                file.id(),
-                range,
-                Box::new(move |fetched| reader.on_fetched(fetched.map(|()| reply(&reader.socket, READY)))),
-            );
+            let stored = Arc::clone(file);
+            let answer = move |fetched: Result<(), _>| {
+                reader
+                    .on_fetched(fetched.map(|()| _ = reply_with_bytes(&reader.socket, &stored, Some(range))));
+            };
+            self.fetcher.demand(file.id(), range, Box::new(answer));
             return Some(());
         }
         let mut waiting = lock(&self.waiting);
-        if !file.is_visible() {
+        if !file.is_visible() || !reply_with_bytes(&socket, file, None) {
             let reader = Arc::new(HeldReader::new(socket, file, file.range(), &self.readers));
             tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
             waiting.push((file.id(), Arc::clone(&reader)));
             self.fetcher.demand(file.id(), file.range(), Box::new(move |fetched| reader.on_fetched(fetched)));
-            self.record_opens();
-            self.record(file);
         }
+        self.record_opens();
+        self.record(file);
         Some(())
     }
 
-    /// Lets the readers of a file continue, which has got its name.
+    /// Lets the readers of a file continue, which has got its name or is whole in memory.
     pub(super) fn release(&self, object: &Object) {
         let Some(file) = self.model.find(&object.name) else { return };
-        lock(&self.waiting).retain(|(id, _)| *id != file.id());
+        lock(&self.waiting)
+            .retain(|(id, reader)| *id != file.id() || !reply_with_bytes(&reader.socket, file, None));
         let mut watched = lock(&self.watched);
-        if let Some(inotify) = self.inotify.as_ref().filter(|_| watched.len() < MAX_WATCHES) {
+        if let Some(inotify) =
+            self.inotify.as_ref().filter(|_| watched.len() < MAX_WATCHES && !file.is_anonymous())
+        {
             let watch = inotify.add_watch(file.path(), AddWatchFlags::IN_OPEN | AddWatchFlags::IN_ONESHOT);
             watched.extend(watch.map(|watch| (watch, Arc::clone(file))));
         }

@@ -26,7 +26,7 @@ use crate::{MIB, READER};
 const LARGE: u64 = 34 * MIB;
 const ENGINE: [&str; 3] = ["vllm", "serve", "/model"];
 
-fn with_library(machine: &Machine) -> AgentCommand {
+pub(super) fn with_library(machine: &Machine) -> AgentCommand {
     machine.run().arg("--ld-preload=on").arg("--no-warm").arg("--log-level=debug").env("OSSC_STATE_DIR", "")
 }
 
@@ -35,7 +35,7 @@ fn stall_middle(pattern: &str) -> Rule {
     Rule::new(Fault::Stall { after: Some(20 * MIB), time: None }).key(pattern).at(20 * MIB)
 }
 
-fn wait_for_readers(running: &Agent, count: usize) -> anyhow::Result<()> {
+pub(super) fn wait_for_readers(running: &Agent, count: usize) -> anyhow::Result<()> {
     eventually(|| {
         let (log, output) = (running.log().snapshot(), e2e::events::text(&running.output().snapshot()));
         let held = named(&log, READER_HELD).count();
@@ -108,9 +108,19 @@ fn an_engine_reads_headers_early_and_then_whole_files_or_errors_slow() -> anyhow
     let machine = Machine::new(Config::default(), files.into())?;
     let interpreter = python::interpreter()?;
     machine.install("vllm", &format!("#!{}\n{}", interpreter.display(), include_str!("preload.py")))?;
-    for result in ["error", "whole"] {
+    for (result, medium) in
+        [("error", "--in-memory"), ("whole", "--in-memory"), ("error", "--on-disk"), ("whole", "--on-disk")]
+    {
         let stall = machine.site.origin().server().faults().add(stall_middle("*"));
-        let running = machine.run().arg("--log-level=debug").command(ENGINE).spawn()?;
+        let folder =
+            if medium == "--in-memory" { machine.home().join("m") } else { machine.site.model_dir() };
+        let running = machine
+            .run()
+            .arg("--log-level=debug")
+            .arg(medium)
+            .env("MODEL_DIR", folder)
+            .command(ENGINE)
+            .spawn()?;
         expect_way(&running, "preload")?;
         // The reader of the stream waits for the withheld byte, and the others for whole files.
         wait_for_readers(&running, 9)?;
@@ -399,6 +409,7 @@ fn seeded_kills_of_any_process_give_no_wrong_byte_slow() -> anyhow::Result<()> {
         );
         let mut running = start
             .clone()
+            .arg(if random.bool() { "--in-memory" } else { "--on-disk" })
             .command([&[READER.into(), kind, format!("--seed={case}")], &targets[..]].concat())
             .spawn()?;
         if case == cases {
@@ -439,7 +450,7 @@ fn a_full_disk_is_reported_once_and_no_download_is_announced() -> anyhow::Result
         .server()
         .put(&format!("{PREFIX}huge.bin"), Object::synthetic(1, 1 << 30).without_crc64());
     for start in [machine.run(), machine.run_as_root()] {
-        let ended = start.arg("--ld-preload=on").command(["true"]).run()?;
+        let ended = start.arg("--ld-preload=on").arg("--on-disk").command(["true"]).run()?;
         let log = ended.log_text();
         ended.expect_status(exit::LOCAL)?;
         ensure!(log.matches("not enough space").count() == 1 && !log.contains("downloading"), "{log}");

@@ -23,7 +23,7 @@ use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
 /// Bytes that are written to the disk at once before a sync: some hundred milliseconds for a slow disk.
-const WRITEBACK_STEP: usize = 32 << 20;
+pub(super) const WRITEBACK_STEP: usize = 32 << 20;
 
 /// How the ready file and the temporary files differ from the state in memory.
 #[derive(Debug)]
@@ -110,7 +110,8 @@ impl File {
     /// had the name before.
     pub(crate) fn publish(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
-        if self.visible.load(Ordering::Acquire) {
+        if self.is_visible() || self.is_anonymous() {
+            self.visible.store(true, Ordering::Release);
             return Ok(());
         }
         // Its hidden name would be that of the other process's file, which may have holes.
@@ -162,7 +163,7 @@ impl File {
     /// Whether the file is complete, but not synced to its disk yet.
     pub(crate) fn is_unsynced(&self) -> bool {
         let completion = self.lock().completion;
-        self.directories.model.is_on_disk() && completion.is_some_and(|completion| !completion.durable)
+        self.is_on_disk() && completion.is_some_and(|completion| !completion.durable)
     }
 
     /// Writes the ready file if it is out of date. If the disk has lost bytes, no block is ready any more, and the
@@ -278,7 +279,7 @@ impl File {
     /// Fails if the disk has lost bytes of this file and the kernel has not reported that loss yet.
     fn check_writeback(&self) -> io::Result<()> {
         // A file that cannot be opened has lost no bytes by that.
-        let opened = self.open().ok().filter(|_| self.directories.model.is_on_disk());
+        let opened = self.open().ok().filter(|_| self.is_on_disk());
         opened.map_or(Ok(()), |opened| file::check_writeback(&opened))
     }
 
@@ -319,6 +320,9 @@ impl File {
     }
 
     fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
+        if self.is_anonymous() {
+            return Ok(());
+        }
         self.directories.state.write_record(record, sync).inspect_err(|_| _ = self.record.set_dirty(true))
     }
 
@@ -348,7 +352,7 @@ impl File {
     /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
     /// for a virus scanner, which may be waiting for this very block.
     pub(crate) fn open_journal(&self) -> Result<()> {
-        if self.layout.block_count() > 1 && self.keeps_descriptor() {
+        if self.layout.block_count() > 1 && self.keeps_descriptor() && !self.is_anonymous() {
             let journal = self.directories.state.open_journal(&self.name.hash())?;
             *ignore_poison(self.journal.file.write()) = Some(journal);
         }
@@ -394,7 +398,11 @@ impl File {
     /// Removes the journal and the temporary files, which a complete file does not need.
     pub(super) fn remove_temporaries(&self) -> Result<()> {
         drop(ignore_poison(self.journal.file.write()).take());
-        self.directories.state.remove_temporaries(&self.name.hash())
+        if self.is_anonymous() {
+            Ok(())
+        } else {
+            self.directories.state.remove_temporaries(&self.name.hash())
+        }
     }
 
     /// Whether another process has the file open or mapped. This process must not die of SIGIO, which it gets if the
@@ -419,7 +427,7 @@ impl File {
     /// Whether the file is on a disk, not only in memory.
     #[must_use]
     pub fn is_on_disk(&self) -> bool {
-        self.directories.model.is_on_disk()
+        self.directories.model.is_on_disk() && !self.is_anonymous()
     }
 
     /// Drops the file from the page cache, if it is complete, synced, and not open elsewhere.

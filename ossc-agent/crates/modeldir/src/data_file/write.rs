@@ -132,6 +132,7 @@ impl File {
         let outcome = if end.is_none_or(|end| end > size) {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "the write ends after the end of the object"))
         } else if self.has_parallel_writes() {
+            self.collapse_at(offset);
             self.parallel_writer.write_at(self.kept(), size, bytes, offset)
         } else {
             self.open().and_then(|file| file.write_all_at(bytes, offset))
@@ -227,7 +228,8 @@ impl File {
     /// pages, page faults cost more time than a copy.
     #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
-        self.has_parallel_writes() && self.stat.write_size.min(self.size()) >= PIECE_SIZE
+        let has_huge_pages = self.stat.write_size >= PIECE_SIZE || self.collapses();
+        self.has_parallel_writes() && has_huge_pages && self.size() >= PIECE_SIZE
     }
 
     /// Receives at most `max` bytes of one block at this offset, without waiting. As with [`Self::write_at`], only
@@ -239,6 +241,7 @@ impl File {
             && !self.blocks.ready.is_ready(block)
             && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size())
         {
+            self.collapse_at(offset);
             match mapping.receive_at(socket, offset, max) {
                 Err(error) if error.raw_os_error() == Some(Errno::EFAULT as i32) => {}
                 outcome => {

@@ -58,7 +58,8 @@ impl Start {
         };
         report.unlisted.sort();
         let mut unused = reclaim::find_unused(&directories, &plan)?;
-        reclaim::free_space(&directories, &mut plan, folders.len(), &mut unused, &self.inherited)?;
+        let needed = reclaim::space_needed(&plan, folders.len(), self.options.in_memory);
+        reclaim::free_space(&directories, &mut plan, needed, &mut unused, &self.inherited)?;
         plan.files.iter().for_each(|file| report.count(file));
         let mut aside = Vec::new();
         if self.options.role == DirectoryRole::Model {
@@ -266,7 +267,7 @@ impl Start {
         let path = model.path_of(name);
         self.mark(&handle, name)?;
         handle.set_len(size).context("set the size of", &path)?;
-        if size > 0 && !self.options.is_sparse && model.is_on_disk() {
+        if size > 0 && !self.options.is_sparse && !self.options.in_memory && model.is_on_disk() {
             file::preallocate(&handle, size).context("reserve space for", &path)?;
         }
         Ok(handle)

@@ -16,12 +16,15 @@ use core::ffi::CStr;
 use core::mem::{ManuallyDrop, transmute};
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use crate::connector;
 use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
-use crate::placeholder::{WHOLE, hidden_file, is_loading, wait};
+use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
+use crate::protocol::NO_BYTES;
 use crate::sys::{self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, dlsym, errno, syscall};
 
 const EBADF: i32 = 9;
 const ENOTDIR: i32 = 20;
+const EXDEV: i32 = 18;
 const EINVAL: i32 = 22;
 const ENOSYS: i32 = 38;
 const ELOOP: i32 = 40;
@@ -29,6 +32,10 @@ const ELOOP: i32 = 40;
 const MAX_LINKS: u32 = 40;
 /// Offset of the mode in `struct stat`.
 const MODE: isize = if IS_X86 { 24 } else { 16 };
+/// The same in `struct statx`.
+const STATX_MODE: isize = 28;
+/// The size of a huge page, where pages have 4 KiB.
+const HUGE_PAGE: isize = 2 << 20;
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
 
@@ -77,7 +84,8 @@ macro_rules! hooks {
                 if NEXT.load(Relaxed) == 0 && !matches!(stringify!($method), "map" | "read_link") {
                     resolve();
                 }
-                Call { next: NEXT.load(Relaxed), words: [a, b, c, d, e, f] }.$method $arguments
+                let call = Call { next: NEXT.load(Relaxed), words: [a, b, c, d, e, f] };
+                if connector::is_excluded() { call.run() } else { call.$method $arguments }
             }
         };
     )+)+};
@@ -87,16 +95,18 @@ macro_rules! hooks {
 hooks! {
     open open64 __open_2 __open64_2 => open(0, false);
     openat openat64 __openat_2 __openat64_2 => open(1, true);
-    fopen fopen64 => open_stream(true);
-    __realpath_chk canonicalize_file_name => open_stream(false);
-    realpath => real_path();
+    fopen fopen64 => open_stream();
+    realpath __realpath_chk => real_path(true);
+    canonicalize_file_name => real_path(false);
     stat stat64 lstat lstat64 => inspect(0, false, Some((1, MODE)));
     __xstat __xstat64 __lxstat __lxstat64 => inspect(1, false, Some((2, MODE)));
     fstatat fstatat64 => inspect(1, true, Some((2, MODE)));
     __fxstatat __fxstatat64 => inspect(2, true, Some((3, MODE)));
-    statx => inspect(1, true, Some((4, 28)));
+    statx => inspect(1, true, Some((4, STATX_MODE)));
     access eaccess euidaccess getxattr listxattr statfs statfs64 statvfs statvfs64 => inspect(0, false, None);
     faccessat => inspect(1, true, None);
+    opendir => enter(0);
+    chdir scandir scandir64 => enter(-1);
     link => link(0, false);
     linkat => link(1, true);
     readlink => read_link();
@@ -141,20 +151,42 @@ impl Call {
         if has_folder { self.words[path - 1] as i32 } else { AT_FDCWD }
     }
 
-    /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file.
+    /// Whether the call may go on. It starts the load of the Connector's variables, if it is the first one in that model directory.
+    unsafe fn may_access(self, path: usize, has_folder: bool) -> bool {
+        connector::provide(self.folder(path, has_folder), text(self.words[path]))
+    }
+
+    /// A call on a folder. `failure` is its result for an error.
+    unsafe fn enter(self, failure: isize) -> isize {
+        if self.may_access(0, false) { self.run() } else { fail(EIO, failure) }
+    }
+
+    /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file. For a file
+    /// in memory, `in_memory` gets the call with the path of a descriptor.
     #[inline(never)]
-    unsafe fn retry(self, at: i32, path: usize, instead: impl FnOnce(&CPath) -> Option<isize>) -> isize {
+    unsafe fn retry(
+        mut self,
+        at: i32,
+        path: usize,
+        instead: impl FnOnce(&CPath) -> Option<isize>,
+        in_memory: impl FnOnce(Self) -> isize,
+    ) -> isize {
         // The file may have got its name since the call.
         let Some(hidden) = hidden_file(at, text(self.words[path]), MAX_LINKS) else { return self.run() };
         instead(&hidden).unwrap_or_else(|| {
-            wait(at, &hidden, WHOLE);
+            if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
+                && let Some(link) = CPath::of_fd(file.0)
+            {
+                self.words[path] = link.bytes().as_ptr() as isize;
+                return in_memory(self);
+            }
             let result = self.run();
             if errno().get() == ELOOP { fail(EIO, result) } else { result }
         })
     }
 
     unsafe fn open(self, path: usize, has_folder: bool) -> isize {
-        if !lazy_file::may_open(text(self.words[path])) {
+        if !self.may_access(path, has_folder) || !lazy_file::may_open(text(self.words[path])) {
             return fail(EIO, -1);
         }
         let (result, at) = (self.run(), self.folder(path, has_folder));
@@ -164,32 +196,62 @@ impl Call {
         // Other flags tell of other ways to read, or of a descriptor for another program.
         let is_plain =
             self.words[path + 1] as i32 == O_CLOEXEC && text(self.words[path]).ends_with(b".safetensors");
-        self.retry(at, path, |hidden| {
+        let lazily = |hidden: &CPath| {
             Some(ManuallyDrop::new(is_plain.then(|| lazy_file::open(at, hidden))??).0 as isize)
+        };
+        self.retry(at, path, lazily, |mut call| {
+            // O_NOFOLLOW, and O_DIRECT, which files in memory take from Linux 6.6 on (asm/fcntl.h).
+            call.words[path + 1] &= !if IS_X86 { 0o440_000 } else { 0o300_000 };
+            call.run()
         })
     }
 
-    /// A call that takes a path, and returns a pointer.
-    unsafe fn open_stream(self, may_be_lazy: bool) -> isize {
-        if !lazy_file::may_open(text(self.words[0])) {
+    /// A call that takes a path, and returns a pointer. `retry` gets it if it has met a placeholder.
+    unsafe fn for_pointer(self, retry: impl FnOnce() -> isize) -> isize {
+        if !self.may_access(0, false) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, 0);
         }
-        let (result, [path, mode, ..]) = (self.run(), self.words);
-        if result != 0 || !has_met_placeholder() {
-            return result;
-        }
-        let is_plain = may_be_lazy && text(mode) == b"rb" && text(path).ends_with(b".gguf");
-        self.retry(AT_FDCWD, 0, |hidden| is_plain.then(|| lazy_stream(hidden, mode))?)
+        let result = self.run();
+        if result != 0 || !has_met_placeholder() { result } else { retry() }
     }
 
-    unsafe fn real_path(self) -> isize {
+    unsafe fn open_stream(self) -> isize {
+        let [path, mode, ..] = self.words;
+        self.for_pointer(|| {
+            let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
+            self.retry(AT_FDCWD, 0, |hidden| is_plain.then(|| lazy_stream(hidden, mode))?, |call| call.run())
+        })
+    }
+
+    /// `has_buffer`: the second argument is the buffer for the result, or null.
+    unsafe fn real_path(mut self, has_buffer: bool) -> isize {
+        let buffer = if has_buffer { self.words[1] } else { 0 };
         // Before glibc 2.36, dlsym(3) finds the oldest version, which allocates no result (its bug 14932).
-        let next = if self.words[1] == 0 { find("canonicalize_file_name\0") } else { 0 };
-        (if next == 0 { self } else { Self { next, ..self } }).open_stream(false)
+        if buffer == 0
+            && let next @ 1.. = find("canonicalize_file_name\0")
+        {
+            self.next = next;
+        }
+        // The descriptor of a file in memory has no path.
+        let of_placeholder = |_| {
+            let Some(path) = placeholder::real_path(text(self.words[0]), MAX_LINKS) else {
+                return self.run();
+            };
+            let (from, length) = (path.bytes().as_ptr(), path.bytes().len() + 1);
+            let to = if buffer == 0 { malloc(length).cast() } else { buffer as *mut u8 };
+            if !to.is_null() {
+                to.copy_from(from, length);
+            }
+            to as isize
+        };
+        self.for_pointer(|| self.retry(AT_FDCWD, 0, |_| None, of_placeholder))
     }
 
     /// Answers from the hidden file. `mode`: the argument and the offset at which the call tells of a link, which `cp -r` would copy.
     unsafe fn inspect(self, path: usize, has_folder: bool, mode: Option<(usize, isize)>) -> isize {
+        if !self.may_access(path, has_folder) {
+            return fail(EIO, -1);
+        }
         let result = self.run();
         // S_IFLNK (inode(7)).
         let is_link =
@@ -199,23 +261,33 @@ impl Call {
             -1 if has_met_placeholder() => MAX_LINKS,
             _ => return result,
         };
-        self.on_hidden_file(self.folder(path, has_folder), path, links).unwrap_or_else(|| self.run())
+        self.on_hidden_file(self.folder(path, has_folder), path, links, mode).unwrap_or_else(|| self.run())
     }
 
     #[inline(never)]
-    unsafe fn on_hidden_file(mut self, at: i32, path: usize, links: u32) -> Option<isize> {
+    unsafe fn on_hidden_file(
+        mut self,
+        at: i32,
+        path: usize,
+        links: u32,
+        mode: Option<(usize, isize)>,
+    ) -> Option<isize> {
         const ENOENT: i32 = 2;
         let hidden = hidden_file(at, text(self.words[path]), links)?;
         self.words[path] = hidden.bytes().as_ptr() as isize;
-        Some(self.run()).filter(|result| !has_failed(*result, ENOENT))
+        let result = Some(self.run()).filter(|result| !has_failed(*result, ENOENT))?;
+        if let Some((index, offset)) = mode.filter(|_| result as i32 == 0) {
+            describe_memory(at, &hidden, self.words[index], offset == STATX_MODE);
+        }
+        Some(result)
     }
 
     /// A hard link to a placeholder would never become the file.
     unsafe fn link(self, path: usize, has_folder: bool) -> isize {
         let at = self.folder(path, has_folder);
         let hidden = || hidden_file(at, text(self.words[path]), 0);
-        hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
-        if hidden().is_some() { fail(EIO, -1) } else { self.run() }
+        let bytes = hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
+        if hidden().is_none() { self.run() } else { fail(if bytes.is_some() { EXDEV } else { EIO }, -1) }
     }
 
     /// A placeholder is no link.
@@ -280,8 +352,33 @@ impl Call {
             // SYS_mmap.
             return syscall(if IS_X86 { 9 } else { 222 }, a, b, c, d, e, f);
         }
-        let result = self.run();
-        if has_failed(result, EACCES) { self.run_readable(4, -1) } else { result }
+        let result = self.aligned().run();
+        match has_failed(result, EACCES) {
+            true if lazy_file::complete(e as i32) => self.aligned().run(),
+            true => fail(EIO, -1),
+            false => result,
+        }
+    }
+
+    /// Suggests an address for a large mapping of a file in memory. The kernel maps its huge pages as a whole only at a multiple of
+    /// their size, which it does not choose with `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
+    unsafe fn aligned(mut self) -> Self {
+        const F_GET_SEALS: i32 = 1034;
+        const PRIVATE_ANONYMOUS: isize = 0x22;
+        let ([address, length, _, _, fd, offset], cause) = (self.words, errno().get());
+        if address == 0
+            && (8 * HUGE_PAGE..1 << 48).contains(&length)
+            && sys::fcntl(fd as i32, F_GET_SEALS) > 1
+        {
+            let room = length + HUGE_PAGE;
+            let free = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
+            // SYS_munmap.
+            if free != -1 && syscall(if IS_X86 { 11 } else { 215 }, free, room) == 0 {
+                self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
+            }
+        }
+        errno().set(cause);
+        self
     }
 
     /// SEEK_DATA and SEEK_HOLE would show the holes.
@@ -292,6 +389,30 @@ impl Call {
     /// Makes the call when the file of a lazy descriptor is whole. `failure` is its result for an error.
     unsafe fn run_readable(self, fd: usize, failure: isize) -> isize {
         if lazy_file::complete(self.words[fd] as i32) { self.run() } else { fail(EIO, failure) }
+    }
+}
+
+/// Replaces the metadata of a hidden file with holes by that of its file in memory, which open(2) would return. cp(1) compares the two.
+unsafe fn describe_memory(at: i32, hidden: &CPath, metadata: isize, is_statx: bool) {
+    const AT_EMPTY_PATH: isize = 0x1000;
+    const STATX_ALL: isize = 0xfff;
+    let [size, blocks] =
+        if is_statx { [40, 48] } else { [48, 64] }.map(|at| *((metadata + at) as *const u64));
+    if blocks < size / 512
+        && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES)
+    {
+        // SYS_statx and SYS_fstat.
+        match is_statx {
+            true => syscall(
+                if IS_X86 { 332 } else { 291 },
+                file.0,
+                c"".as_ptr(),
+                AT_EMPTY_PATH,
+                STATX_ALL,
+                metadata,
+            ),
+            false => syscall(if IS_X86 { 5 } else { 80 }, file.0, metadata),
+        };
     }
 }
 

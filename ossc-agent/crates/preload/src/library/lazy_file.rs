@@ -3,11 +3,12 @@
 //! The descriptor has the access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses each read and mapping.
 //! When the file is whole, a readable descriptor takes its number.
 
-use crate::placeholder::{WHOLE, wait};
+use crate::connector;
+use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
 use crate::sys::{
-    AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, dup3, fchmod, fcntl, flock, getenv, is_own_function,
-    lseek,
+    AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, dup3, fchmod, fcntl, flock, is_own_function, lseek,
+    variable,
 };
 
 /// The access mode, and O_DSYNC as a mark that sets these descriptors apart from those of devices.
@@ -20,7 +21,7 @@ pub(crate) const SEEK_CUR: i32 = 1;
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
     // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would get an error.
     let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
-    if getenv(&CPath::join(&[LAZY_OPEN_VARIABLE.as_bytes()])?) == 0 || !are_calls_hooked {
+    if variable(LAZY_OPEN_VARIABLE).is_none() && !connector::allows_lazy_open() || !are_calls_hooked {
         return None;
     }
     let file = Fd::open(at, hidden, 0)?;
@@ -54,12 +55,16 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let link = CPath::of_fd(fd)?;
     let is_hidden = |path: &CPath| path.split().0.ends_with(b"/.ossc/incoming/");
     let before = link.read_link(AT_FDCWD)?;
-    let has_range = is_hidden(&before) && wait(AT_FDCWD, &before, range).is_some();
-    let (after, file) = (link.read_link(AT_FDCWD)?, Fd::open(AT_FDCWD, &link, 0)?);
-    if is_hidden(&after) {
+    let bytes = is_hidden(&before).then(|| wait(AT_FDCWD, &before, range)).flatten();
+    let after = link.read_link(AT_FDCWD)?;
+    let file = match bytes {
+        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, 0)?,
         // If a later load has replaced the file, its path ends with " (deleted)", and the answer is about the new one.
-        return (has_range && after.bytes() == before.bytes()).then_some(file);
-    }
+        _ if after.bytes() != before.bytes() => return None,
+        Some(Bytes::InMemory { file, is_whole: true }) => file,
+        Some(Bytes::InMemory { file, is_whole: false }) => return Some(file),
+        bytes => return bytes.and_then(|_| Fd::open(AT_FDCWD, &link, 0)),
+    };
     lseek(file.0, lseek(fd, 0, SEEK_CUR), 0);
     dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
     Some(file)

@@ -1,11 +1,13 @@
 //! The preloaded library: repeats a failed call when its file has arrived.
 //!
 //! `hooks` has the functions that programs call, `placeholder` serves those with a path, and `lazy_file` those with a descriptor.
-//! The library keeps no state about files and takes no lock in memory, so it works after fork(2) and in signal handlers.
+//! `connector` starts the load if no `run` has done so.
+//! Otherwise the library keeps no state and takes no lock in memory, so it works after fork(2) and in signal handlers.
 
 #![no_std]
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 
+mod connector;
 mod hooks;
 mod lazy_file;
 mod placeholder;

@@ -1,6 +1,8 @@
 //! Finds the hidden file behind a placeholder, and waits for it.
 
-use crate::protocol::{PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET};
+use crate::protocol::{
+    NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET, WHOLE_IN_MEMORY,
+};
 use crate::python;
 use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, SignalSet, Timespec, errno, flock};
 
@@ -8,19 +10,39 @@ use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, SignalSet, Timespec, errno, 
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
 /// All signals but those with which a user ends or stops a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
-const AF_UNIX: u16 = 1;
+pub(crate) const AF_UNIX: u16 = 1;
+pub(crate) const SOCK_SEQPACKET: i32 = 5;
 const O_PATH: i32 = 0o10_000_000;
 /// The time between two requests while a downloader takes over.
 const RETRY_PAUSE: Timespec = [0, 50_000_000];
 
 /// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
 pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
+    follow(at, path, links, |folder, name, target| CPath::join(&[folder, b".", target.strip_prefix(name)?]))
+}
+
+/// What realpath(3) would return if the placeholder were a file.
+pub(crate) fn real_path(path: &[u8], links: u32) -> Option<CPath> {
+    follow(sys::AT_FDCWD, path, links, |folder, name, _| {
+        let folder = Fd::open(sys::AT_FDCWD, &CPath::join(&[folder, b"."])?, O_PATH)?;
+        let folder = CPath::of_fd(folder.0)?.read_link(sys::AT_FDCWD)?;
+        CPath::join(&[folder.bytes().strip_suffix(b"/").unwrap_or(folder.bytes()), b"/", name])
+    })
+}
+
+/// Follows links up to a placeholder, and passes its folder, its name and its target without the suffix to `found`.
+fn follow(
+    at: i32,
+    path: &[u8],
+    links: u32,
+    found: impl FnOnce(&[u8], &[u8], &[u8]) -> Option<CPath>,
+) -> Option<CPath> {
     let mut path = CPath::join(&[path])?;
     for _ in 0..=links {
         let (link, (folder, name)) = (path.read_link(at)?, path.split());
         let target = link.bytes();
-        if let Some(hidden) = target.strip_suffix(PLACEHOLDER_SUFFIX.as_bytes()) {
-            return CPath::join(&[folder, b".", hidden.strip_prefix(name)?]);
+        if let Some(target) = target.strip_suffix(PLACEHOLDER_SUFFIX.as_bytes()) {
+            return found(folder, name, target);
         }
         path = CPath::join(&[if target.starts_with(b"/") { b"" } else { folder }, target])?;
     }
@@ -33,8 +55,14 @@ pub(crate) fn is_loading(folder: i32) -> bool {
         .is_some_and(|socket| Fd::open(folder, &socket, O_PATH).is_some())
 }
 
-/// Waits until the hidden file has these bytes. `None`: it has got its name meanwhile, the load has failed, or a signal has arrived.
-pub(crate) fn wait(at: i32, hidden: &CPath, [offset, length]: [isize; 2]) -> Option<()> {
+/// Where the bytes of a request are.
+pub(crate) enum Bytes {
+    InHiddenFile,
+    InMemory { file: Fd, is_whole: bool },
+}
+
+/// Waits until the file has these bytes. `None`: it has got its name meanwhile, the load has failed, or a signal has arrived.
+pub(crate) fn wait(at: i32, hidden: &CPath, range @ [offset, length]: [isize; 2]) -> Option<Bytes> {
     let (folder, name) = hidden.split();
     // By a descriptor, because an address has only 108 bytes (unix(7)).
     let folder = Fd::open(at, &CPath::join(&[folder])?, 0)?;
@@ -48,7 +76,9 @@ pub(crate) fn wait(at: i32, hidden: &CPath, [offset, length]: [isize; 2]) -> Opt
     let blocked = signals.map(|word| word | DEFERRED_SIGNALS);
     let answer = loop {
         match ask(&address, &request, &blocked) {
-            Answer::None if Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder) => {
+            Answer::None
+                if range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder) =>
+            {
                 if !poll(-1, Some(&RETRY_PAUSE), &blocked) {
                     break Answer::Interrupted;
                 }
@@ -58,16 +88,17 @@ pub(crate) fn wait(at: i32, hidden: &CPath, [offset, length]: [isize; 2]) -> Opt
     };
     // SIG_SETMASK.
     sys::sigprocmask(2, &signals, None);
-    if answer == Answer::Interrupted {
-        python::run_signal_handlers();
+    match answer {
+        Answer::Ready(bytes) => return Some(bytes),
+        Answer::Interrupted => python::run_signal_handlers(),
+        Answer::Failed | Answer::None => {}
     }
-    (answer == Answer::Ready).then_some(())
+    None
 }
 
 /// The end of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    Ready,
+    Ready(Bytes),
     Failed,
     /// The file has its name, or no downloader listens.
     None,
@@ -76,9 +107,8 @@ enum Answer {
 }
 
 fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
-    const SOCK_SEQPACKET: i32 = 5;
     const MSG_NOSIGNAL: i32 = 0x4000;
-    let (socket, mut answer) = (Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | sys::O_CLOEXEC, 0)), 0);
+    let socket = Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | sys::O_CLOEXEC, 0));
     if socket.0 < 0 {
         return Answer::Failed;
     }
@@ -92,11 +122,14 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
     } else if !poll(socket.0, None, blocked) {
         return Answer::Interrupted;
     }
-    // SAFETY: the buffer has one byte.
-    match unsafe { sys::recv(socket.0, &mut answer, 1, 0) } {
-        1 if answer == READY => Answer::Ready,
-        1 => Answer::Failed,
-        _ => Answer::None,
+    match sys::receive(&socket) {
+        Some((READY, _)) => Answer::Ready(Bytes::InHiddenFile),
+        Some((answer @ (PART_IN_MEMORY | WHOLE_IN_MEMORY), Some(file))) => {
+            Answer::Ready(Bytes::InMemory { file, is_whole: answer == WHOLE_IN_MEMORY })
+        }
+        // Also if the program has no free descriptor.
+        Some(_) => Answer::Failed,
+        None => Answer::None,
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) type Timespec = [i64; 2];
 unsafe extern "C" {
     #[link_name = "__errno_location"]
     pub(crate) safe fn errno() -> &'static Cell<i32>;
-    pub(crate) safe fn getenv(name: &CPath) -> usize;
+    safe fn getenv(name: &CPath) -> *const core::ffi::c_char;
     pub(crate) safe fn fcntl(fd: i32, command: i32, ...) -> i32;
     pub(crate) safe fn fchmod(fd: i32, mode: u32) -> i32;
     pub(crate) safe fn flock(fd: i32, operation: i32) -> i32;
@@ -41,7 +41,8 @@ unsafe extern "C" {
         timeout: Option<&Timespec>,
         blocked: &SignalSet,
     ) -> i32;
-    pub(crate) fn recv(fd: i32, to: *mut u8, length: usize, flags: i32) -> isize;
+    /// The words are a `struct msghdr`.
+    fn recvmsg(fd: i32, message: &mut [usize; 7], flags: i32) -> isize;
     /// For the calls whose functions are hooks. Their numbers are in the kernel's syscall_64.tbl and asm-generic/unistd.h.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
@@ -53,6 +54,32 @@ unsafe extern "C" {
 pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
     // SAFETY: lseek(2) takes only numbers.
     unsafe { syscall(if IS_X86 { 8 } else { 62 }, fd, offset, whence) }
+}
+
+/// The value of an environment variable. It lasts until the program changes that variable.
+pub(crate) fn variable<'a>(name: &str) -> Option<&'a [u8]> {
+    let value = getenv(&CPath::join(&[name.as_bytes()])?);
+    // SAFETY: a value ends with a zero.
+    (!value.is_null()).then(|| unsafe { CStr::from_ptr(value) }.to_bytes())
+}
+
+/// Receives one byte, and the descriptor that comes with it (unix(7), cmsg(3)). `None` at the end of the connection.
+pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
+    const MSG_CMSG_CLOEXEC: i32 = 0x4000_0000;
+    const EINTR: i32 = 4;
+    // The control message has its length in two words, its level, its type, and the descriptor.
+    let (mut byte, mut control) = (0, [0, 0, 0, 0, -1, 0]);
+    let vector = [&raw mut byte as usize, 1];
+    let mut message =
+        [0, 0, vector.as_ptr() as usize, 1, &raw mut control as usize, size_of_val(&control), 0];
+    loop {
+        // SAFETY: the message has the addresses and lengths of these buffers.
+        match unsafe { recvmsg(socket.0, &mut message, MSG_CMSG_CLOEXEC) } {
+            1 => return Some((byte, (control[4] >= 0).then(|| Fd(control[4])))),
+            -1 if errno().get() == EINTR => {}
+            _ => return None,
+        }
+    }
 }
 
 /// Whether the calls of this function by the program lead to this library first.
@@ -95,10 +122,22 @@ impl CPath {
         parts.iter().try_for_each(|part| path.push(part)).map(|()| path)
     }
 
+    pub(crate) fn format(text: fmt::Arguments<'_>) -> Option<Self> {
+        let mut path = Self::join(&[])?;
+        fmt::write(&mut path, text).ok().map(|()| path)
+    }
+
     /// The link of a descriptor.
     pub(crate) fn of_fd(fd: i32) -> Option<Self> {
-        let mut path = Self::join(&[])?;
-        fmt::write(&mut path, format_args!("/proc/self/fd/{fd}")).ok().map(|()| path)
+        Self::format(format_args!("/proc/self/fd/{fd}"))
+    }
+
+    /// The first bytes of a file.
+    pub(crate) fn read(path: &[u8]) -> Option<Self> {
+        let (file, mut bytes) = (Fd::open(AT_FDCWD, &Self::join(&[path])?, 0)?, [0; PATH_MAX]);
+        // SAFETY: the buffer of this read(2) is longer than the limit.
+        let length = unsafe { syscall(if IS_X86 { 0 } else { 63 }, file.0, &mut bytes, PATH_MAX - 1) };
+        Some(Self(bytes, length.try_into().ok()?))
     }
 
     fn push(&mut self, part: &[u8]) -> Option<()> {

@@ -1,0 +1,152 @@
+//! Decides whether a model goes to the disk or into memory.
+//!
+//! [`Facts::choose`] is the rule, and is pure. It holds for a program that starts during the load and that the preloaded library serves.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use crate::error::{Error, Result};
+use ossc_base::Object;
+use ossc_modeldir::{INCOMING_DIR, STATE_DIR};
+use ossc_spec::LoadSpec;
+use ossc_sys::file::FreeSpace;
+use ossc_sys::memory;
+
+/// More than a layout needs besides the bytes of its files: a fixed part, and a share of these bytes.
+const RESERVE_BYTES: u64 = 4 << 20;
+const RESERVE_DIVISOR: u64 = 256;
+/// One part in so many of the free memory is left to the load and its program, also with `--in-memory`.
+const MEMORY_RESERVE_DIVISOR: u64 = 20;
+
+/// The free space with which a load of these bytes is certain to fit.
+#[must_use]
+pub fn with_reserve(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / RESERVE_DIVISOR + RESERVE_BYTES)
+}
+
+/// Where the missing files go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Medium {
+    /// Into the model directory.
+    Disk {
+        /// `--in-memory` would help, but may leave too little memory to the program.
+        suggests_memory: bool,
+    },
+    /// Into anonymous files.
+    Memory {
+        /// The model directory gets a copy afterwards.
+        has_room: bool,
+    },
+}
+
+/// All that the choice depends on. Sizes are in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Facts {
+    missing: u64,
+    in_memory: bool,
+    on_disk: bool,
+    /// Of the model directory, with the space of its incomplete files.
+    free_space: u64,
+    /// `None` for a directory on a tmpfs.
+    dirty_limit: Option<u64>,
+    /// Of the machine, or of the cgroup.
+    free_memory: u64,
+}
+
+impl Facts {
+    /// For a load of these objects into the model directory of `spec`.
+    #[must_use]
+    pub fn of_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
+        let objects: Vec<_> = objects.iter().filter(|object| !object.is_unpacked()).cloned().collect();
+        let missing =
+            crate::listing::missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
+        Self::of(spec, ossc_base::total_size(&missing))
+    }
+
+    /// For a load that lacks files of so many bytes.
+    #[must_use]
+    pub fn of(spec: &LoadSpec, missing: u64) -> Self {
+        let model_dir = &spec.files.model_dir;
+        let space = model_dir
+            .ancestors()
+            .chain([Path::new(".")])
+            .find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
+        let hidden =
+            fs::read_dir(model_dir.join(STATE_DIR).join(INCOMING_DIR)).into_iter().flatten().flatten();
+        let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
+        Self {
+            missing,
+            in_memory: spec.in_memory,
+            on_disk: spec.on_disk,
+            free_space: space
+                .and_then(|space| space.bytes)
+                .map_or(u64::MAX, |free| free.saturating_add(hidden)),
+            dirty_limit: (!space.is_some_and(|space| space.is_memory))
+                .then(|| memory::dirty_limit().unwrap_or(u64::MAX)),
+            free_memory: memory::free_memory().map_or(0, |free| free.reclaimable),
+        }
+    }
+
+    /// The rule.
+    ///
+    /// # Errors
+    /// If the settings ask for memory, and the model does not fit there.
+    pub fn choose(self) -> Result<Medium> {
+        let Self { missing, free_memory, .. } = self;
+        let has_room = missing == 0 || with_reserve(missing) <= self.free_space;
+        let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
+        let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit);
+        if self.in_memory && missing > usable {
+            Err(Error::NotEnoughMemory { need: missing, have: usable })
+        } else if self.on_disk || !is_wanted {
+            Ok(Medium::Disk { suggests_memory: false })
+        } else if self.in_memory || missing <= free_memory / 2 {
+            // The other half is for an engine that copies its weights.
+            Ok(Medium::Memory { has_room })
+        } else {
+            Ok(Medium::Disk { suggests_memory: missing <= usable })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_takes_a_model_that_the_disk_would_delay_or_refuse() {
+        const GIB: u64 = 1 << 30;
+        let [disk, suggested] = [false, true].map(|suggests_memory| Some(Medium::Disk { suggests_memory }));
+        let [memory_only, with_copy] = [false, true].map(|has_room| Some(Medium::Memory { has_room }));
+        // The model, the option, the free space and the dirty limit. The free memory is 100.
+        for (missing, option, space, dirty_limit, expected) in [
+            (20, "", 500, Some(20), disk),
+            (21, "", 500, Some(20), with_copy),
+            (50, "", 500, Some(20), with_copy),
+            (51, "", 500, Some(20), suggested),
+            (96, "", 500, Some(20), disk),
+            (10, "", 10, Some(20), memory_only),
+            (51, "", 10, Some(20), suggested),
+            (0, "", 0, Some(20), disk),
+            (30, "disk", 10, Some(20), disk),
+            (1, "memory", 500, Some(20), with_copy),
+            (95, "memory", 10, Some(20), memory_only),
+            (96, "memory", 500, Some(20), None),
+            (30, "", 50, None, disk),
+            (30, "memory", 50, None, disk),
+            (30, "", 1, None, memory_only),
+            (96, "memory", 500, None, None),
+        ] {
+            let facts = Facts {
+                missing: missing * GIB,
+                in_memory: option == "memory",
+                on_disk: option == "disk",
+                free_space: space * GIB,
+                dirty_limit: dirty_limit.map(|limit| limit * GIB),
+                free_memory: 100 * GIB,
+            };
+            assert_eq!(facts.choose().ok(), expected, "{missing} {option} {space} {dirty_limit:?}");
+        }
+    }
+}

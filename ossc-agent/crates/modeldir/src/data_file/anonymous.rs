@@ -1,0 +1,156 @@
+//! A file in anonymous memory that stands in for a hidden file.
+//!
+//! It is fetched and verified like any other, but has no name, ready file or journal. The hidden file stays empty until
+//! [`File::write_behind`] fills it. The preloaded library gives programs the descriptors of [`File::open_for_program`].
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use nix::errno::Errno;
+use nix::sys::stat::fchmod;
+
+use super::on_disk::WRITEBACK_STEP;
+use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts};
+use crate::error::{Context, Error, Result};
+use crate::state_dir::DATA_MODE;
+use ossc_base::{ByteRange, lock};
+use ossc_sys::file::{self, AlignedBuffer, FileStat};
+use ossc_sys::pages::PIECE_SIZE;
+use ossc_sys::{anonymous_file, procfs};
+
+/// What only an anonymous file has.
+#[derive(Debug, Default)]
+pub(super) struct Anonymous {
+    /// Whether the file gets its huge pages on request.
+    collapses: AtomicBool,
+    /// The generations and offsets for which that was requested.
+    collapsed: Mutex<HashSet<(u32, u64)>>,
+    was_opened: AtomicBool,
+    /// The descriptor leads to the published file.
+    is_stored: AtomicBool,
+}
+
+impl File {
+    /// A new anonymous file for the same object.
+    pub(crate) fn stand_in(&self) -> Result<Self> {
+        let create = || -> io::Result<_> {
+            let handle = anonymous_file::create(self.size())?;
+            fchmod(&handle, DATA_MODE)?;
+            handle.set_modified(self.object.modified)?;
+            Ok((FileStat::of(&handle)?, handle))
+        };
+        let (stat, handle) = create().context("create a file in memory for", &self.path)?;
+        let collapses = AtomicBool::new(stat.write_size < PIECE_SIZE && anonymous_file::can_collapse());
+        let mut file = Self::new(Parts {
+            id: self.id,
+            object: self.object.clone(),
+            loaded_from: self.loaded_from.clone(),
+            name: self.name.clone(),
+            layout: self.layout,
+            descriptor: Descriptor::Kept(Arc::new(handle)),
+            is_unchangeable: false,
+            stat,
+            visible: false,
+            former: None,
+            directories: Arc::clone(&self.directories),
+            cache_epoch: Arc::clone(&self.cache_epoch),
+        });
+        file.anonymous = Some(Anonymous { collapses, ..Anonymous::default() });
+        file.copy_digests(self);
+        Ok(file)
+    }
+
+    /// Whether the file stands in for a hidden one.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.anonymous.is_some()
+    }
+
+    /// Whether the file is anonymous, and has not been written behind.
+    #[must_use]
+    pub fn is_only_in_memory(&self) -> bool {
+        self.anonymous.as_ref().is_some_and(|it| !it.is_stored.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn collapses(&self) -> bool {
+        self.anonymous.as_ref().is_some_and(|it| it.collapses.load(Ordering::Relaxed))
+    }
+
+    /// Requests huge pages for the block of a write. Each request interrupts all processors, so it covers a whole block.
+    pub(super) fn collapse_at(&self, offset: u64) {
+        let Some(anonymous) = self.anonymous.as_ref().filter(|_| self.collapses()) else { return };
+        let length = self.layout.block_size().bytes().max(PIECE_SIZE);
+        let range = ByteRange::at(offset - offset % length, length).clip(self.size());
+        let is_first = lock(&anonymous.collapsed).insert((self.generation(), range.start()));
+        if is_first
+            && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size())
+            && mapping.collapse(range).is_err_and(|error| error.raw_os_error() != Some(Errno::EAGAIN as i32))
+        {
+            anonymous.collapses.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// A new read-only description. It prevents an eviction, so the caller checks afterwards that its bytes are ready.
+    pub fn open_for_program(&self) -> io::Result<fs::File> {
+        self.anonymous.iter().for_each(|it| it.was_opened.store(true, Ordering::Relaxed));
+        fs::File::open(procfs::fd_path(self.kept()))
+    }
+
+    /// Whether a program has had this anonymous file since the last call.
+    #[must_use]
+    pub fn take_use(&self) -> bool {
+        let was_opened =
+            self.anonymous.as_ref().is_some_and(|it| it.was_opened.swap(false, Ordering::Relaxed));
+        was_opened || self.is_in_use().unwrap_or(true)
+    }
+
+    /// Copies this complete file into the `hidden` one, and publishes that. The memory is free when no program has this file any more.
+    /// After an error, the hidden file takes no space.
+    pub(crate) fn write_behind(&self, hidden: &Self, is_cancelled: &AtomicBool) -> Result<()> {
+        if let Err(error) = self.copy_to(hidden, is_cancelled) {
+            hidden.invalidate();
+            file::punch_hole(hidden.kept(), hidden.size()).ok();
+            return Err(error);
+        }
+        if hidden.is_complete() {
+            let mut rollback = crate::rollback::Rollback::default();
+            hidden.publish(&mut rollback)?;
+            rollback.disarm();
+            self.anonymous.iter().for_each(|it| it.is_stored.store(true, Ordering::Relaxed));
+            anonymous_file::replace(self.kept(), hidden.kept()).context("free the memory of", &self.path)?;
+        }
+        Ok(())
+    }
+
+    fn copy_to(&self, hidden: &Self, is_cancelled: &AtomicBool) -> Result<()> {
+        let differs = |block: &_| hidden.block_crc64(*block) != self.block_crc64(*block);
+        let missing: Vec<_> = self.layout.blocks().filter(differs).collect();
+        hidden.invalidate_blocks(&missing);
+        let (mut buffer, mut stored) = (AlignedBuffer::default(), 0);
+        for block in missing {
+            if is_cancelled.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            hidden.copy_block(self.kept(), block, self.block_crc64(block), &mut buffer).map_err(|error| {
+                match error {
+                    CopyError::Write(error) => error,
+                    error => Error::io("copy", &self.path)(io::Error::other(error)),
+                }
+            })?;
+            // Dirty pages would take memory, and would slow down the writes of other programs.
+            let end = self.layout.range_of(block).end();
+            if end - stored >= WRITEBACK_STEP as u64 || end == self.size() {
+                file::write_back(hidden.kept(), ByteRange::new(stored, end)).context("write", &self.path)?;
+                stored = end;
+            }
+        }
+        hidden.copy_digests(self);
+        match hidden.finalize()? {
+            FinalizeOutcome::Verified | FinalizeOutcome::Unverified => hidden.flush_record(),
+            _ => Err(Error::io("copy", &self.path)(io::Error::other("the copy has another checksum"))),
+        }
+    }
+}

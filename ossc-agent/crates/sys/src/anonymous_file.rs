@@ -1,0 +1,44 @@
+//! Files in memory that have no name and need no mount (memfd_create(2)).
+//!
+//! The kernel charges the cgroup that fills such a file, and frees it with its last descriptor or mapping.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::LazyLock;
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, SealFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+
+use super::mapped_file::MappedFile;
+use super::pages::PIECE_SIZE;
+use super::procfs::fd_path;
+use ossc_base::ByteRange;
+
+/// Creates a file of this fixed size, which takes memory as it is written.
+pub fn create(size: u64) -> io::Result<File> {
+    let created =
+        File::from(memfd_create(c"ossc-model", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
+    created.set_len(size)?;
+    fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
+    // The kernel does not count the first description as a writer, and would refuse its lease.
+    File::options().read(true).write(true).open(fd_path(&created))
+}
+
+/// Whether [`MappedFile::collapse`] works for these files.
+#[must_use]
+pub fn can_collapse() -> bool {
+    static ANSWER: LazyLock<bool> = LazyLock::new(|| {
+        let mapped = create(PIECE_SIZE).and_then(|file| MappedFile::new(&file, PIECE_SIZE));
+        mapped.is_ok_and(|mapped| mapped.collapse(ByteRange::new(0, PIECE_SIZE)).is_ok())
+    });
+    *ANSWER
+}
+
+/// Closes `file`, and lets its descriptor lead to `other` in the same step (dup3(2)).
+pub fn replace(file: &File, other: &File) -> io::Result<()> {
+    // SAFETY: both descriptors are open before and after the call, and each keeps its owner.
+    Ok(Errno::result(unsafe { libc::dup3(other.as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) })
+        .map(drop)?)
+}

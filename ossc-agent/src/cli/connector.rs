@@ -1,0 +1,62 @@
+//! `ossc-agent connector`: provides the library that the OSS Connector's command line preloads.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use super::exit::{self, Exit};
+use crate::run::preload::connector::{self, LIBRARY_PATH, is_own_library};
+use crate::run::preload::library::write_library;
+
+/// The subcommands of `ossc-agent connector`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Connector {
+    /// Write the library, unless another library has its path
+    Install {
+        /// The path that LD_PRELOAD names
+        #[arg(default_value = LIBRARY_PATH)]
+        path: PathBuf,
+    },
+    /// Remove the library, unless it is another one
+    Uninstall {
+        /// The path that LD_PRELOAD names
+        #[arg(default_value = LIBRARY_PATH)]
+        path: PathBuf,
+    },
+    /// The process that the library starts
+    #[command(hide = true)]
+    Attach { pid: u32 },
+}
+
+impl Connector {
+    /// Runs the subcommand.
+    pub(super) fn run(self) -> Exit {
+        let (path, is_install) = match self {
+            Self::Install { path } => (path, true),
+            Self::Uninstall { path } => (path, false),
+            Self::Attach { pid } => {
+                let Err(source) = connector::attach(pid);
+                return exit::of_system("start the load of the Connector's variables", source, false);
+            }
+        };
+        let changed = match (is_own_library(&path), is_install) {
+            (Ok(false), true) => {
+                let path = path.display();
+                let message = format_args!(
+                    "{path} is another library; remove the OSS Connector first, or name another path"
+                );
+                return exit::with_message(message, Exit::LOCAL);
+            }
+            (Err(error), _) if error.kind() != ErrorKind::NotFound => Err(error),
+            (_, true) => write_library(&path),
+            (Ok(true), false) => fs::remove_file(&path),
+            (_, false) => Ok(()),
+        };
+        let failed = |error| {
+            exit::with_message(format_args!("cannot change {}: {error}", path.display()), Exit::LOCAL)
+        };
+        changed.map_or_else(failed, |()| Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,272 @@
+//! Tests of models that go into memory without privileges, and from there to the disk.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{Agent, AgentCommand, Build, TIMEOUT, exit};
+use e2e::eventually::eventually;
+use e2e::memory_cgroup::MemoryCgroup;
+use e2e::origin::shards;
+use e2e::process::kill_together;
+use e2e::python;
+use e2e::reader::{KINDS, PROCESS_KINDS};
+use e2e::scratch::{FileSystem, run};
+use nix::sys::signal::Signal;
+use oss_server::Config;
+
+use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
+use super::preload::{wait_for_readers, with_library};
+use crate::kernel::features::Kernel;
+use crate::{MIB, READER};
+
+/// Has huge pages and a rest.
+pub(super) const SHARD_BYTES: u64 = 5 * MIB + 1;
+const IN_MEMORY: &str = "memory_load_completed";
+
+/// The user may write into the state directory, which is not on the disk of the model.
+pub(super) fn machine() -> anyhow::Result<Machine> {
+    let machine = Machine::new(Config::default(), shards(2, SHARD_BYTES))?;
+    run(Command::new("chmod").arg("a+rwx").arg(machine.site.state_dir()))?;
+    Ok(machine)
+}
+
+/// Leaves room for the placeholders, but not for a shard.
+pub(super) fn fill_disk(machine: &Machine) -> anyhow::Result<()> {
+    let disk = machine.site.disk().path();
+    let space = nix::sys::statvfs::statvfs(disk)?;
+    let bytes = space.blocks_available() * space.fragment_size() - 4 * MIB;
+    run(Command::new("fallocate").arg("-l").arg(bytes.to_string()).arg(disk.join("filler")))
+}
+
+/// The command that checks bytes of the model.
+pub(super) fn reader(machine: &Machine, kind: &str) -> String {
+    let targets: Vec<_> = machine.site.targets().iter().map(ToString::to_string).collect();
+    format!(
+        "{READER} --kind {kind} --ops 20 --scratch {} {} >/dev/null",
+        machine.site.state_dir().display(),
+        targets.join(" ")
+    )
+}
+
+/// A program that reads the model when its file `NAME` exists in the home directory, then prints `read`, and ends with `NAME.end`.
+fn replica(machine: &Machine, start: AgentCommand, name: &str) -> anyhow::Result<Agent> {
+    let wait = |file: &str| format!("until test -e ~/{file}; do sleep 0.02; done");
+    let script =
+        format!("{}; {}; echo read; {}", wait(name), reader(machine, "read"), wait(&format!("{name}.end")));
+    start.command(["sh", "-ec", &script]).spawn()
+}
+
+fn touch(machine: &Machine, name: &str) -> anyhow::Result<()> {
+    Ok(fs::write(machine.home().join(name), "")?)
+}
+
+fn status(machine: &Machine) -> anyhow::Result<String> {
+    let mut status = Command::new(Build::UnderTest.binary()?);
+    Ok(String::from_utf8(
+        status
+            .arg("status")
+            .arg("--model-dir")
+            .arg(machine.site.model_dir())
+            .current_dir("/")
+            .output()?
+            .stdout,
+    )?)
+}
+
+/// A file system that takes no write.
+struct Frozen<'a>(&'a Path);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        run(Command::new("fsfreeze").arg("--unfreeze").arg(self.0)).ok();
+    }
+}
+
+#[test]
+fn the_disk_delays_no_program_and_gets_its_copy_afterwards() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (server, disk) = (machine.site.origin().server(), machine.site.disk().path());
+    let stall = server.faults().add(Machine::stall("*.bin"));
+    let start = with_library(&machine).arg("--in-memory");
+    let script = reader(&machine, "mmap-shared");
+    let mut running = start.clone().command(["sh", "-c", &script]).spawn()?;
+    let line = running.wait_for(WAY_CHOSEN)?;
+    ensure!(line.line().contains("into memory") && line.line().contains("gets a copy"), "{}", line.line());
+    wait_for_readers(&running, 1)?;
+    run(Command::new("fsfreeze").arg("--freeze").arg(disk))?;
+    let frozen = Frozen(disk);
+    stall.remove();
+    ensure!(running.process().wait(TIMEOUT)?.success(), "the program has failed");
+    ensure!(machine.site.targets().iter().all(|target| target.path().is_symlink()), "a file is on the disk");
+    drop(frozen);
+    machine.wait_until_idle()?;
+    machine.site.verify_files()?;
+    ensure!(!machine.site.model_dir().join(".ossc/readers").exists(), "the socket is left");
+    server.set_refusing(true)?;
+    start.arg("--offline").command(["sh", "-c", &script]).run()?.expect_status(exit::OK)
+}
+
+#[test]
+fn readers_of_every_kind_and_tools_get_a_model_that_the_disk_has_no_room_for_slow() -> anyhow::Result<()> {
+    let machine = machine()?;
+    fill_disk(&machine)?;
+    let mut refused = Kernel::running()?.refused_kinds(FileSystem::Tmpfs);
+    // EXDEV, as between any two file systems.
+    refused.push("copy-file-range");
+    let kinds = KINDS.iter().chain(&PROCESS_KINDS).filter(|kind| !refused.contains(kind));
+    let readers: Vec<_> = kinds.map(|kind| format!("{} || echo {kind}", reader(&machine, kind))).collect();
+    let copy = machine.site.state_dir().join("copy");
+    let script = format!(
+        r#"{}
+        cd "$MODEL_DIR"; ls | wc -l; stat -c '%F %s' *1-of*; cp -r . {}; ln *1-of* ~/hard 2>&1 | grep -c cross-device
+        ln -s "$PWD"/*1-of* ~/link; env -u LD_PRELOAD cat ~/link 2>/dev/null || echo error
+        $PYTHON -c 'import ctypes, os, sys
+real = ctypes.CDLL(None).realpath; real.restype = ctypes.c_char_p
+print(real(sys.argv[1].encode(), None).decode() == os.readlink(sys.argv[1]))' ~/link"#,
+        readers.join("\n"),
+        copy.display()
+    );
+    let start = with_library(&machine)
+        .envs([python::VARIABLE, "PYTHON"].map(|name| (name, python::interpreter().unwrap_or_default())));
+    let ended = start.command(["sh", "-ec", &script]).run()?;
+    ended.expect_event(WAY_CHOSEN, &["into memory", "no room for a copy"])?;
+    let expected = format!("2\nregular file {SHARD_BYTES}\n1\nerror\nTrue");
+    ensure!(ended.output.trim() == expected, "{}\n{}", ended.output, ended.log_text());
+    machine.site.origin().targets(&copy).iter().try_for_each(|target| target.verify_file(SHARD_BYTES))?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn replicas_share_the_memory_until_the_last_one_has_ended() -> anyhow::Result<()> {
+    let machine = machine()?;
+    fill_disk(&machine)?;
+    let mut first = replica(&machine, with_library(&machine), "first")?;
+    first.wait_for(IN_MEMORY)?;
+    let downloader = machine.processes("preload")?;
+    let second = replica(&machine, with_library(&machine), "second")?;
+    expect_way(&second, "present")?;
+    first.process().signal(Signal::SIGKILL)?;
+    first.process().wait(TIMEOUT)?;
+    let third = replica(&machine, with_library(&machine), "third")?;
+    touch(&machine, "second")?;
+    wait_for_line(&second, "read")?;
+    let origin = machine.site.origin();
+    ensure!(origin.bytes_sent() == origin.size(), "{} bytes were sent", origin.bytes_sent());
+    let status = status(&machine)?;
+    ensure!(status.contains("2 only in memory"), "{status}");
+    // The end of the first container takes the memory along, so a standby fetches it again.
+    expect_way(&third, "present")?;
+    kill_together(&downloader)?;
+    ["third", "second.end", "third.end"].iter().try_for_each(|name| touch(&machine, name))?;
+    [second, third].into_iter().try_for_each(|running| running.wait()?.expect_status(exit::OK))?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn an_unused_file_expires_and_is_fetched_again() -> anyhow::Result<()> {
+    let machine = machine()?;
+    fill_disk(&machine)?;
+    let script = format!(
+        r#"exec 3<"$(echo "$MODEL_DIR"/*1-of*)"; until test -e ~/go; do sleep 0.02; done; {}"#,
+        reader(&machine, "read")
+    );
+    let running = with_library(&machine).arg("--expire-time=1").command(["sh", "-ec", &script]).spawn()?;
+    running.log().wait_for("an eviction", TIMEOUT, |line| {
+        line.name() == "file_evicted" && line.str_field("file").contains("2-of")
+    })?;
+    let before = machine.site.origin().bytes_sent();
+    touch(&machine, "go")?;
+    running.wait()?.expect_status(exit::OK)?;
+    let again = machine.site.origin().bytes_sent() - before;
+    ensure!(again == SHARD_BYTES, "{again} bytes were fetched again");
+    machine.wait_until_idle()
+}
+
+#[test]
+fn a_disk_that_fills_up_leaves_the_model_in_memory_and_a_later_start_takes_its_blocks() -> anyhow::Result<()>
+{
+    let machine = machine()?;
+    let faults = machine.site.origin().server().faults();
+    let stall = faults.add(Machine::stall("*.bin"));
+    let start = with_library(&machine).arg("--block-size=1M");
+    let running = replica(&machine, start.clone().arg("--in-memory"), "go")?;
+    expect_way(&running, "preload")?;
+    fill_disk(&machine)?;
+    stall.remove();
+    running.wait_for("disk_copy_failed")?;
+    ["go", "go.end"].iter().try_for_each(|name| touch(&machine, name))?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    fs::remove_file(machine.site.disk().path().join("filler"))?;
+    // A load to the disk gets all blocks but the last ones, which are the only ones that the store sends afterwards.
+    let stall = faults.add(Machine::stall("*.bin").at(5 * MIB));
+    let running = start.clone().command(["sleep", "600"]).spawn()?;
+    eventually(|| {
+        let status = status(&machine)?;
+        status.contains("loading: 10").then_some(()).context(status)
+    })?;
+    running.terminate()?;
+    machine.wait_until_idle()?;
+    stall.remove();
+    (0..5).for_each(|block| _ = faults.add(Machine::stall("*.bin").at(block * MIB)));
+    start
+        .arg("--in-memory")
+        .command(["sh", "-c", &reader(&machine, "read")])
+        .run()?
+        .expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    machine.site.verify_files()
+}
+
+#[test]
+fn the_free_memory_of_the_cgroup_decides_for_a_user_and_for_root_slow() -> anyhow::Result<()> {
+    let machine = Machine::new(Config::default(), shards(3, 40 * MIB))?;
+    // It copies all weights, as llama.cpp does without a mapping.
+    let engine = "import glob, sys\nprint(sum(map(len, [open(it, 'rb').read() for it in glob.glob(sys.argv[2] + '/*.bin')])))";
+    machine.install("vllm", &format!("#!{}\n{engine}", python::interpreter()?.display()))?;
+    let folder = machine.home().join("model");
+    for (limit, is_root, option, status, words) in [
+        (340, false, "--no-warm", exit::OK, "into memory"),
+        (340, true, "--no-warm", exit::OK, "into memory"),
+        (340, true, "--on-disk", exit::OK, "wait in the kernel"),
+        (230, false, "--no-warm", exit::OK, "--in-memory is faster"),
+        (100, false, "--in-memory", exit::LOCAL, "not enough memory"),
+    ] {
+        let (cgroup, before) = (MemoryCgroup::with_limit(limit * MIB)?, machine.site.origin().bytes_sent());
+        let user = if is_root { &[][..] } else { &e2e::user::SETPRIV };
+        let start = machine
+            .run_as_root()
+            .wrapped_by(cgroup.wrapper().iter().map(String::as_str).chain(user.iter().copied()));
+        let start = start.env(
+            "XDG_CACHE_HOME",
+            if is_root { machine.site.state_dir().to_owned() } else { machine.home() },
+        );
+        let ended = start
+            .arg(option)
+            .env("MODEL_DIR", &folder)
+            .command(["vllm".as_ref(), "serve".as_ref(), folder.as_path()])
+            .run()?;
+        machine.wait_until_idle()?;
+        ended.expect_status(status)?;
+        ensure!(
+            ended.log_text().contains(words) && cgroup.oom_kills()? == 0,
+            "{limit} {option}: {}",
+            ended.log_text()
+        );
+        if status == exit::OK {
+            ensure!(ended.output.trim() == (120 * MIB).to_string(), "{}", ended.output);
+            machine
+                .site
+                .origin()
+                .targets(&folder)
+                .iter()
+                .try_for_each(|target| target.verify_file(40 * MIB))?;
+            fs::remove_dir_all(&folder)?;
+        } else {
+            ensure!(machine.site.origin().bytes_sent() == before, "bytes were fetched");
+        }
+    }
+    Ok(())
+}
