@@ -4,6 +4,7 @@
  * processor would work on those, so that two real processors carry the work of all. The other variables are in real units:
  *
  *   LARGE_RECEIVE, LARGE_WRITE, LARGE_HASH, LARGE_SEND   seconds for a GB; a file admits one writer at a time
+ *   LARGE_MAP                                            seconds of the reader for a GB that it maps
  *   LARGE_DISK, LARGE_DIRTY                              GB/s of the disk, and GB that may wait for it in the page cache
  *   LARGE_OLD_KERNEL                                     1: fanotify has no FAN_PRE_ACCESS, as before Linux 6.14 */
 #define _GNU_SOURCE
@@ -27,7 +28,7 @@
 #include <unistd.h>
 
 /* Shorter messages and smaller files are records of the agent, which do not shrink with the scale. */
-enum { MIN_MESSAGE = 1 << 10, MIN_FILE = 8 << 20, LOCKS = 4099, PRE_ACCESS = 0x100000 };
+enum { MIN_MESSAGE = 1 << 10, MIN_FILE = 8 << 20, LOCKS = 4099, PRE_ACCESS = 0x100000, POPULATE_READ = 22, COLLAPSE = 25 };
 
 /* Seconds that a thread may owe. Each sleep costs a real processor a wake-up. */
 static const double MIN_SLEEP = 0.005;
@@ -136,6 +137,26 @@ ssize_t pwrite64(int file, const void *buffer, size_t size, off64_t offset)
     if (end > 0)
         sleep_until(end);
     return written;
+}
+
+/* The preloaded library also unmaps a range without access, with which it finds an address. */
+static int is_mapped_file(void *address)
+{
+    return !syscall(SYS_madvise, address, 1, POPULATE_READ);
+}
+
+/* The reader unmaps each file after it has touched all pages. */
+int munmap(void *address, size_t size)
+{
+    if (size >= MIN_FILE && !strcmp(program_invocation_short_name, "reader") && setting("LARGE_MAP") > 0 && is_mapped_file(address))
+        spend("LARGE_MAP", (ssize_t)size);
+    return (int)syscall(SYS_munmap, address, size);
+}
+
+/* An old kernel has no MADV_COLLAPSE. */
+int madvise(void *address, size_t size, int advice)
+{
+    return (int)syscall(SYS_madvise, address, size, advice == COLLAPSE && setting("LARGE_OLD_KERNEL") > 0 ? -1 : advice);
 }
 
 /* /proc/vmstat shows the dirty pages of the model. */

@@ -6,7 +6,7 @@
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`) or in compressed layers (`layers`), and how long
-//! engines take on a cold machine (`starts`) and during a download (`overlap`). `large` is a scale model of a large machine.
+//! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -17,6 +17,7 @@ mod baseline;
 mod columns;
 mod comparison;
 mod contenders;
+mod disk;
 mod engines;
 mod first_token;
 mod large;
@@ -98,6 +99,9 @@ pub(crate) struct Args {
     /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes docs/bench/layers.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
+    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disk.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
+    disk: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
     /// transformers-recorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
@@ -114,7 +118,7 @@ pub(crate) struct Args {
     /// without --rounds, writes their rows of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
-    /// With --tcp, --nodes, --large, --layers, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// With --tcp, --nodes, --large, --layers, --disk, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
     /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -204,6 +208,12 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (
             Some("docs/bench/layers.md"),
             layers::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
+        )
+    } else if args.disk {
+        setup::slow_disk()?;
+        (
+            Some("docs/bench/disk.md"),
+            disk::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
         )
     } else if args.starts {
         setup::slow_disk()?;

@@ -30,9 +30,11 @@ const METHOD: &str = "\
 - **The processors** have twice that speed, because [an AMD EPYC](places.md) needs half the time or less for the same loads over http.
   SHA-256 takes that EPYC [1.1 s](../developers/data-path.md). So one file needs 24.6 s for its writes, 13.1 s with large folios, and 48.7 s for its SHA-256.
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
+- **The first two rows** load into anonymous files, so the disk has no part in them. With the small pages of Linux 5.10, that EPYC fills such a file in 1.06 s for a GB,
+  and the reader maps it in 0.13 s. The other rows leave out the reader's time.
 - **The check.** With two processors of the measured speed, which also pay for the server's sending, the model predicts `download` of 2 GiB on that Xeon within 11 %.
   Predicted and measured seconds: over http 1.90 and 1.72 to a disk, 1.51 and 1.37 into memory; over https 5.07 and 5.09, and 4.69 and 4.76. No large machine has confirmed it.
-- **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the reader and of the agent's scheduler is not
+- **Limits.** The model has no memory bandwidth, no NUMA and no limit on the links between peers. The work of the agent's scheduler is not
   scaled. A block stands for four real ones and is written at once, so a load adapts more slowly than a real one. Several loads share the real processors, and single rounds can fall to 0.73 of the link.
   The hub and the store of peers speak http, at the cost of https.
 ";
@@ -41,7 +43,8 @@ const BOTTLENECKS: &str = "
 ## What limits a load
 
 - **One file on a disk** gets what one writer can do, because ext4 and XFS lock the file for each write: 1.8 GB/s without large folios.
-- **A slow disk** sets the rate beyond the dirty limit. `--in-memory` avoids both limits.
+- **A slow disk** sets the rate beyond the dirty limit. A load into memory avoids both limits.
+- **Small pages** cost a reader 86 s of one processor, in memory and on a disk alike. From Linux 6.1 on, anonymous files have huge pages, which it maps in under 1 s.
 - **At 400 Gbit/s** the fetch threads come first: with TLS, the default 64 take 52 GB/s, and 32 half of that. `--threads` raises their number.
   The model reaches that speed by time dilation, which also speeds up the agent's timers. SHA-256 keeps a hub's files of this size at 48.7 s on any link.
 ";
@@ -63,7 +66,17 @@ const HUB: Case = Case { program: Program::HubDownload, ..OPEN };
 const MEMORY: Case = Case { place: Place::Memory, ..OPEN };
 
 /// The name of each case on the command line and in the table. Those that begin with [`LIMIT`] cannot fill their link.
-const CASES: [(&str, &str, Case); 19] = [
+const CASES: [(&str, &str, Case); 21] = [
+    (
+        "user-numa",
+        "the Connector's line as a user, on any disk, with `--numa` and 48 threads",
+        Case { program: Program::Preloaded(48), ..MEMORY },
+    ),
+    (
+        "user-populate",
+        "the same without `--numa`, so that one thread maps all pages",
+        Case { program: Program::Preloaded(1), ..MEMORY },
+    ),
     ("open-https", "a reader held at open(2)", OPEN),
     (
         "open-order",

@@ -10,6 +10,7 @@ use serde_json::json;
 use test_network::SERVER;
 use test_network::path::{EmulatedPath, Shape};
 
+use super::memory::MemoryReserve;
 use super::table::{median, sorted};
 use crate::cmd::{self, ChildGuard};
 use crate::setup;
@@ -132,7 +133,8 @@ impl Bench<'_> {
     /// Returns the seconds and the mebibytes of a script, and checks its files.
     fn measure(&self, script: &str, tag: &str) -> Result<(f64, f64)> {
         let target = tempfile::tempdir_in(self.scratch)?;
-        let mut shell = self.shell(target.path());
+        // skopeo stores the layers and the files.
+        let (_reserve, mut shell) = (MemoryReserve::fill(1 << 30)?, self.shell(target.path()));
         shell.env("IMAGE", format!("{SERVER}:5000/model:{tag}"));
         cmd::run_quietly(shell.args(["time", "-o", "usage", "-f", "%e %M", "sh", "-ec", script]))?;
         cmd::run(self.shell(target.path()).args(["diff", "-r", "--exclude=.ossc", "models", "../models"]))?;

@@ -33,6 +33,9 @@ mod cost {
     pub(super) const WRITE_LARGE_FOLIOS: f64 = 0.59;
     pub(super) const WRITE_SMALL_FOLIOS: f64 = 1.11;
     pub(super) const WRITE_MEMORY: f64 = 0.26;
+    /// These two are twice the time of an AMD EPYC, for small pages of an anonymous file.
+    pub(super) const WRITE_ANONYMOUS: f64 = 2.1;
+    pub(super) const MAP: f64 = 0.26;
     pub(super) const SEND: f64 = 0.26;
     pub(super) const SEND_TLS: f64 = 1.8;
     /// That Xeon has no SHA instructions, so this is twice the time of an AMD EPYC.
@@ -44,6 +47,8 @@ pub(super) enum Program {
     /// A reader maps the files in turn, on a kernel with FAN_PRE_ACCESS and large folios. All others have Linux 5.10.
     HeldAtMmap,
     HeldAtOpen,
+    /// It waits in the preloaded library, without capabilities, and pays for its mappings in so many threads.
+    Preloaded(u32),
     Download,
     HubDownload,
 }
@@ -99,6 +104,10 @@ impl Case {
         if self.nodes == 1 { of_node } else { (of_node + 8) * u64::from(self.nodes) }
     }
 
+    fn is_preloaded(self) -> bool {
+        matches!(self.program, Program::Preloaded(_))
+    }
+
     fn workload(self) -> Workload {
         Workload { files: self.files, file_bytes: BYTES / SCALE / u64::from(self.files), connections: 0 }
     }
@@ -116,6 +125,7 @@ impl Case {
         let is_old = self.program != Program::HeldAtMmap;
         // Any number of threads write to a file in memory, so that counts as a part of receiving.
         let (parallel, locked) = match self.place {
+            Place::Memory if self.is_preloaded() => (cost::WRITE_ANONYMOUS, 0.0),
             Place::Memory => (cost::WRITE_MEMORY, 0.0),
             _ if is_old => (0.0, cost::WRITE_SMALL_FOLIOS),
             _ => (0.0, cost::WRITE_LARGE_FOLIOS),
@@ -127,6 +137,14 @@ impl Case {
             ("WRITE", locked / speed),
             ("HASH", cost::SHA_256 / speed),
             ("SEND", send / speed),
+            (
+                "MAP",
+                if let Program::Preloaded(threads) = self.program {
+                    cost::MAP / speed / f64::from(threads)
+                } else {
+                    0.0
+                },
+            ),
             ("DISK", if self.place == Place::FastDisk { 15.0 } else { 2.0 }),
             ("DIRTY", 100.0),
             ("OLD_KERNEL", is_old.into()),
@@ -154,8 +172,8 @@ impl Model {
         cmd::run_quietly(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         let (folder, workload) = (tempfile::tempdir_in(scratch)?, case.workload());
         let (work, rate) = (folder.path(), LINK_RATE / SCALE);
-        // A tmpfs has no FAN_PRE_ACCESS.
-        let has_tmpfs = case.program != Program::HeldAtMmap;
+        // A tmpfs has no FAN_PRE_ACCESS, and needs no anonymous files.
+        let has_tmpfs = case.program != Program::HeldAtMmap && !case.is_preloaded();
         let _mount = has_tmpfs.then(|| Mount::tmpfs(work.to_owned(), TMPFS_OPTIONS)).transpose()?;
         let mut store = Settings {
             synthetic: workload.objects(),
@@ -213,7 +231,8 @@ impl Model {
 
     fn command(&self, case: Case, options: &str, node: u8, server: &Server, work: &Path) -> Result<Command> {
         let agent = |line: &str| {
-            let mut command = cmd::die_with_parent(&self.agent);
+            let mut command = cmd::die_with_parent("setpriv");
+            command.args(case.is_preloaded().then_some("--bounding-set=-all")).arg(&self.agent);
             command.current_dir(work).args(line.split_whitespace()).stdin(Stdio::null());
             command.env_remove("SUDO_UID").env_remove("HF_TOKEN").env("HOME", work);
             command
@@ -228,10 +247,10 @@ impl Model {
         };
         line += &format!(" --block-size 128KiB --log-format json --log-level info {options}");
         line += if case.store_encrypts() { " --ca-file ca.pem" } else { "" };
-        line += if case.place == Place::Memory && case.program == Program::HeldAtOpen {
-            " --in-memory"
-        } else {
-            ""
+        line += match (case.program, case.place) {
+            (Program::HeldAtOpen, Place::Memory) => " --in-memory",
+            (Program::Preloaded(_), _) => " --in-memory --ld-preload on",
+            _ => "",
         };
         if case.nodes > 1 {
             let all: Vec<_> = (1..=case.nodes).map(|node| format!("127.0.1.{node}:7600")).collect();
@@ -250,7 +269,7 @@ impl Model {
         }
         let mut command = agent(&line);
         command.envs(server.environment(PREFIX)).env_remove("OSS_PATH").env("HF_ENDPOINT", server.endpoint());
-        if matches!(case.program, Program::HeldAtOpen | Program::HeldAtMmap) {
+        if matches!(case.program, Program::HeldAtOpen | Program::HeldAtMmap | Program::Preloaded(_)) {
             let mut files = case.workload().names();
             // An order matters only if it is not that of the names.
             if case.has_order {
