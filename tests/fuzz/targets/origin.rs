@@ -92,7 +92,8 @@ fn tar(bytes: &[u8]) {
     let unread =
         index.members.iter().filter(|member| member.digest.is_none()).map(|member| member.range.len());
     let kept = index.unread.iter().map(|(before, _)| before.len()).sum::<usize>() + index.tail.len();
-    assert!(unread.sum::<u64>() + kept as u64 == size || index.unread.iter().any(|(_, name)| name.is_none()));
+    let is_partial = index.needs_stream || index.unread.iter().any(|(_, name)| name.is_none());
+    assert!(is_partial || unread.sum::<u64>() + kept as u64 == size);
 }
 
 /// An error document, in a body and, as base64, in `x-oss-err`.

@@ -353,7 +353,13 @@ pub(super) mod tests {
         };
         Snapshot {
             version: VERSION,
-            agent: AgentInfo { version: "1".into(), pid: 7, started: String::new(), uptime_seconds: 3700.0 },
+            agent: AgentInfo {
+                kind: LoaderKind::Agent,
+                version: "1".into(),
+                pid: 7,
+                started: String::new(),
+                uptime_seconds: 3700.0,
+            },
             source: "oss://b/m/".to_owned(),
             model_dir: "/m".to_owned(),
             state: LoadState::Loading,
@@ -366,6 +372,7 @@ pub(super) mod tests {
             files_evicted: 0,
             files_comparing: 0,
             files_unverified: 0,
+            files_in_memory: 0,
             files_total: 2,
             displaced: vec![DisplacedFile { name: "a".to_owned(), what: "deleted".to_owned() }],
             refused: vec![RefusedFile { name: "b".to_owned(), why: "AccessDenied".to_owned() }],

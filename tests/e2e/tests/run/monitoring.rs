@@ -135,7 +135,7 @@ fn cancel_ends_a_download_and_starts_no_program() -> anyhow::Result<()> {
             Process::spawn(control(&machine, &["status", "--watch", "--json"])?.stdout(Stdio::piped()))?;
         let mut lines = BufReader::new(watching.child().stdout.take().context("its output")?).lines();
         lines.next().context("no status")??;
-        expect(&mut control(&machine, &["evict", "."])?.current_dir(machine.site.model_dir()), NO_AGENT)?;
+        expect(control(&machine, &["evict", "."])?.current_dir(machine.site.model_dir()), NO_AGENT)?;
         expect(&mut control(&machine, &["cancel"])?, exit::OK)?;
         let ended = running.wait()?;
         let is_interrupted =

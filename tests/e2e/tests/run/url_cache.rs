@@ -295,7 +295,7 @@ fn a_full_disk_names_the_models_that_could_go() -> anyhow::Result<()> {
     load(&machine, machine.run(), &[&url, "--download-dir=~/engine"])?;
     let mut download = agent(&machine, &["download", "--cache", large])?;
     let of_download = expect(download.env("HF_HUB_CACHE", "engine"), exit::LOCAL)?;
-    let of_run = serve(machine.run(), &[large, "--download-dir=~/engine"]).run()?.log_text();
+    let of_run = serve(machine.run().arg("--on-disk"), &[large, "--download-dir=~/engine"]).run()?.log_text();
     machine.wait_until_idle()?;
     for text in [of_download, of_run] {
         ensure!(text.contains(&format!("cache rm URL` removes an unused model: {url} (")), "{text}");

@@ -90,7 +90,7 @@ fn a_long_number_after_a_hash_is_a_generation() {
 
 #[test]
 fn the_advice_after_a_refusal_is_that_of_google() {
-    let config = configured(GOOGLE, "anonymous", &[]);
+    let config = configured(GOOGLE, "anonymous", &[]).unwrap();
     let client = Client::new(config.clone()).unwrap();
     let session = client.sources[0].session().unwrap();
     let refusal = |status, code| {
