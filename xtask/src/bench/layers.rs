@@ -23,12 +23,17 @@ const NEAR: Shape = Shape { mtu: 9000, ..Shape::new(1, 10_000, 10) };
 const CASES: [(&str, Shape, &str); 3] =
     [("one layer", DISTANT, "1"), ("four layers", DISTANT, "4"), ("one layer, near", NEAR, "1")];
 /// Each script puts the files of `$IMAGE` into the folder `models`.
-const CONTENDERS: [(&str, &str); 3] = [
+const CONTENDERS: [(&str, &str); 4] = [
     (
         "`ossc-agent download`",
         "exec $AGENT download --log-level=warn --endpoint http://$HOST oci://$IMAGE models",
     ),
     ("`crane export \\| tar -x`", "crane export --insecure $IMAGE - | tar -x"),
+    (
+        "`skopeo copy`, then `tar -xz` of each layer in turn",
+        "skopeo --insecure-policy copy --src-tls-verify=false docker://$IMAGE dir:image
+        find image -size +1M | xargs -n 1 tar -xzf",
+    ),
     (
         "`skopeo copy`, then `tar -xz` of all layers at once",
         "skopeo --insecure-policy copy --src-tls-verify=false docker://$IMAGE dir:image
@@ -63,7 +68,9 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
     let mut samples = CONTENDERS.map(|_| CASES.map(|_| Vec::new()));
     for round in 0..rounds {
         for (column, (case, shape, tag)) in CASES.into_iter().enumerate() {
-            for ((name, script), samples) in CONTENDERS.iter().zip(&mut samples) {
+            // With one layer, the last two are the same.
+            let count = CONTENDERS.len() - usize::from(tag == "1");
+            for ((name, script), samples) in CONTENDERS.iter().zip(&mut samples).take(count) {
                 let (seconds, mib) = bench.with_registry(shape, || bench.measure(script, tag))?;
                 eprintln!("round {round}, {case}, {name}: {seconds:.2} s, {mib:.0} MiB");
                 samples[column].push((seconds, mib));
@@ -75,8 +82,10 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
     let medians =
         samples.each_ref().map(|row| row.each_ref().map(|all| median(&sorted(all.iter().map(|it| it.0)))));
     for (((name, _), row), samples) in CONTENDERS.iter().zip(medians).zip(&samples) {
-        let cell = |(seconds, own): (&f64, f64)| format!("{seconds:.2} ({:.2})", own / seconds);
-        let cells: Vec<_> = row.iter().zip(medians[0]).map(cell).collect();
+        let cell = |((seconds, own), all): ((&f64, f64), &Vec<_>)| {
+            if all.is_empty() { String::new() } else { format!("{seconds:.2} ({:.2})", own / seconds) }
+        };
+        let cells: Vec<_> = row.iter().zip(medians[0]).zip(samples).map(cell).collect();
         let memory = samples.iter().flatten().map(|it| it.1).fold(0.0, f64::max);
         table += &format!("| {name} | {} | {memory:.0} |\n", cells.join(" | "));
     }
@@ -105,11 +114,7 @@ impl Bench<'_> {
         shell
             .env("PATH", format!("{}:/usr/bin:/bin", self.tools.display()))
             .env("HOST", format!("{SERVER}:5000"));
-        shell
-            .env("AGENT", &self.agent)
-            .env("NO_PROXY", SERVER.to_string())
-            .env_remove("SUDO_UID")
-            .current_dir(dir);
+        shell.env("AGENT", &self.agent).env("NO_PROXY", SERVER).env_remove("SUDO_UID").current_dir(dir);
         shell
     }
 

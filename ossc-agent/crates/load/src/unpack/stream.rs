@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -22,7 +22,7 @@ use ossc_spec::LoadSpec;
 
 /// Bytes of a range, and most ranges of all layers in memory. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
 const RANGE_BYTES: usize = 2 << 20;
-const MAX_RANGES: usize = 32;
+const MAX_RANGES: usize = 24;
 /// Pauses between the tries of a range.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
 
@@ -100,7 +100,8 @@ impl Read for LayerReader {
 /// The receiving end of a layer.
 struct Sink {
     pieces: UnboundedSender<Piece>,
-    hasher: Sha256,
+    /// That of ring is twice as fast as that of sha2 on a processor without SHA instructions.
+    hasher: Context,
 }
 
 impl Sink {
@@ -173,7 +174,7 @@ impl Streams {
 
     /// Returns whether the bytes have the digest of the layer.
     async fn fetch(&self, layer: &Object, pieces: UnboundedSender<Piece>) -> Result<bool, OriginError> {
-        let (mut sink, mut sent) = (Sink { pieces, hasher: Sha256::new() }, 0);
+        let (mut sink, mut sent) = (Sink { pieces, hasher: Context::new(&SHA256) }, 0);
         let idle = RefCell::new(Vec::new());
         let fetch_range = async |(index, start): (usize, u64), mut piece: Piece| {
             let range = ByteRange::at(start, RANGE_BYTES as u64).clip(layer.size);
@@ -215,7 +216,7 @@ impl Streams {
         };
         self.receive(&mut self.client.connection(None), layer, ByteRange::new(sent, layer.size), true, send)
             .await?;
-        Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finalize()))
+        Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finish().as_ref()))
     }
 
     async fn empty_piece(&self) -> Option<Piece> {
