@@ -131,6 +131,28 @@ fn a_refused_load_gives_a_program_none_of_the_earlier_files() -> anyhow::Result<
 }
 
 #[test]
+fn an_entrypoint_of_root_leaves_the_load_to_the_user_of_its_engine() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (programs, files) = (machine.site.scratch_dir(), machine.site.targets());
+    let mut entrypoint = Command::new("env");
+    entrypoint.env_clear().envs(machine.site.origin().environment()).env("HOME", machine.home());
+    entrypoint
+        .env("PATH", format!("{}:/usr/bin:/bin", programs.display()))
+        .env("MODEL_DIR", machine.site.model_dir());
+    entrypoint.arg(format!("LD_PRELOAD={}/libossc_preload.so", programs.display())).arg("ENABLE_CONNECTOR=1");
+    // env(1) itself has no library.
+    let output = entrypoint
+        .args(e2e::user::SETPRIV)
+        .arg("cksum")
+        .args(files.iter().map(|file| file.path()))
+        .current_dir("/")
+        .output()?;
+    machine.wait_until_idle()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    machine.site.verify_files()
+}
+
+#[test]
 fn another_library_keeps_its_path() -> anyhow::Result<()> {
     let machine = machine()?;
     let library = machine.site.scratch_dir().join("libossc_preload.so");

@@ -11,9 +11,23 @@ use crate::placeholder::{AF_UNIX, SOCK_SEQPACKET};
 use crate::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached};
 use crate::sys::{self, AT_FDCWD, CPath, Fd, O_CLOEXEC, errno, variable};
 
-/// Programs that see the directory as it is.
-const EXCLUDED_PROGRAMS: [&[u8]; 10] =
-    [b"ossc-agent", b"rm", b"rmdir", b"mkdir", b"chmod", b"chown", b"mount", b"umount", b"df", b"du"];
+/// Programs that see the directory as it is. The last ones start an engine as another user, whose load it must be.
+const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
+    b"ossc-agent",
+    b"rm",
+    b"rmdir",
+    b"mkdir",
+    b"chmod",
+    b"chown",
+    b"mount",
+    b"umount",
+    b"df",
+    b"du",
+    b"setpriv",
+    b"gosu",
+    b"su-exec",
+    b"runuser",
+];
 
 /// One of the values below, or the id of the process in which a thread waits for the agent.
 static STATE: AtomicI32 = AtomicI32::new(NOTHING_TO_DO);
