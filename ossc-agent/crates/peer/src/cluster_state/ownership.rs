@@ -1,10 +1,12 @@
 //! Ownership of blocks: which nodes can own any, and the ranks of each block. The ranks are cached until the owners
 //! change. Pure. Part of [`crate::scheduler::PeerScheduler`].
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::peer_table::{JOIN_DELAY, Node, PeerTable};
 use super::{BlockId, NodeIndex, SharedFiles};
+use crate::id::ObjectId;
 use crate::placement::{self, Candidate, Ranks};
 use ossc_base::FileId;
 
@@ -24,8 +26,8 @@ pub(crate) struct Ownership {
     changed: Instant,
     /// Ranks of each block of each file; None until they are needed.
     ranks: Vec<Vec<Option<Ranks>>>,
-    /// Whether none of them is computed.
-    is_blank: bool,
+    /// The generation of the files for which they are valid; None after a change of the owners.
+    generation: Option<u64>,
 }
 
 impl Ownership {
@@ -37,7 +39,7 @@ impl Ownership {
             checked: None,
             changed: now,
             ranks: files.block_counts().map(|blocks| vec![None; blocks as usize]).collect(),
-            is_blank: true,
+            generation: None,
         }
     }
 
@@ -63,8 +65,7 @@ impl Ownership {
         let owners: Vec<_> =
             owners.map(|(index, node)| Candidate::new(&node.name, node.weight, index)).collect();
         if owners != self.owners {
-            (self.owners, self.changed, self.is_blank) = (owners, now, true);
-            self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
+            (self.owners, self.changed, self.generation) = (owners, now, None);
         }
         true
     }
@@ -98,18 +99,40 @@ impl Ownership {
 
     /// Nodes that are to read a block from the origin, the owner first.
     pub(crate) fn ranks(&mut self, files: &SharedFiles, (file, block): BlockId) -> Ranks {
-        if std::mem::take(&mut self.is_blank) {
-            let objects = (0..).map_while(|file| files.object(FileId(file)));
-            let bounded = placement::bounded_ranks(
-                &self.owners,
-                &objects.zip(files.block_counts()).collect::<Vec<_>>(),
-            );
-            for (known, bounded) in self.ranks.iter_mut().zip(bounded.into_iter().flatten()) {
-                *known = bounded.into_iter().map(Some).collect();
-            }
+        if self.generation.replace(files.generation) != Some(files.generation) {
+            self.reset_ranks(files);
         }
         let ranks = self.ranks.get_mut(file.index()).and_then(|blocks| blocks.get_mut(block.0 as usize));
         let (Some(ranks), Some(object)) = (ranks, files.object(file)) else { return Ranks::default() };
-        *ranks.get_or_insert_with(|| placement::ranks(&self.owners, object, block))
+        *ranks.get_or_insert_with(|| placement::ranks(&owners_of(&self.owners, files, file), object, block))
     }
+
+    /// Forgets the ranks, and computes those with bounded loads, together for the files that have the same owners.
+    fn reset_ranks(&mut self, files: &SharedFiles) {
+        self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
+        let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
+        for (file, blocks) in (0..).map(FileId).zip(files.block_counts()) {
+            let owners = owners_of(&self.owners, files, file).iter().map(|owner| owner.node).collect();
+            groups
+                .entry(owners)
+                .or_default()
+                .extend(files.object(file).map(|object| (file, (object, blocks))));
+        }
+        for group in groups.into_values() {
+            let (ids, objects): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+            let owners = ids.first().map(|file| owners_of(&self.owners, files, *file)).unwrap_or_default();
+            for (file, bounded) in
+                ids.iter().zip(placement::bounded_ranks(&owners, &objects).into_iter().flatten())
+            {
+                if let Some(known) = self.ranks.get_mut(file.index()) {
+                    *known = bounded.into_iter().map(Some).collect();
+                }
+            }
+        }
+    }
+}
+
+/// The owners that have a file. During a rollout, the others have another version of it.
+fn owners_of(owners: &[Candidate], files: &SharedFiles, file: FileId) -> Vec<Candidate> {
+    owners.iter().filter(|owner| files.is_shared_with(file, owner.node)).copied().collect()
 }

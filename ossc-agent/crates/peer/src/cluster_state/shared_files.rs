@@ -2,7 +2,7 @@
 //! files in the order in which they are loaded, so that the progress of two nodes can be compared. Pure. Part of
 //! [`crate::scheduler::PeerScheduler`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{BlockId, NodeIndex};
 use crate::id::ObjectId;
@@ -12,6 +12,8 @@ use ossc_base::{BlockIndex, FileId, Layout};
 pub(crate) struct SharedFiles {
     files: Vec<SharedFile>,
     by_object: HashMap<ObjectId, FileId>,
+    /// Changes whenever the sharers of a file do.
+    pub(crate) generation: u64,
 }
 
 /// A file that is shared with peers.
@@ -24,6 +26,8 @@ struct SharedFile {
     holders: Vec<u64>,
     /// Words of a row.
     width: usize,
+    /// Peers that load or have this version of the file.
+    sharers: BTreeSet<NodeIndex>,
 }
 
 /// How far the load of a node is.
@@ -44,11 +48,11 @@ impl SharedFiles {
         let mut start = 0;
         let shared = |(object, layout): (ObjectId, Layout)| {
             let holders = vec![0; layout.block_count() as usize];
-            let file = SharedFile { object, layout, start, holders, width: 1 };
+            let file = SharedFile { object, layout, start, holders, width: 1, sharers: BTreeSet::new() };
             start += layout.size();
             file
         };
-        Self { files: files.into_iter().map(shared).collect(), by_object }
+        Self { files: files.into_iter().map(shared).collect(), by_object, generation: 0 }
     }
 
     /// Number of blocks of each file.
@@ -99,6 +103,11 @@ impl SharedFiles {
         words.flat_map(|(first, word)| ones(*word).map(move |bit| NodeIndex(first + bit)))
     }
 
+    /// Whether a node loads or has this version of a file. Only such a node can read its blocks for others.
+    pub(crate) fn is_shared_with(&self, file: FileId, node: NodeIndex) -> bool {
+        node == NodeIndex::ME || self.files.get(file.index()).is_some_and(|file| file.sharers.contains(&node))
+    }
+
     /// Records whether a node has a block.
     pub(crate) fn set_available(&mut self, (file, block): BlockId, node: NodeIndex, has_block: bool) {
         if let Some(file) = self.files.get_mut(file.index()) {
@@ -115,7 +124,11 @@ impl SharedFiles {
         let haves: HashMap<_, _> = haves.into_iter().collect();
         let (mut complete, mut first_missing, mut end) = (0, None, None);
         for file in &mut self.files {
-            let Some(words) = haves.get(&file.object) else {
+            let words = haves.get(&file.object);
+            let has_changed =
+                if words.is_some() { file.sharers.insert(node) } else { file.sharers.remove(&node) };
+            self.generation += u64::from(has_changed);
+            let Some(words) = words else {
                 file.layout.blocks().for_each(|block| file.set_available(block, node, false));
                 continue;
             };

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use crate::cluster_state::{BlockSource, PeerAnnouncement, Settings};
+use crate::cluster_state::{BlockSource, NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
 use crate::scheduler::PeerScheduler;
 use ossc_base::{BlockIndex, BlockSize, FileId, Layout};
@@ -200,4 +200,27 @@ fn readers_hedge_only_blocks_that_no_peer_has_within_a_budget() {
         (0..BLOCKS).filter(|block| scheduler.try_hedge((FileId(0), BlockIndex(*block)), half, now)).collect();
     // Each of two nodes has 2 % of the model.
     assert_eq!(hedged, (1..=BLOCKS / 25).collect::<Vec<_>>());
+}
+
+#[test]
+fn nodes_with_another_version_of_a_file_own_none_of_its_blocks() {
+    let (now, changed) = (Instant::now(), ObjectId::from_bytes([1; 16]));
+    for blocks in [64, BLOCKS] {
+        let layout =
+            Layout::new(u64::from(blocks) * BlockSize::MIN_AUTOMATIC.bytes(), BlockSize::MIN_AUTOMATIC)
+                .unwrap();
+        let files = vec![(object(), layout), (changed, layout)];
+        let mut scheduler = PeerScheduler::new(roomy(), "me".parse().unwrap(), 1.0, files, 1, now);
+        let mut count_own = |peers: [PeerAnnouncement; 3]| {
+            peers.into_iter().for_each(|peer| _ = scheduler.on_announcement(peer, now));
+            scheduler.is_sharing(now);
+            let is_own =
+                |block: &u32| scheduler.ranks((FileId(1), BlockIndex(*block)))[0] == Some(NodeIndex::ME);
+            (0..blocks).filter(is_own).count()
+        };
+        let old = ["a", "b", "c"].map(|name| announcement(name, true));
+        assert_eq!(count_own(old.clone()), blocks as usize);
+        let updated = old.map(|peer| PeerAnnouncement { haves: vec![(changed, Vec::new())], ..peer });
+        assert!(count_own(updated) < blocks as usize / 2);
+    }
 }
