@@ -2,7 +2,7 @@
 
 from harness import api, reader
 from harness.case import ClusterTest
-from harness.process import CommandError, run
+from harness.process import CommandError, run, wait_for
 from harness.release import Release, entry
 from harness.store import Model
 
@@ -41,6 +41,9 @@ class Installation(ClusterTest):
         pod = reader.start(reader.claim(model))
         wanted.install()
         pod.expect(model)
+        # As a provisioner does that has read the node before.
+        run("kubectl", "taint", "node", "node1", "ossc/agent-not-ready:NoSchedule")
+        wait_for("the driver to remove the taint again", lambda: not api.get("nodes/node1")["spec"].get("taints"))
         self.assertTrue(api.is_ready(neighbour.pod()), "the driver has preempted a pod")
         events = api.items("events", reader.NAMESPACE)
         self.assertEqual([each["message"] for each in events if "registered CSI drivers" in each["message"]], [])

@@ -126,7 +126,40 @@ pub(super) fn with_remedies_of_pods(text: &str) -> String {
         ("--exclude", "`exclude`"),
         ("use another model directory", "change the chart's defaults.folder"),
         (", or AWS_PROFILE", " in the secret of nodePublishSecretRef"),
+        (
+            "use `docker login`, `podman login` or `oras login`",
+            "name a secret of type kubernetes.io/dockerconfigjson in nodePublishSecretRef",
+        ),
+        (
+            "check the keys with `docker login` or `oras login`; a public model loads with --credentials anonymous",
+            "check the secret of nodePublishSecretRef; a public model needs none",
+        ),
+        (", or run `az login`", " in the secret of nodePublishSecretRef"),
+        (
+            "run `az login`, or set --credentials anonymous for a public container",
+            "name a secret with AZURE_STORAGE_SAS_TOKEN in nodePublishSecretRef",
+        ),
         ("start the agent again", "delete the pod and create it again"),
     ];
     remedies.iter().fold(text.to_owned(), |text, (of_agent, of_pod)| text.replace(of_agent, of_pod))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_a_registry_or_of_azure_names_the_secret_of_the_volume() {
+        let sources = [
+            include_str!("../../origin/src/sources/oci.rs"),
+            include_str!("../../origin/src/sources/oci/login.rs"),
+            include_str!("../../origin/src/sources/azure.rs"),
+            include_str!("../../origin/src/sources/azure/identity.rs"),
+        ];
+        for source in sources {
+            let is_advice = |line: &&str| line.contains(" login`") && !line.trim_start().starts_with("//");
+            let of_pod = with_remedies_of_pods(source.lines().find(is_advice).unwrap());
+            assert!(of_pod.contains("nodePublishSecretRef") && !of_pod.contains("login`"), "{of_pod}");
+        }
+    }
 }

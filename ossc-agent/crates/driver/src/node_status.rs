@@ -27,6 +27,8 @@ const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two tries to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause between looks for taints that were written again doubles up to this one, so the last look is after about four minutes.
+const MAX_TAINT_PAUSE: Duration = Duration::from_secs(256);
 /// Peers on so many other nodes are enough to join a load, although some of them may have ended.
 const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
@@ -215,10 +217,14 @@ impl NodeStatus {
         known.as_ref().map(|(node, _)| node.labels.clone())
     }
 
-    /// Removes the startup taints, with as many tries as that takes.
+    /// Removes the startup taints, with as many tries as that takes. A provisioner may write them again while it registers the node.
     pub(super) async fn admit_pods(&self) {
-        while self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_none() {
-            tokio::time::sleep(TAINT_RETRY_INTERVAL).await;
+        let mut pause = TAINT_RETRY_INTERVAL;
+        while pause <= MAX_TAINT_PAUSE {
+            let is_removed =
+                self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_some();
+            tokio::time::sleep(if is_removed { pause } else { TAINT_RETRY_INTERVAL }).await;
+            pause *= 1 + u32::from(is_removed);
         }
     }
 
