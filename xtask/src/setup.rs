@@ -7,6 +7,7 @@
 mod ebpf;
 mod hub_clients;
 pub(crate) mod shares;
+pub(crate) mod ubuntu;
 
 use std::fs;
 use std::path::{Path, PathBuf};

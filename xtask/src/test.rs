@@ -56,6 +56,7 @@ pub(crate) fn test(args: &Args) -> Result<()> {
     }
     cmd::require_root("test")?;
     let is_named = !args.names.is_empty();
+    setup::ubuntu::check(!is_named && !args.quick)?;
     let (count, profile, agent) = match args {
         _ if is_named && args.release => (3, "all", "release"),
         _ if is_named => (3, "all", "debug"),

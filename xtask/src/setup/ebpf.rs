@@ -18,7 +18,7 @@ const DISTRIBUTION_RUST: [&str; 3] = ["rustc-web", "cargo-web", "rust-web-src"];
 /// Version of bpf-linker. Its `llvm-N` features select the LLVM version.
 const BPF_LINKER: &str = "0.13.0";
 /// LLVM versions that this bpf-linker supports.
-const BPF_LINKER_LLVM: RangeInclusive<u32> = 21..=23;
+pub(super) const BPF_LINKER_LLVM: RangeInclusive<u32> = 21..=23;
 /// Advice if no toolchain can be installed.
 const BY_HAND: &str = "install rustup's nightly with rust-src, and bpf-linker for its LLVM, by hand \
      (https://github.com/aya-rs/bpf-linker#installation)";
