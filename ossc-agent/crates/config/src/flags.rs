@@ -186,7 +186,7 @@ pub struct Flags {
     pub request_timeout_sec: Option<u32>,
 
     /// How long a reader waits for bytes that do not arrive before it gets an error; a hub's client behind `run` waits
-    /// for 20, or 120 in the middle of a file [default: 3600]
+    /// 20 seconds, or 120 seconds in the middle of a file [default: 3600]
     #[arg(long = "reader-timeout", value_name = "SECONDS")]
     pub reader_timeout_sec: Option<u32>,
 

@@ -55,7 +55,7 @@ fn with_host(location: Location) -> Parsed {
     let endpoint = format!("https://{}", host.replacen(".dfs.", ".blob.", 1));
     if !is_of_azure(&endpoint) {
         return Err(
-            "the host is none of Azure Storage; write az://CONTAINER/PREFIX/, and the server as --endpoint",
+            "this is not an Azure Storage host; write az://CONTAINER/PREFIX/, and the server as --endpoint",
         );
     }
     Ok(Location { bucket: format!("{container}@{account}"), endpoint: Some(endpoint), ..location })
