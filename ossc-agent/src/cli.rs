@@ -10,6 +10,7 @@ mod download;
 mod exit;
 mod help;
 mod hide;
+mod install;
 mod keeper;
 mod logging;
 mod manifest;
@@ -81,6 +82,8 @@ enum CliCommand {
     /// starts as with `ossc-agent run --in-memory`. The packages run these commands.
     #[command(subcommand)]
     Connector(connector::Connector),
+    /// Copy this program into a folder, as the init container of a pod does for its engine
+    Install(install::Install),
     /// Show which bytes of files a program reads, and in which order
     Trace(trace::Trace),
     /// Create certificates for nodes that share blocks
@@ -214,6 +217,7 @@ impl CliCommand {
             Self::Download(download) => download.run(),
             Self::Cache(cache) => cache.run(),
             Self::Connector(connector) => connector.run(),
+            Self::Install(install) => install.run(),
             Self::Doctor(doctor) => doctor.run(),
             Self::Plan(plan) => plan.run(),
             Self::Peers(peers) => peers.run(),

@@ -1,7 +1,7 @@
 //! `ossc-agent run`: starts a program on a model, in the best way available.
 //!
 //! `url_version` chooses the version of a URL in the command, and `strategy` how the program waits. `launch` carries that out, and
-//! `role` starts the other processes. `cli` turns the result into an exit status. `cache_entries` and `cached_model` let other commands
+//! `role` starts the other processes, such as `downloader` and `seeder`. `cli` turns the result into an exit status. `cache_entries` and `cached_model` let other commands
 //! use the cache of `run`.
 
 mod abandoned_load;
@@ -11,8 +11,10 @@ mod downloader;
 pub(crate) mod launch;
 mod other_load;
 pub(crate) mod preload;
+mod program;
 pub(crate) mod readahead;
 pub(crate) mod role;
+pub(crate) mod seeder;
 pub(crate) mod strategy;
 pub(crate) mod sudo;
 pub(crate) mod url_version;

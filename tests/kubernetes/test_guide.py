@@ -24,25 +24,25 @@ class Page(ClusterTest):
         self.public, self.private = Model(), Model(name="qwen3")
         self.serve(self.public, port=store.HUB_PORT, repository="Qwen/Qwen3-8B", options=["--public"])
         self.serve(self.private)
-        image = self.guide.yaml("# Kubernetes")["spec"]["containers"][0]["image"]
+        image = self.guide.yaml("With the driver")["spec"]["containers"][0]["image"]
         script = ["sh", "-c", f"trap exit TERM; ({READ}\nexec sleep inf) 2>&1 & wait"]
         images.build([image], Path("/bin/busybox"), images.add_busybox, {"Entrypoint": script, "User": "1000"})
         gpus = {"nvidia.com/gpu": "1"}
         for node in NODES:
             api.patch(f"nodes/{node}/status", "", {"status": {"capacity": gpus, "allocatable": gpus}})
-        self.guide.run(INSTALL, 0)
+        self.guide.run("Build the image")
 
     def test_with_helm(self) -> None:
         guide, defaults = self.guide, self.guide.folder / "packaging/helm/ossc/values.yaml"
         defaults.write_text(
             yaml.dump(release.merge(yaml.safe_load(defaults.read_text()), {"volumes": {"env": STORES}}))
         )
-        guide.run(INSTALL, 1)
+        guide.run(INSTALL, 0)
         first = Reader("qwen3", "default")
         first.expect(self.public)
         node = first.pod()["spec"]["nodeName"]
         nodes.wait_for_label(node, "model.ossc/Qwen.Qwen3-8B", "complete")
-        shown = guide.run(INSTALL, 2)
+        shown = guide.run(INSTALL, 1)
         self.report(shown[shown.rindex("NODE ") :].rstrip().replace("\n", "\n    "))
         self.assertRegex(shown, rf"{node} +hf://Qwen/Qwen3-8B/? 100%")
 
@@ -61,7 +61,8 @@ class Page(ClusterTest):
 
         guide.run("Uninstall")
         self.expect_clean(*NODES)
-        self.assertEqual([script for script in guide.unused if script not in guide.sections[WITHOUT_HELM]], [])
+        others = guide.sections[WITHOUT_HELM] + guide.sections["Without the driver"]
+        self.assertEqual([script for script in guide.unused if script not in others], [])
 
     def test_without_helm(self) -> None:
         base = self.guide.folder / "packaging/kustomize/ossc.yaml"

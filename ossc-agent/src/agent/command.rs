@@ -107,6 +107,7 @@ impl<'a> LoadCommand<'a> {
                 dependents::adopt_orphans();
                 ChildProcess::start(
                     &self.config.command,
+                    &self.config.run.variables,
                     &agent_only_variables(self.config),
                     on_death,
                     |_| watch(own),

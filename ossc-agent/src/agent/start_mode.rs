@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use ossc_base::ByteSize;
-use ossc_config::{ChosenVersion, LoadSpec};
+use ossc_config::{ChosenVersion, LoadSpec, PEERS_KEY_VARIABLE};
 use ossc_load::medium::{Facts, Medium};
 
 /// Target of the log lines that `run` shows at every log level.
@@ -13,7 +13,7 @@ pub const READY_LINE: &str = "ossc-agent: ready\n";
 /// Has the words of the program for the processes of `run`.
 pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
 /// The variables that only the processes of `run` have.
-pub const RUN_VARIABLES: [&str; 2] = [COMMAND_VARIABLE, ChosenVersion::VARIABLE];
+pub const RUN_VARIABLES: [&str; 3] = [COMMAND_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

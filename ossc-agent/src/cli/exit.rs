@@ -166,6 +166,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::NothingRecorded { .. }
         | Error::MissingOffline { .. }
         | Error::NotEnoughMemory { .. }
+        | Error::TmpfsBeyondLimit { .. }
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,
         Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,

@@ -45,8 +45,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
         return start(log);
     }
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
-    // The load works without the probes and the kernel lock. `doctor` names what they lack.
-    let hidden = ["ossc_bpf", "ossc_agent::agent::observe"].map(|target| (target, Level::ERROR));
+    // The load works without the probes and the kernel lock. `doctor` names what they lack. The first node may get its name last.
+    let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
     // The line of the way names the cause if the retries of a listing fail.
     let is_retry = |about: &Metadata<'_>| {
         about.target() == "ossc_origin::session" && about.fields().field("error").is_some()

@@ -18,7 +18,7 @@ use crate::run::launch::{self, Launch};
 use crate::run::preload::{downloader::Report, library::LdPreload};
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{readahead, sudo, url_version};
+use crate::run::{readahead, seeder, sudo, url_version};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::Error as LoadError;
@@ -139,6 +139,10 @@ impl Run {
             }
             Some(Role::Cleaner(program)) => {
                 url_version::remove_earlier_versions(&launch.config, program);
+                return Exit::SUCCESS;
+            }
+            Some(Role::Seeder(program)) => {
+                seeder::seed(launch.config, program);
                 return Exit::SUCCESS;
             }
             Some(Role::Attached(_)) => launch.attach(),

@@ -1,13 +1,9 @@
 //! Downloads a model while huggingface_hub waits at its own lock files.
 
-use std::io;
-use std::os::fd::{AsFd, RawFd};
 use std::time::Duration;
 
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-use super::role::{Role, spawn_beside};
+use super::program;
+use super::role::Role;
 use crate::agent::dependents::{Evidence, has_joined_program};
 use crate::agent::download::{StopSignals, block_on, with_monitor};
 use crate::agent::{RUN_TARGET, StartMode};
@@ -18,32 +14,14 @@ use ossc_config::{Config, Environment, HubCache, WaitMode};
 use ossc_hub_cache::BlobLocks;
 use ossc_load::download::{Download, DownloadObserver};
 use ossc_load::{Listing, LoadSpec, unverified_note};
-use ossc_sys::{procfs, standard_error};
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The lowest number of a descriptor that the program inherits. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
-pub(super) const FIRST_DESCRIPTOR: RawFd = 10;
-
 /// Starts the downloader of the model with this index, for this process.
-///
-/// Its standard input is a pipe whose other end stays open in this process, so the program and its background processes inherit it.
 pub(super) fn start(model: usize) -> Result<(), Error> {
-    let start = || -> io::Result<()> {
-        let (reader, writer) = io::pipe()?;
-        spawn_beside(Role::Downloader(std::process::id(), model), Some(reader.into()))?;
-        keep_for_program(writer)
-    };
-    Ok(start().map_err(ossc_sys::Error::context("start the download"))?)
-}
-
-/// Lets the program inherit the other end of a downloader's standard input. No process outlives process 1.
-pub(super) fn keep_for_program(end: impl AsFd) -> io::Result<()> {
-    if std::process::id() != 1 {
-        fcntl(end, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
-    }
-    Ok(())
+    let started = program::spawn_helper(Role::Downloader(std::process::id(), model));
+    Ok(started.map_err(ossc_sys::Error::context("start the download"))?)
 }
 
 pub(super) fn log_completion(download: &Download) {
@@ -51,20 +29,6 @@ pub(super) fn log_completion(download: &Download) {
         let (size, note) = (ByteSize(download.progress.fetched), unverified_note(download.unverified));
         tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
     }
-}
-
-/// Whether the program is alive, or a process that it has left in the background, as a start script does. The caller of such a
-/// script may read its output up to the end, so this process closes its own when no other writer is left.
-pub(super) fn has_processes(program: u32) -> bool {
-    if procfs::is_alive(program) {
-        return true;
-    }
-    let input = io::stdin();
-    let has_others = poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
-    if standard_error::is_last_writer() {
-        standard_error::close();
-    }
-    has_others
 }
 
 /// The work of the downloader for the process `program`. Logs its error.
@@ -91,7 +55,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         StartMode::announce_other_load(&config.url());
     }
     while is_taken() {
-        if !has_processes(program) {
+        if !program::is_alive(program) {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -167,7 +131,7 @@ impl DownloadObserver for Downloader<'_> {
                 return Some(names);
             }
             // The client of an engine in the background, or of a second server, would have to begin the file again.
-            let has_programs = self.locks.is_awaited() || has_processes(self.program);
+            let has_programs = self.locks.is_awaited() || program::is_alive(self.program);
             let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());
             Evidence { has_programs, has_joined_program, ..Evidence::default() }.need()?;
             if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {

@@ -16,9 +16,9 @@ use super::preload::connector;
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy, Unprivileged};
-use super::{cache_entries, downloader, preload, sudo, url_version};
+use super::{cache_entries, downloader, preload, program, seeder, sudo, url_version};
 use crate::agent::dependents::join_load;
-use crate::agent::{self, ListenFds, Outcome, RUN_VARIABLES, StartMode};
+use crate::agent::{self, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
 use ossc_config::{Config, Environment, HubClient, OnChange, WaitMode};
@@ -75,12 +75,25 @@ impl Launch {
             }
             self.fall_back(error)
         } else {
+            if self.config.run.has_other_nodes && self.config.peers.is_none() {
+                tracing::info!(
+                    target: RUN_TARGET,
+                    event = "peers_suggested",
+                    "each node reads the whole model from the store; with the same OSSC_PEERS_KEY on all nodes, they read it once together"
+                );
+            }
             (1..self.config.run.model_count).try_for_each(provide_model)?;
             self.carry_out(privileges, advice)
         };
         let command = &self.config.command;
         let (words, variables) = match next? {
-            Next::Execute(variables) => (command, variables),
+            Next::Execute(mut variables) => {
+                seeder::start(&self.config);
+                variables.extend(self.config.run.variables.iter().cloned());
+                variables
+                    .extend((self.config.peers.is_some() || self.config.run.is_ray_node).then(program::mark));
+                (command, variables)
+            }
             Next::ExecuteAlone => (self.config.run.command_with_url.as_ref().unwrap_or(command), Vec::new()),
             Next::Exit(outcome) => return Ok(outcome),
         };
@@ -109,7 +122,10 @@ impl Launch {
     pub(crate) fn attach(&mut self) -> Result<Outcome, Error> {
         self.ld_preload = LdPreload::Loaded;
         let variables = match self.carry_out(Privileges::None, "the program waits for it")? {
-            Next::Execute(variables) => variables,
+            Next::Execute(variables) => {
+                seeder::start(&self.config);
+                variables
+            }
             Next::ExecuteAlone => Vec::new(),
             Next::Exit(outcome) => return Ok(outcome),
         };

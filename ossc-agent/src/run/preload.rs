@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use tokio::io::AsyncReadExt;
 
 use self::downloader::Report;
-use super::downloader::keep_for_program;
+use super::program::keep_for_program;
 use super::role::{self, Role, spawn_beside};
 use ossc_config::Config;
 use ossc_load::other_users::has_earlier_weights;

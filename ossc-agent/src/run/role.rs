@@ -34,6 +34,8 @@ pub(crate) enum Role {
     Readahead(u32),
     /// Removes the earlier versions of the program's URL when their programs have ended.
     Cleaner(u32),
+    /// Serves the complete model to peers while the program runs.
+    Seeder(u32),
     /// The launcher of a program that runs already, and whose library has started it. It has the process id of that program.
     Attached(u32),
 }
@@ -49,6 +51,7 @@ impl Role {
             "elevated" => Some(Self::Elevated(pid)),
             "readahead" => Some(Self::Readahead(pid)),
             "cleaner" => Some(Self::Cleaner(pid)),
+            "seeder" => Some(Self::Seeder(pid)),
             "attached" => Some(Self::Attached(pid)),
             _ => None,
         }
@@ -62,6 +65,7 @@ impl Role {
             Self::Elevated(pid) => format!("elevated:{pid}"),
             Self::Readahead(pid) => format!("readahead:{pid}"),
             Self::Cleaner(pid) => format!("cleaner:{pid}"),
+            Self::Seeder(pid) => format!("seeder:{pid}"),
             Self::Attached(pid) => format!("attached:{pid}"),
         };
         (VARIABLE, value)

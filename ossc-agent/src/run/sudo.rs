@@ -172,8 +172,14 @@ impl ElevatedAgent {
         let mut signals = Signals::listen()?;
         // The agent is not the parent of an engine that a script leaves behind, and would free its memory.
         let joined = config.in_memory.then(|| join_load(&config.files.model_dir));
-        let mut program = ChildProcess::start(&config.command, &RUN_VARIABLES, OnParentDeath::Kill, |_| ())?
-            .ok_or(io::ErrorKind::InvalidInput)?;
+        let mut program = ChildProcess::start(
+            &config.command,
+            &config.run.variables,
+            &RUN_VARIABLES,
+            OnParentDeath::Kill,
+            |_| (),
+        )?
+        .ok_or(io::ErrorKind::InvalidInput)?;
         drop(joined);
         // The runtime drops this task when the agent has ended.
         tokio::spawn(async move {

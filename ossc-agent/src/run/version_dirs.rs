@@ -18,7 +18,7 @@ use std::time::SystemTime;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::geteuid;
 
-use super::downloader::FIRST_DESCRIPTOR;
+use super::program::FIRST_DESCRIPTOR;
 use ossc_base::Object;
 use ossc_config::UrlCache;
 use ossc_load::other_users::is_unfinished;

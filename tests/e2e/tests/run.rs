@@ -14,6 +14,7 @@ mod lifetime;
 mod llama;
 mod machine;
 mod monitoring;
+mod nodes;
 mod offline;
 mod outages;
 mod partial_files;

@@ -6,6 +6,8 @@ import re
 import shutil
 from pathlib import Path
 
+import yaml
+
 from . import api, images, store
 from .api import Object
 from .layout import NODES, ROOT, STATE
@@ -31,6 +33,10 @@ def tests_previous() -> bool:
 
 def agent(previous: bool = False) -> Path:
     return Path(os.environ["OSSC_PREVIOUS_AGENT" if previous else "OSSC_AGENT"])
+
+
+def version() -> str:
+    return str(yaml.safe_load((ROOT / "packaging/helm/ossc/Chart.yaml").read_text())["appVersion"])
 
 
 def tree(previous: bool = False) -> Path:

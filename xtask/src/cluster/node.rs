@@ -59,7 +59,17 @@ impl Node {
         // All agents share one kernel, which would run the eBPF programs of every agent for each system call of any
         // agent. Without observation and without CAP_KILL, the agents load no eBPF programs. Readers are held all the
         // same.
-        command.args(["setpriv", "--bounding-set=-kill", "--inh-caps=-kill"]).arg(agent).arg("--no-observe");
+        if scenario == Scenario::Key {
+            command.args(["setpriv", "--bounding-set=-all", "--inh-caps=-all"]).arg(agent);
+            command
+                .args(["run", "--ld-preload=on", "--no-warm", "--on-disk"])
+                .env("XDG_CACHE_HOME", &state_dir);
+        } else {
+            command
+                .args(["setpriv", "--bounding-set=-kill", "--inh-caps=-kill"])
+                .arg(agent)
+                .arg("--no-observe");
+        }
         command.args(["--log-format", "json", "--takeover-deadline", "1", "--model-dir"]).arg(&model_dir);
         command.arg("--state-dir").arg(&state_dir).envs(config.server.environment(config.prefix));
         command.args(["--block-size", &format!("{}K", args.block)]);
@@ -68,11 +78,6 @@ impl Node {
         if args.sink > 0 {
             command.args(["--bandwidth-limit", &(u64::from(args.sink) * 125_000).to_string()]);
         }
-        let seeds: Vec<_> =
-            (0..nodes).map(|node| format!("{}:{PORT}", Network::address(node, nodes))).collect();
-        command.args(["--insecure-peers", "--peers", &seeds.join(","), "--peers-discovery", "list"]);
-        command.args(["--peers-listen", &format!("{}:{PORT}", Network::address(number, nodes))]);
-        command.args(["--peers-gbps", &(f64::from(config.speed) / 1000.0).to_string()]);
         if let Some(begin) = config.begin {
             let millis = begin.duration_since(UNIX_EPOCH)?.as_millis().to_string();
             command.env("OSSC_TEST_PEERS_START", millis);
@@ -83,10 +88,20 @@ impl Node {
         if scenario.corrupting_node() == Some(number) {
             command.env("OSSC_TEST_PEERS", "lies");
         }
+        command.args(["--log-level", if args.logs.is_some() { "debug" } else { "info" }]);
+        if scenario == Scenario::Key {
+            command.env("OSSC_PEERS_KEY", "the key of a test cluster");
+            command.env("MASTER_ADDR", Network::address(0, nodes).to_string()).args(["sleep", "inf"]);
+        } else {
+            let seeds: Vec<_> =
+                (0..nodes).map(|node| format!("{}:{PORT}", Network::address(node, nodes))).collect();
+            command.args(["--insecure-peers", "--peers", &seeds.join(","), "--peers-discovery", "list"]);
+            command.args(["--peers-listen", &format!("{}:{PORT}", Network::address(number, nodes))]);
+            command.args(["--peers-gbps", &(f64::from(config.speed) / 1000.0).to_string()]);
+        }
         let log = match &args.logs {
             Some(logs) => {
                 fs::create_dir_all(logs)?;
-                command.args(["--log-level", "debug"]);
                 Some(fs::File::create(logs.join(format!("node-{number}.log")))?)
             }
             None => None,

@@ -21,6 +21,8 @@ pub(crate) enum Scenario {
     Spread,
     /// Nodes start within two seconds
     Cold,
+    /// As `cold`, with `run` without privileges, whose only settings are a key and the address of the first node
+    Key,
     /// Two nodes are killed after a quarter of the load time
     Kill,
     /// Two nodes are stopped with SIGSTOP after a quarter of the load time, and stay on the network
@@ -58,6 +60,7 @@ impl Scenario {
             Self::Readers,
             Self::Spread,
             Self::Cold,
+            Self::Key,
             Self::Kill,
             Self::Stop,
             Self::Unplug,
@@ -78,6 +81,7 @@ impl Scenario {
             Self::Warm | Self::Readers => (1.15, 1.02),
             Self::Spread => (1.10, 1.08),
             Self::Cold => (1.20, 1.15),
+            Self::Key => (1.20, 1.10),
             Self::Kill | Self::Stop | Self::Unplug => (1.20, 1.05),
             // The other nodes reject the share of the corrupting node, and read it from OSS again.
             Self::Liar => (1.20, 1.03 + 1.0 / f64::from(nodes)),
@@ -94,7 +98,7 @@ impl Scenario {
 
     /// Whether the agents start before the load.
     pub(crate) fn is_warm(self) -> bool {
-        !matches!(self, Self::Spread | Self::Cold)
+        !matches!(self, Self::Spread | Self::Cold | Self::Key)
     }
 
     /// Nodes that fail during the load.
@@ -130,6 +134,7 @@ impl fmt::Display for Scenario {
             Self::Readers => "warm, with sequential readers",
             Self::Spread => "starts spread over 1/3 of the time",
             Self::Cold => "cold, within 2 s",
+            Self::Key => "cold, `run` with a key",
             Self::Kill => "2 killed at 25 %",
             Self::Stop => "2 stopped at 25 %",
             Self::Unplug => "2 unplugged at 25 %",

@@ -79,7 +79,7 @@ impl ScenarioRun<'_> {
         let alone = Duration::from_secs_f64(self.alone.unwrap_or(0.0));
         let start_window = match scenario {
             Scenario::Spread => alone / 3,
-            Scenario::Cold => COLD_START_WINDOW,
+            Scenario::Cold | Scenario::Key => COLD_START_WINDOW,
             _ => Duration::ZERO,
         };
         let mut started = Vec::new();

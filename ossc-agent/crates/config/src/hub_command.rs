@@ -6,6 +6,7 @@
 mod arguments;
 mod engines;
 mod local_copy;
+mod nodes;
 mod preload;
 pub(super) mod script;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use nix::unistd::User;
 use self::arguments::Arguments;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
 pub(super) use self::local_copy::LocalCopy;
+use self::nodes::Nodes;
 pub use self::preload::Preload;
 use super::{Environment, Flags, source_url};
 use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
@@ -36,6 +38,7 @@ pub(super) struct Program {
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
     pub(super) preload: Preload,
+    pub(super) nodes: Nodes,
 }
 
 /// A model that a PROGRAM names.
@@ -79,6 +82,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     let words = command_line::words(&flags.command);
     let start = Start::find(&words, flags.subcommand.is_run(), env);
     let preload = Preload::of(&words, start.as_ref());
+    let nodes = Nodes::of(&words, start.as_ref(), env);
     let Some(start) = start else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
         // A whole command in quotes may have a secret.
@@ -90,7 +94,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
-        let program = Program { env, has_own_client, preload, ..Program::default() };
+        let program = Program { env, has_own_client, preload, nodes, ..Program::default() };
         return (program, Err(NoModel { reason, ..NoModel::default() }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
@@ -100,7 +104,14 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         None => start.env.clone(),
     };
     (
-        Program { env, weights, has_own_client: start.engine.has_own_client, local_copy: None, preload },
+        Program {
+            env,
+            weights,
+            has_own_client: start.engine.has_own_client,
+            local_copy: None,
+            preload,
+            nodes,
+        },
         start.models(),
     )
 }
@@ -301,9 +312,8 @@ impl<'a> Start<'a> {
     }
 
     fn has_ray_workers(&self) -> bool {
-        ["--distributed-executor-backend", "--data-parallel-backend"]
-            .iter()
-            .any(|it| self.arguments.value(it) == Some("ray"))
+        let backends = ["--distributed-executor-backend", "--data-parallel-backend", "-dpb"];
+        backends.iter().any(|it| self.arguments.value(it) == Some("ray")) || self.arguments.has("--use-ray")
     }
 
     /// The model at the URL of a store, or why the engine has to read that URL itself.
@@ -314,7 +324,7 @@ impl<'a> Start<'a> {
         if !self.is_of_run {
             return Err("only `ossc-agent run` takes a URL from the command".to_owned());
         } else if self.has_ray_workers() {
-            return Err("the workers of Ray may run on machines without the model's folder".to_owned());
+            return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
         } else if format == Some("remote") || format.is_none() && arguments.has("--model-loader-extra-config")
         {
             // vLLM chooses its streamer for a URL, and its loader of folders refuses the streamer's settings.

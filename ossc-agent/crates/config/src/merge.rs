@@ -186,7 +186,7 @@ impl Layers<'_> {
         for name in flags.given("") {
             take(&mut all, name.trim_start_matches("no_"));
         }
-        if flags.peers.peers_listen.is_none() {
+        if flags.peers.peers_listen.is_none() && !super::peers::has_key(self.flags, self.env) {
             forget_unused_peers(&mut all);
         }
         let (given, unknown) = lenient::from_json::<Flags>(&all).map_err(|problem| {

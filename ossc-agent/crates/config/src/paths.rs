@@ -32,7 +32,7 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
                 paths.push(("peers key", &mut files.key));
             }
             Security::Psk(path) => paths.push(("peers psk file", path)),
-            Security::Insecure => {}
+            Security::Insecure | Security::Key(_) => {}
         }
     }
     for (name, path) in paths {

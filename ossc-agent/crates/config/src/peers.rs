@@ -1,7 +1,7 @@
 //! Resolves the settings for sharing blocks: flags, environment and JSON into `peer::Config`. Sharing is off unless
-//! `--peers-listen` (or its equivalents) sets an address.
+//! `--peers-listen` sets an address, or a shared key is given ([`has_key`]).
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,10 +10,13 @@ use serde::Deserialize;
 
 use super::layer::settings;
 use super::lenient::size;
-use super::{Environment, Error};
+use super::{Environment, Error, Flags, Volume};
 use ossc_base::{ByteSize, Nic};
-use ossc_peer::{Config, ManifestFiles, Name, Security, TestHooks, TlsFiles};
+use ossc_origin::Secret;
+use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
+/// The variable with the key that all nodes share.
+pub const PEERS_KEY_VARIABLE: &str = "OSSC_PEERS_KEY";
 /// Two for each of eight nodes; with more slots, each block would only arrive later.
 const DEFAULT_SERVE_SLOTS: u32 = 16;
 
@@ -22,11 +25,11 @@ settings! {
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PeerFlags {
-    /// Share blocks with other nodes, and serve them at this address [JSON: peers.listen]
+    /// Share blocks with other nodes, and serve them at this address; the variable OSSC_PEERS_KEY needs no address [JSON: peers.listen]
     #[arg(long, value_name = "IP:PORT")]
     pub peers_listen: Option<SocketAddr>,
 
-    /// Addresses of other nodes, HOST:PORT, comma-separated; a name may have many addresses, and this node may be among
+    /// Addresses of other nodes, HOST or HOST:PORT, comma-separated; a name may have many addresses, and this node may be among
     /// them [JSON: peers.seeds]
     #[arg(id = "peers_seeds", long = "peers", value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
@@ -114,28 +117,47 @@ pub enum Discovery {
     List,
 }
 
-/// The settings; None if sharing is off.
+/// Whether a shared key turns sharing on. The key file of a node's configuration does not, because it may be there for other loads.
+pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
+    let has_file = flags.peers.peers_psk_file.is_some() || env.get("OSSC_PEERS_PSK_FILE").is_some();
+    env.get(Volume::VERSION_VARIABLE).is_none()
+        && (env.get(PEERS_KEY_VARIABLE).is_some() || flags.subcommand.is_run() && has_file)
+}
+
+/// The settings; None if sharing is off. `first_node` is the host of an engine's first node.
 pub(super) fn resolve(
     settings: &PeerFlags,
     env: &Environment,
     sources: &[Nic],
+    has_key: bool,
+    first_node: Option<&str>,
 ) -> Result<Option<Config>, Error> {
-    let Some(listen) = settings.peers_listen else { return Ok(None) };
+    let mut seeds = match settings.peers_listen {
+        None if !has_key => return Ok(None),
+        listen => seeds(&settings.seeds, listen.map_or(DEFAULT_PORT, |it| it.port()))?,
+    };
+    // The nodes of a seed have the same settings as this one, and so the same port.
+    let port = seeds.first().and_then(|seed| seed.rsplit_once(':')?.1.parse().ok()).unwrap_or(DEFAULT_PORT);
+    let listen = settings.peers_listen.unwrap_or((Ipv4Addr::UNSPECIFIED, port).into());
+    if seeds.is_empty() {
+        seeds.extend(first_node.map(|host| with_port(host, listen.port())));
+    }
     // A host name such as `cn-hangzhou.10.0.0.1` or `Node7.example.com` is accepted, and becomes one DNS label.
     let name = |setting, text: Option<&str>| {
         let parse = |text: &str| text.to_ascii_lowercase().replace('.', "-").parse::<Name>();
         text.map(|text| parse(text).map_err(|error| Error::invalid_value(setting, text, error.to_string())))
             .transpose()
     };
-    let seeds = seeds(&settings.seeds)?;
     let weight = settings.peers_gbps.unwrap_or(1.0);
     if !weight.is_finite() || weight <= 0.0 {
         return Err(Error::invalid_value("peers gbps", weight.to_string(), "write a number above 0"));
     }
     let cluster = settings.peers_cluster.as_deref().unwrap_or("ossc");
     let Some(cluster) = name("OSSC_PEERS_CLUSTER", Some(cluster))? else { return Ok(None) };
+    let key = env.get(PEERS_KEY_VARIABLE).map(|key| Security::Key(Secret::new(key)));
     Ok(Some(Config {
         listen,
+        is_automatic: settings.peers_listen.is_none(),
         seeds,
         gossip: settings.peers_discovery != Some(Discovery::List),
         advertise: settings.peers_advertise,
@@ -151,14 +173,14 @@ pub(super) fn resolve(
         // Longer than the starts of a deployment's nodes are usually apart.
         linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),
         sources: sources.to_vec(),
-        security: security(settings)?.ok_or(Error::InsecurePeers { listen })?,
+        security: security(settings)?.or(key).ok_or(Error::InsecurePeers { listen })?,
         test_hooks: test_hooks(env),
     }))
 }
 
 /// The addresses in these texts, as shells, templates and files of hosts write lists: with commas, semicolons, blanks or lines
-/// between them, with quotes or brackets, with the dashes of YAML, with comments, or as URLs.
-fn seeds(texts: &[String]) -> Result<Vec<String>, Error> {
+/// between them, with quotes or brackets, with the dashes of YAML, with comments, or as URLs. `port` is that of a host without one.
+fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
     let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split('#').next());
     let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)));
     let seed = |word: &str| {
@@ -167,11 +189,18 @@ fn seeds(texts: &[String]) -> Result<Vec<String>, Error> {
         // An IPv6 address keeps its brackets.
         let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
         match seed.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+            _ if seed.parse::<IpAddr>().is_ok() => Ok(with_port(&seed, port)),
+            None => Ok(with_port(&seed, port)),
             Some(Ok(_)) => Ok(seed),
-            _ => Err(Error::invalid_value("peers", word, "write HOST:PORT")),
+            Some(Err(_)) => Err(Error::invalid_value("peers", word, "write HOST or HOST:PORT")),
         }
     };
     words.filter(|word| !word.trim_matches(['[', ']', '-']).is_empty()).map(seed).collect()
+}
+
+fn with_port(host: &str, port: u16) -> String {
+    host.parse()
+        .map_or_else(|_| format!("{host}:{port}"), |address| SocketAddr::new(address, port).to_string())
 }
 
 /// The manifest and its key, if they are set.
@@ -276,8 +305,32 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_without_a_port_is_named() {
-        let error = seeds_of("node-a\nnode-b:2").unwrap_err().to_string();
+    fn a_seed_without_a_port_has_that_of_this_node() {
+        assert_eq!(
+            seeds_of("node-a ::2 [::3] node-b:2").unwrap(),
+            ["node-a:1", "[::2]:1", "[::3]:1", "node-b:2"]
+        );
+        let error = seeds_of("node-a:x\nnode-b:2").unwrap_err().to_string();
         assert!(error.contains("node-a") && !error.contains("node-b"), "{error}");
+    }
+
+    #[test]
+    fn a_key_is_the_only_setting() {
+        let peers = |variables: &[(&str, &str)]| {
+            let flags =
+                Command::parse_from("agent --from=hf://a/b -- vllm serve a/b --master-addr n0".split(' '))
+                    .flags;
+            crate::resolve(&flags, &variables.iter().copied().collect()).unwrap().load.peers
+        };
+        let (home, key) = (("HOME", "/h"), (PEERS_KEY_VARIABLE, "0123456789abcdef"));
+        assert!(peers(&[home, ("OSSC_PEERS", "n1")]).is_none());
+        let found = peers(&[home, key]).unwrap();
+        assert_eq!(
+            (found.is_automatic, found.listen.port(), &found.seeds[..]),
+            (true, 7600, &["n0:7600".to_owned()][..])
+        );
+        assert!(!format!("{found:?}").contains(key.1));
+        let found = peers(&[home, key, ("OSSC_PEERS", "service:9")]).unwrap();
+        assert_eq!((found.listen.port(), &found.seeds[..]), (9, &["service:9".to_owned()][..]));
     }
 }

@@ -114,6 +114,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             command_with_url: None,
             url_cache,
             preload: program.preload,
+            has_other_nodes: program.nodes.has_others || env.get("OSSC_PEERS").is_some(),
+            is_ray_node: program.nodes.is_ray_node,
+            variables: program.nodes.variables.clone(),
         },
         load,
         command: settings.command.clone(),
@@ -182,7 +185,14 @@ fn load_spec(
             block_size: block_size(settings.block_size)?,
         },
         // The first model has the address.
-        peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?.filter(|_| flags.model_index == 0),
+        peers: super::peers::resolve(
+            &settings.peers,
+            env,
+            &fetch.nics,
+            super::peers::has_key(flags, env),
+            program.nodes.first.as_deref(),
+        )?
+        .filter(|_| flags.model_index == 0),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),

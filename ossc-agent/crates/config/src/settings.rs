@@ -88,6 +88,12 @@ pub struct RunSettings {
     pub url_cache: Option<crate::UrlCache>,
     /// What the preloaded library can do for the PROGRAM.
     pub preload: crate::Preload,
+    /// Other machines probably load the same model.
+    pub has_other_nodes: bool,
+    /// The PROGRAM is `ray start`, whose workers stay in the background.
+    pub is_ray_node: bool,
+    /// Variables that the PROGRAM gets besides its own, if ossc loads its model.
+    pub variables: Vec<(&'static str, OsString)>,
 }
 
 /// The copy of a model behind volumes of the CSI driver.

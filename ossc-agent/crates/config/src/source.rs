@@ -119,7 +119,7 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
 
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
     let of_kinds = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
-    of_kinds.copied().chain([c"OSSC_ORIGIN_PROXY"]).collect()
+    of_kinds.copied().chain([c"OSSC_ORIGIN_PROXY", c"OSSC_PEERS_KEY"]).collect()
 }
 
 #[cfg(test)]

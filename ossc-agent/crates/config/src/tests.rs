@@ -436,7 +436,7 @@ fn peers_need_a_listen_address_and_security() {
         r#""pskFile": "/k", "insecure": true"#,
         r#""ca": "/c", "cert": "/d""#,
         r#""ca": "/c", "cert": "/d", "key": "/e", "pskFile": "/k""#,
-        r#""insecure": true, "seeds": ["n"]"#,
+        r#""insecure": true, "seeds": ["n:x"]"#,
         r#""insecure": true, "cluster": "blue team""#,
         r#""insecure": true, "gbps": 0"#,
         r#""insecure": true, "serveRate": "fast""#,

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::{fs, io};
 
-use nix::ifaddrs::getifaddrs;
+use ossc_sys::interfaces::{interface_of, speed};
 
 use super::report::Check;
 use ossc_base::Nic;
@@ -75,22 +75,8 @@ fn check_interface(name: String, owner: &str, leaves_by: &str, speed: &str) -> C
     )
 }
 
-/// The NIC that has an address.
-fn interface_of(address: IpAddr) -> Option<String> {
-    let is_it = |found: &nix::sys::socket::SockaddrStorage| match address {
-        IpAddr::V4(v4) => found.as_sockaddr_in().is_some_and(|found| found.ip() == v4),
-        IpAddr::V6(v6) => found.as_sockaddr_in6().is_some_and(|found| found.ip() == v6),
-    };
-    let mut all = getifaddrs().ok()?;
-    all.find(|entry| entry.address.as_ref().is_some_and(is_it)).map(|entry| entry.interface_name)
-}
-
-/// Speed of a NIC, if its driver reports one; those of virtual NICs do not.
 fn link_speed(interface: &str) -> String {
-    match ossc_sys::procfs::read_number::<u32>(format!("/sys/class/net/{interface}/speed")) {
-        Some(mbits) if mbits < u32::MAX => format!(", {mbits} Mbit/s"),
-        _ => String::new(),
-    }
+    speed(interface).map(|mbits| format!(", {mbits} Mbit/s")).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::layout::has_blocks_on_disk;
-use super::medium::{Facts, Medium};
+use super::medium::{self, Facts, Medium};
 use super::publisher::Publisher;
 use super::shards::ShardCheck;
 pub use super::target::Target;
@@ -27,6 +27,7 @@ use ossc_hub_cache::HubFiles;
 use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{Completeness, Condition, File, Gating, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
+use ossc_peer::Peers;
 use ossc_spec::{LoadSpec, WaitMode};
 
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
@@ -320,8 +321,12 @@ async fn start(
         destination.create_for_caller(spec);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
+    let facts = || Facts::of_objects(spec, &listing.objects);
+    if medium::is_on_tmpfs(destination.model_dir()) {
+        facts().check_tmpfs()?;
+    }
     let medium = match spec.wait_mode {
-        WaitMode::Preload => Facts::of_objects(spec, &listing.objects).choose()?,
+        WaitMode::Preload => facts().choose()?,
         _ => Medium::Disk { suggests_memory: false },
     };
     let in_memory = matches!(medium, Medium::Memory { .. });
@@ -457,6 +462,7 @@ impl RunningDownload {
         }
         self.load.stop_peers().await;
         self.load.end_trace();
+        let peers = self.load.peers.as_ref().map(Peers::stats);
         let (mut progress, started) = (self.load.progress(), self.load.started);
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.placement.model.cancel_sync();
@@ -489,6 +495,7 @@ impl RunningDownload {
             unverified,
             "download ended"
         );
+        peers.inspect(|stats| stats.log());
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 

@@ -77,6 +77,12 @@ pub enum Error {
          out objects (--exclude), or load to the disk (ossc-agent run --on-disk)", ByteSize(*need), ByteSize(*have)
     )]
     NotEnoughMemory { need: u64, have: u64 },
+    /// The model directory is on a tmpfs that is larger than the memory of this process.
+    #[error(
+        "the model's folder is in memory (tmpfs) and needs {}, but only {} are free on this machine and within the limit of this container or \
+         cgroup; raise that limit, or use a folder on a disk", ByteSize(*need), ByteSize(*have)
+    )]
+    TmpfsBeyondLimit { need: u64, have: u64 },
     /// The agent keeps a descriptor open for each file.
     #[error(
         "cannot open the {files} files of the model: this process may open only {limit} descriptors; raise the \

@@ -24,6 +24,7 @@ mod placement;
 mod prepared;
 mod publisher;
 mod rollback;
+pub mod seed;
 pub mod shards;
 mod target;
 mod trace;

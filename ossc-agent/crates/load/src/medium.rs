@@ -25,6 +25,18 @@ pub fn with_reserve(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / RESERVE_DIVISOR + RESERVE_BYTES)
 }
 
+/// The free space of a directory, which need not exist yet.
+fn space_of(directory: &Path) -> Option<FreeSpace> {
+    directory
+        .ancestors()
+        .chain([Path::new(".")])
+        .find_map(|path| File::open(path).and_then(FreeSpace::of).ok())
+}
+
+pub(crate) fn is_on_tmpfs(directory: &Path) -> bool {
+    space_of(directory).is_some_and(|space| space.is_memory)
+}
+
 /// Where the missing files go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Medium {
@@ -48,6 +60,8 @@ pub struct Facts {
     on_disk: bool,
     /// Of the model directory, with the space of its incomplete files.
     free_space: u64,
+    /// That space.
+    hidden: u64,
     /// `None` for a directory on a tmpfs.
     dirty_limit: Option<u64>,
     /// Of the machine, or of the cgroup.
@@ -68,10 +82,7 @@ impl Facts {
     #[must_use]
     pub fn of(spec: &LoadSpec, missing: u64) -> Self {
         let model_dir = &spec.files.model_dir;
-        let space = model_dir
-            .ancestors()
-            .chain([Path::new(".")])
-            .find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
+        let space = space_of(model_dir);
         let hidden =
             fs::read_dir(model_dir.join(STATE_DIR).join(INCOMING_DIR)).into_iter().flatten().flatten();
         let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
@@ -82,10 +93,22 @@ impl Facts {
             free_space: space
                 .and_then(|space| space.bytes)
                 .map_or(u64::MAX, |free| free.saturating_add(hidden)),
+            hidden,
             dirty_limit: (!space.is_some_and(|space| space.is_memory))
                 .then(|| memory::dirty_limit().unwrap_or(u64::MAX)),
             free_memory: memory::free_memory().map_or(0, |free| free.reclaimable),
         }
+    }
+
+    /// A tmpfs may be larger than the limit of the cgroup that its files count against, and the kernel would kill the load.
+    ///
+    /// # Errors
+    /// If the model directory is on a tmpfs with room for the model, and the memory is too small.
+    pub fn check_tmpfs(self) -> Result<()> {
+        let (need, have) = (self.missing.saturating_sub(self.hidden), self.free_memory);
+        let is_too_large =
+            self.dirty_limit.is_none() && self.missing <= self.free_space && (1..need).contains(&have);
+        if is_too_large { Err(Error::TmpfsBeyondLimit { need, have }) } else { Ok(()) }
     }
 
     /// The rule.
@@ -143,6 +166,7 @@ mod tests {
                 in_memory: option == "memory",
                 on_disk: option == "disk",
                 free_space: space * GIB,
+                hidden: 0,
                 dirty_limit: dirty_limit.map(|limit| limit * GIB),
                 free_memory: 100 * GIB,
             };

@@ -11,14 +11,14 @@ use ossc_peer::{BlockProvider, Peers};
 use ossc_spec::LoadSpec;
 
 /// Starts the exchange of blocks with peers, if it is configured. A complete model is served to peers, too.
-pub(super) fn start(
-    spec: &LoadSpec,
-    model: &Arc<ModelFiles>,
-    audit: Option<AuditLog>,
-) -> Result<Option<Peers>> {
+pub(super) fn start(spec: &LoadSpec, model: &ModelFiles, audit: Option<AuditLog>) -> Result<Option<Peers>> {
     let Some(peers) = &spec.peers else { return Ok(None) };
-    let buckets: Vec<String> = spec.sources.iter().map(ossc_origin::Config::bucket_id).collect();
-    Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), spec.fetch.peer_slots(), audit)?))
+    Ok(Some(Peers::start(peers, &buckets(spec), model, spec.fetch.peer_slots(), audit)?))
+}
+
+/// The names by which peers know the sources.
+pub(super) fn buckets(spec: &LoadSpec) -> Vec<String> {
+    spec.sources.iter().map(ossc_origin::Config::bucket_id).collect()
 }
 
 /// Fetches blocks for peers.

@@ -19,7 +19,7 @@ use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
 use super::state_dir;
-use ossc_base::Object;
+use ossc_base::{Layout, Object};
 use ossc_sys::file::{self, FileStat};
 use ossc_sys::procfs::fd_path;
 
@@ -69,6 +69,12 @@ impl FileRecord {
     #[must_use]
     pub fn object(&self) -> &Object {
         &self.record.object
+    }
+
+    /// The blocks of the file, and the CRC-64 of each one that is ready.
+    #[must_use]
+    pub fn blocks(&self) -> (Layout, &[u64]) {
+        (self.record.layout, &self.record.crcs)
     }
 
     /// Whether its load was completed.

@@ -40,6 +40,7 @@ impl Auth {
             Security::Insecure => Ok(Self::Insecure),
             Security::Tls(files) => Ok(Self::Tls(Box::new(Certificates::load(files, cluster, node)?))),
             Security::Psk(file) => Ok(Self::Psk(PreSharedKey::load(file)?)),
+            Security::Key(key) => Ok(Self::Psk(PreSharedKey::of_text(key.expose()).map_err(Error::Key)?)),
         }
     }
 

@@ -404,7 +404,7 @@ impl OriginLease {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             let file = self.inner.store.file(self.file);
-            let is_missing = |block: &BlockIndex| file.is_some_and(|file| !file.ready().is_ready(*block));
+            let is_missing = |block: &BlockIndex| file.is_some_and(|file| !file.is_ready(*block));
             let next = self.blocks.clone().map(BlockIndex).find(is_missing);
             if next
                 .is_some_and(|block| self.inner.scheduler().is_overtaken((self.file, block), Instant::now()))

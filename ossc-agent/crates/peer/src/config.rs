@@ -7,12 +7,18 @@ use std::time::{Duration, SystemTime};
 
 use super::id::Name;
 use ossc_base::Nic;
+use ossc_http::secret::Secret;
+
+/// The port of a node, and of a seed, for which no setting has one.
+pub const DEFAULT_PORT: u16 = 7600;
 
 /// Validated settings of the peer exchange.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Address on which this node serves its peers.
     pub listen: SocketAddr,
+    /// Only the port of `listen` counts, if it is free, and the node finds its address by itself.
+    pub is_automatic: bool,
     /// Seeds: addresses or host names, with ports, of the first peers. This node may be among them.
     pub seeds: Vec<String>,
     /// Whether peers are discovered by gossip; otherwise the seeds are all members.
@@ -77,6 +83,8 @@ pub enum Security {
     Tls(TlsFiles),
     /// A shared key from this file, for networks on which no other party can listen.
     Psk(PathBuf),
+    /// The same with the key itself.
+    Key(Secret),
 }
 
 /// A signed manifest and the key that verifies it.

@@ -22,10 +22,10 @@ use super::refusal::RefusalLog;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
 use super::scheduler::PeerScheduler;
+use super::store::{Store, StoredFile};
 use super::upload_slots::UploadSlots;
 use ossc_base::{BlockIndex, FileId, lock};
 use ossc_http::AuditLog;
-use ossc_modeldir::ModelFiles;
 
 pub(super) struct PeerContext {
     pub(super) me: Name,
@@ -52,7 +52,7 @@ pub(super) struct PeerContext {
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
-    pub(super) store: Arc<ModelFiles>,
+    pub(super) store: Store,
     pub(super) pool: Arc<ConnectionPool>,
     /// Audit log, with a line for each request to a peer.
     pub(super) audit: Option<AuditLog>,
@@ -104,8 +104,7 @@ impl PeerContext {
 
     /// Decides how to answer a peer's request for a block.
     pub(super) fn decide(&self, request: &BlockRequest) -> Decision {
-        let is_ready =
-            |file: FileId| self.store.file(file).is_some_and(|file| file.ready().is_ready(request.block));
+        let is_ready = |file: FileId| self.store.file(file).is_some_and(|file| file.is_ready(request.block));
         self.scheduler().decide(request, is_ready, self.upload_slots.queue(), Instant::now())
     }
 
@@ -124,8 +123,17 @@ impl PeerContext {
         receiver.await.unwrap_or(false)
     }
 
+    /// [`Store::prepare`], on another thread.
+    pub(super) async fn prepare(self: &Arc<Self>, at: BlockId) -> std::io::Result<()> {
+        if !matches!(self.store.file(at.0), Some(StoredFile::Complete(_))) {
+            return Ok(());
+        }
+        let inner = Arc::clone(self);
+        tokio::task::spawn_blocking(move || inner.store.prepare(at)).await.map_err(std::io::Error::other)?
+    }
+
     /// File and checksum of a ready block, and the node that read the block from the origin.
-    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&ossc_modeldir::File, u64, Name)> {
+    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&StoredFile, u64, Name)> {
         let found = self.store.file(file)?;
         let crc64 = found.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
         let fetched_by = lock(&self.provenance)
@@ -148,19 +156,8 @@ impl PeerContext {
             let (Some(key), Some(found)) = (inner.auth.key(), inner.store.file(file)) else {
                 return Err(std::io::Error::from(std::io::ErrorKind::NotFound));
             };
-            let (range, mut hash) = (found.layout().range_of(block), key.body_hasher());
-            let mut buffer = vec![0; 256 << 10];
-            let mut at = range.start();
-            while at < range.end() {
-                let left = usize::try_from(range.end() - at).unwrap_or(usize::MAX).min(buffer.len());
-                let read = found.read_at(at, buffer.get_mut(..left).unwrap_or_default());
-                let read = read.map_err(std::io::Error::other)?;
-                if read == 0 {
-                    return Err(std::io::ErrorKind::UnexpectedEof.into());
-                }
-                hash.update(buffer.get(..read).unwrap_or_default());
-                at += read as u64;
-            }
+            let mut hash = key.body_hasher();
+            found.read_block(block, |bytes| _ = hash.update(bytes))?;
             Ok(hash.finalize().to_string())
         };
         let hash = tokio::task::spawn_blocking(compute).await.map_err(std::io::Error::other)??;
@@ -173,13 +170,13 @@ impl PeerContext {
         let (objects, draining, is_avoided, zone, origin) = {
             let (scheduler, now) = (self.scheduler(), Instant::now());
             let is_avoided = scheduler.find(to).is_some_and(|node| scheduler.nodes[node].is_avoided(now));
-            let files = self.store.files().iter();
+            let files = self.store.files();
             let objects: Vec<_> =
-                files.filter_map(|file| Some((scheduler.files.object(file.id())?, file))).collect();
+                files.filter_map(|(id, file)| Some((scheduler.files.object(id)?, file))).collect();
             let zone = scheduler.settings.zone.clone();
             (objects, scheduler.nodes.is_draining(now), is_avoided, zone, scheduler.origin_report())
         };
-        let words: Vec<_> = objects.iter().map(|(_, file)| file.ready().snapshot()).collect();
+        let words: Vec<_> = objects.iter().map(|(_, file)| file.ready_words()).collect();
         let haves = objects.iter().zip(&words).filter(|((_, file), _)| file.layout().block_count() > 0);
         let haves =
             haves.map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
@@ -200,12 +197,12 @@ impl PeerContext {
 
     /// Body of a `digests` reply: checksum of each block, and the node that read it from the origin.
     pub(super) fn checksums_reply(&self, object: ObjectId) -> Option<Vec<u8>> {
-        let file = self.scheduler().files.find(object)?;
-        let file = self.store.file(file)?;
+        let id = self.scheduler().files.find(object)?;
+        let file = self.store.file(id)?;
         let provenance = lock(&self.provenance);
         let lines = file.layout().blocks().filter_map(|block| {
             let crc64 = file.block_crc64(block)?;
-            let fetched_by = provenance.get(&(file.id(), block)).map_or(&self.me, |nodes| &nodes.fetched_by);
+            let fetched_by = provenance.get(&(id, block)).map_or(&self.me, |nodes| &nodes.fetched_by);
             Some(format!("{} {crc64:016x} {fetched_by}\n", block.0))
         });
         Some(lines.collect::<String>().into_bytes())

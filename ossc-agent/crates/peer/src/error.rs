@@ -33,6 +33,9 @@ pub enum Error {
     /// An operation on a key, a manifest or a file of the certificate authority failed.
     #[error("cannot {} {}", .0, .1.display())]
     File(&'static str, PathBuf, #[source] Cause),
+    /// The shared key in the environment cannot be used.
+    #[error("cannot use OSSC_PEERS_KEY")]
+    Key(#[source] Cause),
     /// The threads of the exchange cannot be started.
     #[error("cannot start the threads that serve peers; check the limits on threads and open files")]
     Runtime(#[source] io::Error),

@@ -22,6 +22,7 @@ mod error;
 #[path = "../../../../tests/fuzz/targets/peer.rs"]
 pub mod fuzzing;
 mod id;
+mod listener;
 pub mod manifest;
 mod membership;
 mod order_exchange;
@@ -38,6 +39,7 @@ mod server;
 mod slow_sender;
 mod smart_ban;
 mod stats;
+mod store;
 mod straggler;
 
 #[cfg(test)]
@@ -53,12 +55,13 @@ use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 pub use client::{BlockBody, BlockFetch, BodyError, FetchSource, OriginLease};
-pub use config::{Config, ManifestFiles, Security, TestHooks, TlsFiles};
+pub use config::{Config, DEFAULT_PORT, ManifestFiles, Security, TestHooks, TlsFiles};
 pub use context::{BlockProvider, OrderExchange};
 pub use error::Error;
 pub use id::{BadName, Name, ObjectId};
 pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
+pub use store::CompleteFile;
 
 use self::cluster_state::{BlockId, Node, per_peer};
 use auth::Auth;
@@ -68,9 +71,10 @@ use manifest::Manifest;
 use ossc_base::lock;
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
-use ossc_sys::{privileges, processors};
+use ossc_sys::{interfaces, privileges, processors};
 use refusal::RefusalLog;
 use scheduler::PeerScheduler;
+use store::{Store, StoredFile};
 use upload_slots::UploadSlots;
 
 /// Most threads of the runtime, before they are scaled to the processors. With TLS, each sends about 10 Gbit/s.
@@ -81,6 +85,12 @@ const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Longest wait of a complete download for its peers, and the interval of its checks.
 const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
+
+/// How long a seeder waits for the port of the load before it.
+const PORT_WAIT: Duration = Duration::from_secs(1);
+/// The part of its link that a seeder leaves to its program: one in so many.
+const SEEDER_LINK_DIVISOR: u64 = 2;
+const BYTES_PER_MEGABIT: u64 = 125_000;
 
 /// How planned and background blocks are chosen now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +130,32 @@ impl Peers {
     pub fn start(
         config: &Config,
         buckets: &[String],
-        store: Arc<ModelFiles>,
+        model: &ModelFiles,
+        peer_slots: u32,
+        audit: Option<AuditLog>,
+    ) -> Result<Self, Error> {
+        let listener = listener::open(config, Duration::ZERO)?;
+        Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
+    }
+
+    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of the link.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn seed(config: &Config, buckets: &[String], files: Vec<CompleteFile>) -> Result<Self, Error> {
+        let (listener, address) = listener::open(config, PORT_WAIT)?;
+        let mbits = interfaces::interface_of(address.ip()).and_then(|name| interfaces::speed(&name));
+        let share = mbits.map(|mbits| u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
+        let config = Config { serve_rate: config.serve_rate.or(share), manifest: None, ..config.clone() };
+        Self::serve(&config, (listener, address), buckets, Store::of_complete(files), 0, None)
+    }
+
+    /// Other nodes reach the listener at `address`.
+    fn serve(
+        config: &Config,
+        (listener, address): (std::net::TcpListener, SocketAddr),
+        buckets: &[String],
+        store: Store,
         peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
@@ -133,18 +168,17 @@ impl Peers {
             .build()
             .map_err(Error::Runtime)?;
         let runtime = PeerRuntime(Some(runtime));
-        let (listener, address) =
-            runtime.listen(config.listen).map_err(|error| Error::Listen(config.listen, error))?;
+        let listener = runtime.register(listener).map_err(|error| Error::Listen(address, error))?;
         let me = config.node_name(address);
         let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
         let sources = config.sources.clone();
         let pool =
             Arc::new(ConnectionPool::new(Arc::clone(&auth), config.cluster.clone(), me.clone(), sources));
-        let shared = |file: &Arc<ossc_modeldir::File>| {
+        let shared = |(_, file): (_, &StoredFile)| {
             let bucket = buckets.get(usize::from(file.object().source.0)).map_or("", String::as_str);
             (ObjectId::of(bucket, file.object(), file.layout()), file.layout())
         };
-        let files = store.files().iter().map(shared).collect();
+        let files = store.files().map(shared).collect();
         let bucket = buckets.first().map_or("", String::as_str);
         let expected_hashes =
             config.manifest.as_ref().map(|files| expected_hashes(files, bucket, &store)).transpose()?;
@@ -190,10 +224,10 @@ impl Peers {
             async move { inner.auth.reload_periodically().await }
         });
         runtime.spawn(Arc::clone(&inner).measure_origin());
-        if config.gossip && config.advertise.is_none() && address.ip().is_unspecified() {
+        if config.gossip && address.ip().is_unspecified() {
             return Err(Error::UnspecifiedAddress(address));
         }
-        let gossip_address = config.gossip.then(|| config.advertise.unwrap_or(address));
+        let gossip_address = config.gossip.then_some(address);
         runtime.spawn(membership::run(Arc::clone(&inner), config.seeds.clone(), gossip_address));
         tracing::info!(
             event = "peer_exchange_started",
@@ -343,12 +377,9 @@ impl Peers {
 }
 
 impl PeerRuntime {
-    fn listen(&self, on: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
-        let listener = std::net::TcpListener::bind(on)?;
-        listener.set_nonblocking(true)?;
-        let address = listener.local_addr()?;
+    fn register(&self, listener: std::net::TcpListener) -> std::io::Result<TcpListener> {
         let _context = self.0.as_ref().map(Runtime::enter);
-        Ok((TcpListener::from_std(listener)?, address))
+        TcpListener::from_std(listener)
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -372,10 +403,10 @@ impl Drop for PeerRuntime {
 fn expected_hashes(
     files: &ManifestFiles,
     bucket: &str,
-    store: &ModelFiles,
+    store: &Store,
 ) -> Result<Vec<Vec<blake3::Hash>>, Error> {
     let manifest = Manifest::read_and_verify(&files.manifest, &files.public_key)?;
-    let blocks = |file: &ossc_modeldir::File| {
+    let blocks = |file: &StoredFile| {
         let (object, layout) = (file.object(), file.layout());
         let hashes = manifest.blocks(bucket, object, layout).ok_or_else(|| {
             let (key, etag, block_size) = (&object.key, object.etag.as_str(), layout.block_size().bytes());
@@ -386,5 +417,5 @@ fn expected_hashes(
         });
         hashes.map_err(Error::file("use the manifest", &files.manifest))
     };
-    store.files().iter().map(|file| blocks(file)).collect()
+    store.files().map(|(_, file)| blocks(file)).collect()
 }

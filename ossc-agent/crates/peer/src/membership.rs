@@ -79,7 +79,13 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
                 }
                 let mut members = listed.clone();
                 if let Some(gossip) = &gossip {
-                    members.extend(gossip::members(gossip).await.into_iter().filter(|member| Some(*member) != gossip_address));
+                    let live = gossip::members(gossip).await;
+                    // chitchat looks the seeds up only once a minute, and a first node may start last.
+                    let is_stranger = |seed: &&SocketAddr| !live.contains(seed) && states.get(seed).is_some_and(|state| state.name.is_some());
+                    if let Some(seed) = fastrand::choice(listed.iter().filter(is_stranger).collect::<Vec<_>>()) {
+                        gossip.gossip(*seed).ok();
+                    }
+                    members.extend(live.into_iter().filter(|member| Some(*member) != gossip_address));
                 }
                 for member in &members {
                     states.entry(*member).or_default();

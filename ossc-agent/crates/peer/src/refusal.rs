@@ -20,7 +20,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Refusal {
     #[error("the nodes belong to different clusters; set the same --peers-cluster on both")]
     Cluster,
-    #[error("the nodes have different keys; give both the same --peers-psk-file")]
+    #[error("the nodes have different keys; give both the same OSSC_PEERS_KEY or --peers-psk-file")]
     Key,
     /// Difference in seconds.
     #[error("the clocks of the nodes are {0} s apart; synchronize them")]

@@ -19,10 +19,10 @@ use super::protocol::{self, Headers, RequestKind};
 use super::refusal::Refusal;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
+use super::store::StoredFile;
 use super::upload_slots::UploadPermit;
 use ossc_base::{BlockIndex, ByteRange, FileId};
 use ossc_http::{MaybeTlsStream as Stream, with_timeout};
-use ossc_modeldir::File;
 use ossc_sys::file::AlignedBuffer;
 
 /// Time without a request after which a connection is closed; peers keep theirs in use while they load.
@@ -174,6 +174,7 @@ impl Responder<'_> {
     ) -> io::Result<()> {
         permit.wait_for_slot().await;
         let inner = self.inner;
+        inner.prepare((id, block)).await?;
         let Some((file, crc64, fetched_by)) = inner.block(id, block) else {
             return self.small(404, vec![], &[]).await;
         };
@@ -225,7 +226,7 @@ impl Responder<'_> {
 async fn send_range(
     inner: &Arc<PeerContext>,
     stream: &mut Stream,
-    file: &File,
+    file: &StoredFile,
     range: ByteRange,
 ) -> io::Result<()> {
     let mut at = range.start();
@@ -242,7 +243,7 @@ async fn send_range(
                     buffer = AlignedBuffer::new(CHUNK);
                 }
                 let room = buffer.get_mut(..length).unwrap_or_default();
-                let read = file.read_at(at, room).map_err(io::Error::other)?;
+                let read = file.read_at(at, room)?;
                 let bytes = buffer.get(..read).unwrap_or_default();
                 with_timeout(PROGRESS, stream.write_all(bytes)).await?;
                 read
@@ -257,7 +258,7 @@ async fn send_range(
 }
 
 /// Sends from the page cache into the socket with sendfile(2), without a copy in this process.
-async fn send_from_cache(stream: &TcpStream, file: &File, at: u64, bytes: usize) -> io::Result<usize> {
+async fn send_from_cache(stream: &TcpStream, file: &StoredFile, at: u64, bytes: usize) -> io::Result<usize> {
     let mut offset = i64::try_from(at).map_err(io::Error::other)?;
     let send = || Ok(sendfile64(stream.as_fd(), file.fd(), Some(&mut offset), bytes)?);
     stream.async_io(Interest::WRITABLE, send).await

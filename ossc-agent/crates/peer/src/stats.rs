@@ -100,7 +100,7 @@ impl PeerStats {
     }
 
     /// Logs the statistics.
-    pub(super) fn log(&self) {
+    pub fn log(&self) {
         let Self { bytes, requests } = self;
         tracing::info!(
             event = "peer_stats_reported",

@@ -56,20 +56,21 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts the program in `words`, if there is one, without the environment variables in `without`. `watch` is
+    /// Starts the program in `words`, if there is one, with the environment `variables` and without those in `without`. `watch` is
     /// called with its pid before it runs.
     ///
     /// # Errors
     /// Those of [`spawn_paused`], and of starting a thread.
     pub fn start(
         words: &[OsString],
+        variables: &[(&str, OsString)],
         without: &[&str],
         on_parent_death: OnParentDeath,
         watch: impl FnOnce(u32) + Send,
     ) -> io::Result<Option<Self>> {
         let Some((program, arguments)) = words.split_first() else { return Ok(None) };
         let mut command = std::process::Command::new(program);
-        command.args(arguments);
+        command.args(arguments).envs(variables.iter().cloned());
         for variable in without {
             command.env_remove(variable);
         }
@@ -195,7 +196,7 @@ mod tests {
         for (line, expected) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -40 $$", 168)] {
             let words = ["sh", "-c", line].map(OsString::from);
             let mut child =
-                ChildProcess::start(&words, &[], OnParentDeath::Continue, |_| ()).unwrap().unwrap();
+                ChildProcess::start(&words, &[], &[], OnParentDeath::Continue, |_| ()).unwrap().unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
             assert_eq!(shell_status(runtime.block_on(child.wait())), expected, "{line}");
         }

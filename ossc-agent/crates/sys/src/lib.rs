@@ -11,6 +11,7 @@ pub mod crc64;
 pub mod fanotify;
 pub mod file;
 pub mod file_tree;
+pub mod interfaces;
 pub mod io_priority;
 pub mod kernel_lock;
 pub mod lease;

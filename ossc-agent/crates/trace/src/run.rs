@@ -67,7 +67,7 @@ async fn trace<'a>(
     };
     writer.begin().map_err(failed)?;
     let mut command =
-        ChildProcess::start(&config.command, &[], ossc_sys::command::OnParentDeath::Continue, |pid| {
+        ChildProcess::start(&config.command, &[], &[], ossc_sys::command::OnParentDeath::Continue, |pid| {
             if let Err(error) = probes.add_pid(pid) {
                 tracing::warn!(
                     event = "command_not_traced",

@@ -13,8 +13,9 @@ use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
 use super::library::Variables;
-use crate::agent::RUN_VARIABLES;
+use crate::agent::COMMAND_VARIABLE;
 use crate::run::role::Role;
+use ossc_config::ChosenVersion;
 use ossc_preload::protocol::{AGENTS, LAZY_OPEN_VARIABLE, attached};
 use ossc_sys::unix_socket;
 
@@ -34,7 +35,7 @@ pub(crate) fn attach(program: u32) -> io::Result<Infallible> {
     let (name, role) = Role::Attached(program).variable();
     let mut run = Command::new(env::current_exe()?);
     run.args(["run", "--in-memory", "--"]).args(words).env(name, role).stdin(Stdio::null());
-    for name in ["LD_PRELOAD", "ENABLE_CONNECTOR"].iter().chain(&RUN_VARIABLES) {
+    for name in ["LD_PRELOAD", "ENABLE_CONNECTOR", COMMAND_VARIABLE, ChosenVersion::VARIABLE] {
         run.env_remove(name);
     }
     Err(run.exec())

@@ -17,7 +17,8 @@ use crate::agent::learn::AccessLearner;
 use crate::agent::monitor::Monitor;
 use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
-use crate::run::downloader::{POLL_INTERVAL, has_processes, log_completion};
+use crate::run::downloader::{POLL_INTERVAL, log_completion};
+use crate::run::program;
 use ossc_base::{Object, error_chain, version_of};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
@@ -27,8 +28,7 @@ use ossc_load::other_users::is_unfinished;
 use ossc_load::{Listing, Load, LoadSpec};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
-use ossc_preload::protocol::PROGRAM_VARIABLE;
-use ossc_sys::{procfs, unix_socket};
+use ossc_sys::unix_socket;
 
 /// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,7 +112,8 @@ fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Erro
             error @ Error::Load(
                 LoadError::Origin(_)
                 | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })
-                | LoadError::NotEnoughMemory { .. },
+                | LoadError::NotEnoughMemory { .. }
+                | LoadError::TmpfsBeyondLimit { .. },
             ),
         ) => return Err(error),
         Err(error) => Report::Declined(error_chain(&error)).send(),
@@ -146,12 +147,7 @@ impl Program {
     }
 
     fn is_alive(&self) -> bool {
-        // Python's subprocess closes the descriptor by which the others are known.
-        let is_marked = |pid| {
-            let variables = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            String::from_utf8_lossy(&variables).contains(&format!("{PROGRAM_VARIABLE}={}\0", self.pid))
-        };
-        has_processes(self.pid) || procfs::process_ids().into_iter().flatten().any(is_marked)
+        program::is_alive(self.pid)
     }
 
     /// Whether the downloader of another program has the same lock.
@@ -263,7 +259,7 @@ impl DownloadObserver for Downloader<'_> {
     async fn stopped(&mut self) {
         while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
             // This closes the standard error after the end of the program.
-            has_processes(self.program.pid);
+            self.program.is_alive();
         }
     }
 

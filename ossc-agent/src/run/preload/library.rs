@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess, geteuid};
 
+use crate::run::program;
 use ossc_base::command_line;
 use ossc_config::{Config, Environment, Preload};
 use ossc_preload::LIBRARY;
-use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE};
+use ossc_preload::protocol::LAZY_OPEN_VARIABLE;
 use ossc_sys::file::FileSystem;
 
 /// The value of `--ld-preload`.
@@ -36,6 +37,9 @@ impl LdPreload {
             (Self::Loaded, _) => return Ok(Vec::from_iter(lazy_open)),
             (Self::Off, _) => Some("--ld-preload is off"),
             (_, Preload::Impossible(reason)) => Some(reason),
+            (_, Preload::RayWorkers) if !program::has_raylet() => {
+                Some("the workers of Ray wait for files only if `ossc-agent run` has started `ray start`")
+            }
             _ if is_static(&config.command) == Some(true) => Some("a static program loads no library"),
             (Self::Auto, Preload::Unknown) => {
                 Some("only known engines and loaders wait for files without `--ld-preload on`")
@@ -48,15 +52,14 @@ impl LdPreload {
         };
         obstacle.map_or(Ok(()), Err)?;
         let folder = Environment::from_process().cache_home().unwrap_or("/.cache".into()).join("ossc/lib");
-        let library = install(&folder).map_err(|error| {
-            format!("no library can be preloaded from {}: {error}; set XDG_CACHE_HOME", folder.display())
-        })?;
+        // A container may have no home, and a read-only root.
+        let library =
+            install(&folder).or_else(|error| install_in_temp_dir().map_err(|_| error)).map_err(|error| {
+                format!("no library can be preloaded from {}: {error}; set XDG_CACHE_HOME", folder.display())
+            })?;
         // The last one, because sanitizers and allocators want to be the first.
         let libraries: Vec<_> = std::env::var_os("LD_PRELOAD").into_iter().chain([library.into()]).collect();
-        let mut variables = vec![
-            ("LD_PRELOAD", libraries.join(":".as_ref())),
-            (PROGRAM_VARIABLE, std::process::id().to_string().into()),
-        ];
+        let mut variables = vec![("LD_PRELOAD", libraries.join(":".as_ref())), program::mark()];
         variables.extend(lazy_open);
         Ok(variables)
     }
@@ -94,6 +97,15 @@ fn install(folder: &Path) -> io::Result<PathBuf> {
     }
     write_library(&path)?;
     eaccess(&path, AccessFlags::X_OK).map(|()| path).map_err(|_| io::Error::other("it is mounted noexec"))
+}
+
+/// Every user may create that folder first, so it has to be this user's own, and no link.
+fn install_in_temp_dir() -> io::Result<PathBuf> {
+    let folder = std::path::absolute(std::env::temp_dir())?.join(format!("ossc-{}", geteuid()));
+    DirBuilder::new().mode(0o755).create(&folder).ok();
+    let about = folder.symlink_metadata()?;
+    let is_private = about.is_dir() && about.uid() == geteuid().as_raw() && about.mode() & 0o022 == 0;
+    if is_private { install(&folder) } else { Err(io::ErrorKind::PermissionDenied.into()) }
 }
 
 /// Creates or replaces the file, unless it is this library.

@@ -313,9 +313,9 @@ def pods(value):
 
 
 def check_example(path):
-    """The example has a volume of the driver or the claim `qwen3`, and a namespace that enforces `restricted` accepts its pods."""
-    text = path.read_text()
-    assert "pvc://qwen3/" in text or "csi: {driver: ossc, readOnly: true," in text, path
+    """The example gets its model from ossc, and a namespace that enforces `restricted` accepts its pods."""
+    text, is_alone = path.read_text(), path.parent.name == "without-driver"
+    assert is_alone or "pvc://qwen3/" in text or "csi: {driver: ossc, readOnly: true," in text, path
     for document in yaml.safe_load_all(text):
         if document.get("apiVersion") == "apps/v1" or document.get("kind", "").startswith("PersistentVolume"):
             kubernetes_validate.validate(document, VERSIONS[-1], strict=True)
@@ -325,10 +325,11 @@ def check_example(path):
             # https://kubernetes.io/docs/concepts/security/pod-security-standards/#restricted
             assert spec["securityContext"]["runAsNonRoot"], path
             assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}, path
-            assert all("csi" in volume for volume in spec["volumes"]), path
+            assert all(("emptyDir" if is_alone else "csi") in volume for volume in spec["volumes"]), path
             check_references(spec, set())
             for container in spec["containers"] + spec.get("initContainers", []):
                 rights = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+                rights |= {"readOnlyRootFilesystem": True} if is_alone else {}
                 assert container["securityContext"] == rights, (path, container["name"])
 
 

@@ -346,7 +346,8 @@ fn other_programs_and_an_update_download_first_and_say_why() -> anyhow::Result<(
         ended.expect_event(WAY_CHOSEN, &["download_first", why])
     };
     run(Command::new("mount").args(["-t", "tmpfs", "-o", "noexec", "tmpfs"]).arg(machine.home()))?;
-    let without_exec = expect(machine.run().arg("--no-warm").command(ENGINE), "noexec");
+    let without_exec =
+        expect(machine.run().arg("--no-warm").env("TMPDIR", machine.home()).command(ENGINE), "noexec");
     unmount(&machine.home()).and(without_exec)?;
     machine
         .site
@@ -358,8 +359,15 @@ fn other_programs_and_an_update_download_first_and_say_why() -> anyhow::Result<(
         (machine.run().arg("--ld-preload=off").command(ENGINE), "is off"),
         (machine.run().command(["true"]), "--ld-preload on"),
         (with_library(&machine).command(["/sbin/ldconfig", "--version"]), "static"),
-        (machine.run().command([&ENGINE[..], &["--nnodes=2"]].concat()), "other machines"),
-        (machine.run().env("XDG_CACHE_HOME", machine.home().join("a b")).command(ENGINE), "space"),
+        (machine.run().command([&ENGINE[..], &["-dpb=ray"]].concat()), "ray start"),
+        (
+            machine
+                .run()
+                .env("XDG_CACHE_HOME", machine.home().join("a b"))
+                .env("TMPDIR", "/proc")
+                .command(ENGINE),
+            "space",
+        ),
     ] {
         expect(start.env("MODEL_DIR", machine.home().join(why)), why)?;
     }

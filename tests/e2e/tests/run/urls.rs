@@ -79,7 +79,7 @@ fn the_command_runs_unchanged_without_a_listing_or_without_room() -> anyhow::Res
         for (start, url) in [
             (start.clone().env("AWS_SECRET_ACCESS_KEY", "wrong"), url.as_str()),
             (start.clone(), "s3://test-bucket/nothing"),
-            (start, "s3://test-bucket/large"),
+            (start.arg("--on-disk"), "s3://test-bucket/large"),
         ] {
             let ended = serve(&machine, start, url)?;
             let is_said = named(&ended.log, WAY_CHOSEN).any(|line| line.str_field("way") == "alone");
@@ -196,6 +196,6 @@ fn a_fallback_gives_only_advice_that_works() -> anyhow::Result<()> {
     ensure!(log.contains("--from URL --model-dir FOLDER"), "{log}");
     let with_ray = ["vllm", "serve", "s3://test-bucket/m", "--distributed-executor-backend=ray"];
     let log = advice(bare, &with_ray)?;
-    ensure!(log.contains("Ray") && !log.contains("--from"), "{log}");
+    ensure!(log.contains("FOLDER ray start") && log.matches("--from").count() == 1, "{log}");
     machine.wait_until_idle()
 }

@@ -8,7 +8,7 @@ use ossc_sys::small_file;
 /// Largest file of an engine's options; a larger one is something else.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// Beginnings of the options without a value, of vLLM, transformers and `hf download`.
-const SWITCHES: [&str; 10] = [
+const SWITCHES: [&str; 11] = [
     "--continuous-batching",
     "--enable-",
     "--disable-",
@@ -17,6 +17,7 @@ const SWITCHES: [&str; 10] = [
     "--trust-remote-code",
     "--async-scheduling",
     "--headless",
+    "--use-ray",
     "--language-model-only",
     "--quiet",
 ];

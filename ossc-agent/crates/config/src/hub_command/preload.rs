@@ -1,5 +1,6 @@
 //! Tells from a command whether the preloaded library can serve its program.
 
+use super::nodes::is_ray_start;
 use super::{Start, environment};
 use crate::Environment;
 use ossc_base::command_line::{self, Wrapper, program_name};
@@ -17,6 +18,8 @@ pub enum Preload {
     Headers,
     /// It reads by other calls, such as io_uring, so its open(2) has to wait.
     WholeFiles,
+    /// Its workers get the environment of `ray start`, so they have the library only if `run` has started that.
+    RayWorkers,
     /// Nothing, for this reason.
     Impossible(&'static str),
 }
@@ -34,11 +37,15 @@ impl Preload {
                 "the command replaces LD_PRELOAD; set that variable in front of ossc-agent",
             );
         }
+        if is_ray_start(rest) {
+            // The loaders of its workers are not known.
+            return Self::WholeFiles;
+        }
         let (Some(start), Some(first)) = (start, rest.first().map(|word| program_name(word))) else {
             return Self::Unknown;
         };
-        if start.has_ray_workers() || start.arguments.value("--nnodes").is_some_and(|count| count != "1") {
-            return Self::Impossible("the engine has workers on other machines");
+        if start.has_ray_workers() {
+            return Self::RayWorkers;
         }
         match start.arguments.value("--load-format").unwrap_or("auto") {
             _ if first != start.program && !first.starts_with("python") && !LAUNCHERS.contains(&first) => {
@@ -56,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_engines_on_this_machine_are_served_by_default() {
+    fn only_known_engines_are_served_by_default() {
         for (line, expected) in [
             ("vllm serve /m", "Headers"),
             ("env A=1 numactl -i all /opt/llama-server -m /m/a.gguf", "Headers"),
@@ -71,8 +78,11 @@ mod tests {
             ("nice gosu app python3 serve.py", "another user"),
             ("env LD_PRELOAD=a.so vllm serve /m", "LD_PRELOAD"),
             ("env -i vllm serve /m", "LD_PRELOAD"),
-            ("vllm serve /m --distributed-executor-backend ray", "workers"),
-            ("sglang serve /m --nnodes 2", "workers"),
+            ("vllm serve /m --distributed-executor-backend ray", "RayWorkers"),
+            ("vllm serve /m -dpb ray", "RayWorkers"),
+            ("sglang serve --use-ray /m", "RayWorkers"),
+            ("ray start --head", "WholeFiles"),
+            ("sglang serve /m --nnodes 2", "Headers"),
         ] {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
             let found = Preload::of(&words, Start::find(&words, true, &Environment::default()).as_ref());

@@ -39,8 +39,8 @@ pub(crate) struct PreSharedKey {
 }
 
 impl PreSharedKey {
-    /// Reads the key: the content of the file without white space at its ends. Other users must not have access to
-    /// the file.
+    /// Reads the key: the content of the file without white space at its ends. Only its owner and its group may
+    /// read the file; Kubernetes gives a pod's `fsGroup` that right to each secret.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(Error::file("use the shared key in", path))
     }
@@ -48,14 +48,26 @@ impl PreSharedKey {
     fn read(path: &Path) -> Result<Self, Cause> {
         use std::os::unix::fs::PermissionsExt as _;
         let metadata = std::fs::metadata(path)?;
-        if metadata.permissions().mode() & 0o077 != 0 {
-            return Err("other users have access to the file; set its mode to 0600".into());
+        if metadata.permissions().mode() & 0o027 != 0 {
+            return Err("other users have access to the file; set its mode to 0600 or 0440".into());
         }
         let bytes = small_file::read(path, MAX_KEY)?;
         // A text is the same key in every encoding of an editor; other bytes are used unchanged.
         let text = text::decode(&bytes).ok().filter(|text| text.is_ascii());
         let content =
             Zeroizing::new(text.map_or_else(|| bytes.to_vec(), |text| text.into_owned().into_bytes()));
+        Self::new(&content)
+    }
+
+    /// The key in a variable. It equals that of a file with the same text.
+    pub(crate) fn of_text(text: &str) -> Result<Self, Cause> {
+        if text.starts_with('/') && Path::new(text).is_file() {
+            return Err("it is the path of a file; set OSSC_PEERS_PSK_FILE instead".into());
+        }
+        Self::new(text.as_bytes())
+    }
+
+    fn new(content: &[u8]) -> Result<Self, Cause> {
         let secret = Zeroizing::new(content.trim_ascii().to_vec());
         if secret.len() < MIN_KEY {
             return Err(format!(
@@ -242,7 +254,10 @@ mod tests {
         assert!(PreSharedKey::load(file.path()).is_err());
         std::fs::write(file.path(), "0123456789abcdef").unwrap();
         assert!(PreSharedKey::load(file.path()).is_ok());
-        std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(PreSharedKey::load(file.path()).is_err());
+        for (mode, is_taken) in [(0o440, true), (0o660, false), (0o604, false)] {
+            std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(PreSharedKey::load(file.path()).is_ok(), is_taken, "{mode:o}");
+        }
+        assert!(PreSharedKey::of_text(file.path().to_str().unwrap()).is_err());
     }
 }

@@ -1,0 +1,138 @@
+//! Finds the first node of an engine that runs on several machines.
+
+use std::ffi::OsString;
+use std::net::IpAddr;
+
+use super::Start;
+use super::arguments::Arguments;
+use crate::Environment;
+use ossc_base::command_line::strip_command;
+
+/// Options of vLLM, SGLang and torchrun with the address of the first node.
+const OPTIONS: [&str; 5] =
+    ["--master-addr", "--data-parallel-address", "-dpa", "--dist-init-addr", "--nccl-init-addr"];
+/// The same in the variables of LeaderWorkerSet, Ray and PyTorch's launchers.
+const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
+/// With data parallelism, vLLM ends if an engine has no model after so many seconds, by default 600 (`envs.py`). A load that does not advance
+/// fails by itself, so a day is no limit.
+const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
+
+/// What a PROGRAM and its launcher say about other machines.
+#[derive(Default)]
+pub(crate) struct Nodes {
+    /// Name or IP address of the first node, which may be this one.
+    pub(crate) first: Option<String>,
+    pub(crate) has_others: bool,
+    /// The PROGRAM is `ray start`.
+    pub(crate) is_ray_node: bool,
+    /// Variables with which the engine waits for its slowest node.
+    pub(crate) variables: Vec<(&'static str, OsString)>,
+}
+
+impl Nodes {
+    pub(super) fn of(words: &[String], start: Option<&Start<'_>>, env: &Environment) -> Self {
+        let of_words = Arguments::new(words);
+        let (arguments, env) = start.map_or((&of_words, env), |start| (&start.arguments, &start.env));
+        let is_ray_node = (0..words.len()).any(|at| is_ray_start(words.split_at(at).1));
+        let options = OPTIONS.into_iter().chain(is_ray_node.then_some("--address"));
+        let named = options
+            .filter_map(|name| arguments.value(name))
+            .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
+        let first = named
+            .filter_map(host_of)
+            .map(str::to_owned)
+            .next()
+            .or_else(|| first_of_slurm(env.get("SLURM_JOB_NODELIST")?));
+        let is_several =
+            |names: &[&str]| names.iter().any(|name| arguments.value(name).is_some_and(|count| count != "1"));
+        let is_remote = |host: &str| {
+            host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        };
+        let (name, seconds) = VLLM_READY_TIMEOUT;
+        let has_timeout = start.is_some_and(|start| start.program.contains("vllm"))
+            && is_several(&["--data-parallel-size", "-dp"]);
+        Self {
+            has_others: is_several(&["--nnodes"]) || first.as_deref().is_some_and(is_remote),
+            first,
+            is_ray_node,
+            variables: Vec::from_iter(
+                (has_timeout && env.get(name).is_none()).then(|| (name, seconds.into())),
+            ),
+        }
+    }
+}
+
+/// Whether the words begin with the command that starts a node of Ray.
+pub(super) fn is_ray_start(words: &[String]) -> bool {
+    strip_command(words, "ray start").is_some()
+}
+
+/// The host in `HOST`, `HOST:PORT` or a URL. `None` for the words with which a first node means itself.
+fn host_of(address: &str) -> Option<&str> {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
+    let host = match address.strip_prefix('[') {
+        Some(rest) => rest.split(']').next()?,
+        None if address.parse::<IpAddr>().is_ok() => address,
+        None => address.split(':').next()?,
+    };
+    (!["", "auto", "local", "0.0.0.0", "::"].contains(&host)).then_some(host)
+}
+
+/// The first of several hosts in a list such as `rack[1-2]-gpu[03-05,9],login` (scontrol(1), "hostnames").
+fn first_of_slurm(list: &str) -> Option<String> {
+    let (mut host, mut rest) = (String::new(), list);
+    while let Some((head, tail)) = rest.split_once('[').filter(|(head, _)| !head.contains(',')) {
+        let (ranges, after) = tail.split_once(']')?;
+        host.extend([head, ranges.split([',', '-']).next()?]);
+        rest = after;
+    }
+    host.push_str(rest.split(',').next()?);
+    (host != list).then_some(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nodes(line: &str, variable: (&str, &str)) -> Nodes {
+        let (words, env): (Vec<_>, _) =
+            (line.split(' ').map(str::to_owned).collect(), Environment::from([variable]));
+        Nodes::of(&words, Start::find(&words, true, &env).as_ref(), &env)
+    }
+
+    #[test]
+    fn the_command_or_its_launcher_names_the_first_node() {
+        let none = ("", "");
+        for (line, variable, first, has_others) in [
+            ("vllm serve /m --nnodes 2 --master-addr n0", ("MASTER_ADDR", "other"), Some("n0"), true),
+            ("vllm serve /m --nnodes 2 --master-addr 0.0.0.0", none, None, true),
+            ("vllm serve /m -dp 4 -dpa fd00::1", none, Some("fd00::1"), true),
+            ("sglang serve /m --dist-init-addr [fd00::1]:5000", none, Some("fd00::1"), true),
+            ("torchrun --master_addr=n0 a.py", none, Some("n0"), true),
+            ("ray start --address n0:6379 --block", none, Some("n0"), true),
+            ("ray start --head", ("RAY_ADDRESS", "auto"), None, false),
+            ("server --address n0:80", none, None, false),
+            ("vllm serve /m", ("RAY_ADDRESS", "ray://n0:10001"), Some("n0"), true),
+            ("vllm serve /m", ("LWS_LEADER_ADDRESS", "a-0.a.default"), Some("a-0.a.default"), true),
+            ("vllm serve /m", ("MASTER_ADDR", "127.0.0.1"), Some("127.0.0.1"), false),
+            ("vllm serve /m", ("SLURM_JOB_NODELIST", "rack[1-2]-gpu[03,05-9],b"), Some("rack1-gpu03"), true),
+            ("vllm serve /m", ("SLURM_JOB_NODELIST", "a,gpu[1-2]"), Some("a"), true),
+            ("vllm serve /m", ("SLURM_JOB_NODELIST", "gpu-1"), None, false),
+        ] {
+            let found = nodes(line, variable);
+            assert_eq!(
+                (found.first.as_deref(), found.has_others),
+                (first, has_others),
+                "{line} {variable:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn vllm_waits_for_its_engines_unless_the_user_has_set_a_limit() {
+        let count = |line, variable| nodes(line, (variable, "5")).variables.len();
+        assert_eq!(count("vllm serve /m --data-parallel-size 2", "A"), 1);
+        assert_eq!(count("vllm serve /m --data-parallel-size 2", VLLM_READY_TIMEOUT.0), 0);
+        assert_eq!(count("vllm serve /m -dp 1", "A") + count("sglang serve /m -dp 2", "A"), 0);
+    }
+}

@@ -1,0 +1,99 @@
+//! Serves a complete model to peers, without a lock and without a write.
+//!
+//! A block is sent with the checksum that its load has recorded, so a peer notices a file that has changed since. A file that a hub's client
+//! has fetched has no record, and a peer compares it with the hub's checksum as a whole.
+
+use std::collections::HashMap;
+use std::fs::File;
+
+use crate::error::Result;
+use crate::listing::{self, Listing};
+use crate::{Destination, peer_bridge};
+use ossc_base::{BlockSize, Layout, Object, total_size};
+use ossc_modeldir::{Condition, FileRecord, UsageLock};
+use ossc_origin::Observers;
+use ossc_peer::{CompleteFile, Peers};
+use ossc_spec::LoadSpec;
+
+/// A model that another process may still be loading.
+#[derive(Debug)]
+pub struct Seed<'a> {
+    spec: &'a LoadSpec,
+    /// Of a hub's cache, whose records may lack files. Its objects are the missing ones.
+    listing: Option<Listing>,
+}
+
+impl<'a> Seed<'a> {
+    /// Lists the model if it is in the cache of a hub.
+    pub async fn new(spec: &'a LoadSpec) -> Result<Self> {
+        if spec.hub_cache.is_none() {
+            return Ok(Self { spec, listing: None });
+        }
+        let list =
+            async { listing::list_source(spec, &listing::connect(spec, Observers::default())?, 0..=0).await };
+        let listed = if spec.offline { None } else { list.await.ok() };
+        let listing = listed.map_or_else(|| listing::recorded_listing(spec, &Destination::of(spec)), Ok)?;
+        Ok(Self { spec, listing: Some(listing) })
+    }
+
+    /// Starts to serve. `None` while a load has the model directory, or a file is missing.
+    pub fn start(&mut self) -> Result<Option<Peers>> {
+        let (spec, model_dir) = (self.spec, &self.spec.files.model_dir);
+        let is_loading = UsageLock::is_held(model_dir) || ossc_modeldir::is_locked(model_dir);
+        let (Some(peers), false) = (&spec.peers, is_loading) else { return Ok(None) };
+        let records = ossc_modeldir::file_records(model_dir).unwrap_or_default();
+        let records =
+            records.iter().filter(|it| it.is_complete()).map(|it| (it.object().name.as_str(), it)).collect();
+        let files = match &mut self.listing {
+            Some(listing) => open_in_cache(spec, listing, &records),
+            None => open_in_directory(spec, &records),
+        };
+        Ok(files.map(|files| Peers::seed(peers, &peer_bridge::buckets(spec), files)).transpose()?)
+    }
+}
+
+/// The records of complete files, by their names.
+type Records<'a> = HashMap<&'a str, &'a FileRecord>;
+
+fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
+    let (model_dir, mut files) = (&spec.files.model_dir, Vec::new());
+    for object in listing::recorded_objects(spec, model_dir, None).ok()? {
+        let record = records.get(object.name.as_str())?;
+        let file = ossc_sys::user_path::open(&model_dir.join(&object.name)).ok();
+        if let Some(file) = file.filter(|file| is_unchanged(record, file)) {
+            let (layout, crcs) = record.blocks();
+            files.push(CompleteFile::new(object, layout, file, crcs));
+        }
+    }
+    Some(files)
+}
+
+fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
+    let Listing { objects, excluded, hub, .. } = listing;
+    let hub = hub.as_mut()?;
+    hub.exclude_downloaded(objects, excluded);
+    if !objects.is_empty() {
+        return None;
+    }
+    // That of a node whose cache is empty.
+    let block_size =
+        spec.files.block_size.unwrap_or_else(|| BlockSize::for_model(total_size(&hub.downloaded)));
+    let objects: HashMap<_, _> = hub.downloaded.iter().map(|object| (&object.name, object)).collect();
+    let complete = |(name, size, file): (String, u64, File)| {
+        let object: &Object = objects.get(&name).filter(|object| object.size == size)?;
+        let layout = Layout::new(size, block_size)?;
+        let crcs = match records.get(name.as_str()).filter(|record| record.object().etag == object.etag) {
+            Some(record) if !is_unchanged(record, &file) => return None,
+            Some(record) if record.blocks().0 == layout => record.blocks().1,
+            _ => object.digest.as_ref().map(|_| &[][..])?,
+        };
+        Some(CompleteFile::new(object.clone(), layout, file, crcs))
+    };
+    Some(hub.open_downloaded().into_iter().filter_map(complete).collect())
+}
+
+/// A copy of a directory, as in an image, has other inodes than its records.
+fn is_unchanged(record: &FileRecord, file: &File) -> bool {
+    file.metadata().is_ok_and(|about| about.len() == record.object().size)
+        && !matches!(record.condition_of(file), Condition::Edited | Condition::Damaged)
+}

@@ -1,0 +1,191 @@
+//! The files whose blocks a node serves: those of its load, or complete ones.
+//!
+//! A complete file stays open without a lock on its directory. Its program may need all memory, so blocks that peers bring into the page
+//! cache leave it again.
+
+use std::collections::VecDeque;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::{fs, io};
+
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
+use super::cluster_state::BlockId;
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Object, lock};
+use ossc_modeldir::{File, ModelFiles};
+use ossc_sys::crc64::Crc64;
+use ossc_sys::page_cache;
+
+/// Most blocks that stay in the page cache for peers alone. That is more than the uploads at a time, whose pages the kernel cannot drop.
+const MAX_CACHED_BLOCKS: usize = 32;
+/// Bytes of one read, which stay in the processor's cache.
+const READ_SIZE: u64 = 256 << 10;
+
+/// A file that has all bytes of its object.
+#[derive(Debug)]
+pub struct CompleteFile {
+    object: Object,
+    layout: Layout,
+    file: fs::File,
+    crcs: Vec<OnceLock<u64>>,
+}
+
+impl CompleteFile {
+    /// `crcs` are the CRC-64 of the blocks. Without them, each is computed when a peer asks for its block.
+    #[must_use]
+    pub fn new(object: Object, layout: Layout, file: fs::File, crcs: &[u64]) -> Self {
+        // Readahead would cache blocks that no peer has asked for.
+        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM).ok();
+        let known =
+            |block: BlockIndex| crcs.get(block.0 as usize).map_or_else(OnceLock::new, |it| (*it).into());
+        Self { crcs: layout.blocks().map(known).collect(), object, layout, file }
+    }
+
+    /// Unlike [`page_cache::populate`], this marks no page at which a later read would start readahead.
+    fn read_into_page_cache(&self, range: ByteRange) -> io::Result<()> {
+        let (request, advice) =
+            (page_cache::readahead_size(&self.file), PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+        for at in (range.start()..range.end()).step_by(usize::try_from(request).map_err(io::Error::other)?) {
+            posix_fadvise(&self.file, at.cast_signed(), request.min(range.end() - at).cast_signed(), advice)
+                .ok();
+        }
+        self.file.read_exact_at(&mut [0], range.end().saturating_sub(1))
+    }
+}
+
+/// One file of the [`Store`].
+pub(crate) enum StoredFile {
+    Loading(Arc<File>),
+    Complete(Box<CompleteFile>),
+}
+
+impl StoredFile {
+    pub(crate) fn object(&self) -> &Object {
+        match self {
+            Self::Loading(file) => file.object(),
+            Self::Complete(file) => &file.object,
+        }
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        match self {
+            Self::Loading(file) => file.layout(),
+            Self::Complete(file) => file.layout,
+        }
+    }
+
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Loading(file) => file.fd(),
+            Self::Complete(file) => file.file.as_fd(),
+        }
+    }
+
+    pub(crate) fn is_ready(&self, block: BlockIndex) -> bool {
+        match self {
+            Self::Loading(file) => file.ready().is_ready(block),
+            Self::Complete(file) => block.0 < file.layout.block_count(),
+        }
+    }
+
+    /// A bit for each ready block; block 0 is the lowest bit of the first word.
+    pub(crate) fn ready_words(&self) -> Vec<u64> {
+        let word = |blocks: &[_]| u64::MAX >> (u64::BITS as usize - blocks.len());
+        match self {
+            Self::Loading(file) => file.ready().snapshot(),
+            Self::Complete(file) => file.crcs.chunks(u64::BITS as usize).map(word).collect(),
+        }
+    }
+
+    /// `None` unless the block is ready, and its checksum is known.
+    pub(crate) fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
+        match self {
+            Self::Loading(file) => file.block_crc64(block),
+            Self::Complete(file) => file.crcs.get(block.0 as usize)?.get().copied(),
+        }
+    }
+
+    /// As pread(2).
+    pub(crate) fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Loading(file) => file.read_at(offset, buffer).map_err(io::Error::other),
+            Self::Complete(file) => file.file.read_at(buffer, offset),
+        }
+    }
+
+    /// Passes the bytes of a block to `consume`, in order.
+    pub(crate) fn read_block(&self, block: BlockIndex, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
+        let (range, mut buffer) = (self.layout().range_of(block), Vec::new());
+        let mut at = range.start();
+        while at < range.end() {
+            buffer.resize(usize::try_from(READ_SIZE.min(range.end() - at)).map_err(io::Error::other)?, 0);
+            let read = self.read_at(at, &mut buffer)?;
+            if read == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            consume(buffer.get(..read).unwrap_or_default());
+            at += read as u64;
+        }
+        Ok(())
+    }
+}
+
+/// All files of a node, by their ids.
+pub(crate) struct Store {
+    files: Vec<StoredFile>,
+    /// Blocks that were read from the disk for peers, the oldest first.
+    cached: Mutex<VecDeque<BlockId>>,
+}
+
+impl Store {
+    pub(crate) fn of_load(model: &ModelFiles) -> Self {
+        let files = model.files().iter().cloned().map(StoredFile::Loading).collect();
+        Self { files, cached: Mutex::default() }
+    }
+
+    pub(crate) fn of_complete(files: Vec<CompleteFile>) -> Self {
+        let files = files.into_iter().map(Box::new).map(StoredFile::Complete).collect();
+        Self { files, cached: Mutex::default() }
+    }
+
+    pub(crate) fn file(&self, id: FileId) -> Option<&StoredFile> {
+        self.files.get(id.index())
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = (FileId, &StoredFile)> {
+        (0..).map(FileId).zip(&self.files)
+    }
+
+    /// Has a block of a complete file in the page cache, and its checksum known. Waits for the disk.
+    pub(crate) fn prepare(&self, (id, block): BlockId) -> io::Result<()> {
+        let Some(stored @ StoredFile::Complete(found)) = self.file(id) else { return Ok(()) };
+        let range = found.layout.range_of(block);
+        let cached = page_cache::cached_bytes(&found.file, range);
+        if cached != Some(range.len()) {
+            found.read_into_page_cache(range)?;
+        }
+        // A block that was mostly there belongs to the program.
+        if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
+            self.evict_oldest_for((id, block));
+        }
+        if let Some(unknown) = found.crcs.get(block.0 as usize).filter(|crc| crc.get().is_none()) {
+            let mut crc = Crc64::new(found.object.polynomial);
+            stored.read_block(block, |bytes| crc.update(bytes))?;
+            unknown.get_or_init(|| crc.value());
+        }
+        Ok(())
+    }
+
+    /// The kernel keeps the pages that a program has mapped (posix_fadvise(2)).
+    fn evict_oldest_for(&self, new: BlockId) {
+        let mut cached = lock(&self.cached);
+        cached.push_back(new);
+        let oldest = if cached.len() > MAX_CACHED_BLOCKS { cached.pop_front() } else { None };
+        drop(cached);
+        if let Some((file, block)) = oldest.and_then(|(id, block)| Some((self.file(id)?, block))) {
+            let (range, advice) = (file.layout().range_of(block), PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            posix_fadvise(file.fd(), range.start().cast_signed(), range.len().cast_signed(), advice).ok();
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! `ossc-agent install`: copies this program out of an image that has no shell.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use super::exit::{self, Exit};
+
+/// Arguments of the command.
+#[derive(Debug, clap::Args)]
+pub(super) struct Install {
+    /// The folder that gets the file `ossc-agent`
+    folder: PathBuf,
+}
+
+impl Install {
+    pub(super) fn run(self) -> Exit {
+        let path = self.folder.join("ossc-agent");
+        let copy = |new: &Path| {
+            fs::copy("/proc/self/exe", new)
+                .and_then(|_| fs::set_permissions(new, Permissions::from_mode(0o755)))
+        };
+        match fs::create_dir_all(&self.folder).and_then(|()| ossc_sys::file::replace(&path, copy)) {
+            Ok(()) => Exit::SUCCESS,
+            Err(error) => exit::with_message(
+                format_args!(
+                    "cannot write {}: {error}; name a writable folder, such as an emptyDir",
+                    path.display()
+                ),
+                Exit::LOCAL,
+            ),
+        }
+    }
+}
