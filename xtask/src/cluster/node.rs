@@ -59,7 +59,7 @@ impl Node {
         // All agents share one kernel, which would run the eBPF programs of every agent for each system call of any
         // agent. Without observation and without CAP_KILL, the agents load no eBPF programs. Readers are held all the
         // same.
-        if scenario == Scenario::Key {
+        if scenario.uses_run() {
             command.args(["setpriv", "--bounding-set=-all", "--inh-caps=-all"]).arg(agent);
             command
                 .args(["run", "--ld-preload=on", "--no-warm", "--on-disk"])
@@ -89,7 +89,7 @@ impl Node {
             command.env("OSSC_TEST_PEERS", "lies");
         }
         command.args(["--log-level", if args.logs.is_some() { "debug" } else { "info" }]);
-        if scenario == Scenario::Key {
+        if scenario.uses_run() {
             command.env("OSSC_PEERS_KEY", "the key of a test cluster");
             command.env("MASTER_ADDR", Network::address(0, nodes).to_string()).args(["sleep", "inf"]);
         } else {

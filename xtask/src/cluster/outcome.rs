@@ -15,6 +15,8 @@ use crate::cmd;
 /// Limits for sequential readers: time for all bytes and for the first 1 %, relative to the load time of their node.
 const MAX_READER_END: f64 = 1.03;
 const MAX_READER_FIRST: f64 = 0.02;
+/// Limit for the slowest node of one engine, relative to its fastest one.
+const MAX_SPREAD: f64 = 1.1;
 
 /// Result of a scenario.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,7 +80,9 @@ impl Outcome {
         let in_order = self
             .reader_ratios()
             .is_none_or(|[end, _, first]| end <= MAX_READER_END && first <= MAX_READER_FIRST);
-        Some(in_order && self.mean() / self.alone <= mean && self.origin() <= origin)
+        let fastest = self.seconds().into_iter().fold(f64::INFINITY, f64::min);
+        let is_even = self.scenario != Scenario::Key || self.slowest() <= fastest * MAX_SPREAD;
+        Some(is_even && in_order && self.mean() / self.alone <= mean && self.origin() <= origin)
     }
 
     /// Summary for the terminal.

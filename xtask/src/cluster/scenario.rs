@@ -23,6 +23,8 @@ pub(crate) enum Scenario {
     Cold,
     /// As `cold`, with `run` without privileges, whose only settings are a key and the address of the first node
     Key,
+    /// After a load as in `key`, one more node starts, and the first node is killed after a quarter of its load time
+    Late,
     /// Two nodes are killed after a quarter of the load time
     Kill,
     /// Two nodes are stopped with SIGSTOP after a quarter of the load time, and stay on the network
@@ -61,6 +63,7 @@ impl Scenario {
             Self::Spread,
             Self::Cold,
             Self::Key,
+            Self::Late,
             Self::Kill,
             Self::Stop,
             Self::Unplug,
@@ -82,6 +85,7 @@ impl Scenario {
             Self::Spread => (1.10, 1.08),
             Self::Cold => (1.20, 1.15),
             Self::Key => (1.20, 1.10),
+            Self::Late => (1.20, 0.05),
             Self::Kill | Self::Stop | Self::Unplug => (1.20, 1.05),
             // The other nodes reject the share of the corrupting node, and read it from OSS again.
             Self::Liar => (1.20, 1.03 + 1.0 / f64::from(nodes)),
@@ -98,7 +102,12 @@ impl Scenario {
 
     /// Whether the agents start before the load.
     pub(crate) fn is_warm(self) -> bool {
-        !matches!(self, Self::Spread | Self::Cold | Self::Key)
+        !matches!(self, Self::Spread | Self::Cold) && !self.uses_run()
+    }
+
+    /// Whether the nodes are `run` without privileges.
+    pub(crate) fn uses_run(self) -> bool {
+        matches!(self, Self::Key | Self::Late)
     }
 
     /// Nodes that fail during the load.
@@ -107,6 +116,7 @@ impl Scenario {
             Self::Kill | Self::Stop | Self::Unplug => {
                 vec![1, nodes - 1].into_iter().take(usize::from(nodes / 2)).collect()
             }
+            Self::Late => vec![0],
             _ => Vec::new(),
         }
     }
@@ -135,6 +145,7 @@ impl fmt::Display for Scenario {
             Self::Spread => "starts spread over 1/3 of the time",
             Self::Cold => "cold, within 2 s",
             Self::Key => "cold, `run` with a key",
+            Self::Late => "a late node, 1 killed at 25 %",
             Self::Kill => "2 killed at 25 %",
             Self::Stop => "2 stopped at 25 %",
             Self::Unplug => "2 unplugged at 25 %",

@@ -70,7 +70,7 @@ impl ScenarioRun<'_> {
         if *scenario == Scenario::NoPeers {
             (0..nodes).try_for_each(|node| network.isolate(node))?;
         }
-        let begin = SystemTime::now()
+        let mut begin = SystemTime::now()
             + if scenario.is_warm() {
                 START_DELAY + START_DELAY_PER_NODE * u32::from(nodes)
             } else {
@@ -79,11 +79,18 @@ impl ScenarioRun<'_> {
         let alone = Duration::from_secs_f64(self.alone.unwrap_or(0.0));
         let start_window = match scenario {
             Scenario::Spread => alone / 3,
-            Scenario::Cold | Scenario::Key => COLD_START_WINDOW,
+            Scenario::Cold | Scenario::Key | Scenario::Late => COLD_START_WINDOW,
             _ => Duration::ZERO,
         };
-        let mut started = Vec::new();
+        let mut started = Vec::<Node>::new();
+        // The nodes before this one are complete when the measurement begins.
+        let first_measured = if *scenario == Scenario::Late { nodes - 1 } else { 0 };
         for (number, server) in (0..nodes).zip(servers.iter().cycle()) {
+            if number == first_measured && number > 0 {
+                let deadline = Instant::now() + TIMEOUT;
+                started.iter_mut().try_for_each(|node| node.wait_complete(deadline).map(drop))?;
+                begin = SystemTime::now();
+            }
             let config = NodeConfig {
                 number,
                 nodes,
@@ -111,7 +118,9 @@ impl ScenarioRun<'_> {
         let failing = scenario.failing_nodes(nodes);
         let deadline = Instant::now() + TIMEOUT;
         let (mut times, mut counts) = (Vec::new(), Vec::<(String, u64)>::new());
-        for node in started.iter_mut().filter(|node| !failing.contains(&node.number())) {
+        for node in
+            started.iter_mut().skip(first_measured.into()).filter(|node| !failing.contains(&node.number()))
+        {
             let seconds = node.wait_complete(deadline)?;
             times.push((seconds, !slow.contains(&node.number())));
             for (name, count) in node.counts() {
@@ -174,7 +183,7 @@ impl ScenarioRun<'_> {
         let numbers = self.scenario.failing_nodes(count);
         let mut failing = nodes.iter_mut().filter(|node| numbers.contains(&node.number()));
         match self.scenario {
-            Scenario::Kill => {
+            Scenario::Kill | Scenario::Late => {
                 wait();
                 failing.try_for_each(|node| node.signal(Signal::SIGKILL))
             }
@@ -197,16 +206,17 @@ impl ScenarioRun<'_> {
     }
 }
 
-/// Reads the server's request log. Returns the number of object bytes sent, and the sum after each response.
+/// Reads the server's request log. Returns the number of object bytes sent since `begin`, and the sum after each response.
 fn sent(log: &str, begin: SystemTime) -> Result<(u64, Vec<(f64, f64)>)> {
     let requests = parse_log(log)?;
-    let gets: Vec<_> = requests.iter().filter(|request| request.operation == "get").collect();
-    let sent = gets.iter().map(|get| get.sent).sum();
-    ensure!(sent > 0, "the server sent nothing");
+    let gets = requests.iter().filter(|request| request.operation == "get");
+    ensure!(gets.clone().any(|get| get.sent > 0), "the server sent nothing");
     let begin = begin.duration_since(UNIX_EPOCH)?.as_secs_f64();
     // Only the end of each response counts, because a block takes little of the whole load time.
     let end =
         |get: &&Request| get.time as f64 / 1e3 + get.end_ns.saturating_sub(get.start_ns) as f64 / 1e9 - begin;
+    let gets: Vec<_> = gets.filter(|get| end(get) >= 0.0).collect();
+    let sent = gets.iter().map(|get| get.sent).sum();
     let mut ends: Vec<_> = gets.iter().map(|get| (end(get), get.sent as f64)).collect();
     ends.sort_by(|a, b| a.0.total_cmp(&b.0));
     let mut sum = 0.0;

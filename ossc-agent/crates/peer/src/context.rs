@@ -33,6 +33,8 @@ pub(super) struct PeerContext {
     pub(super) instance: u64,
     /// Addresses at which other nodes answer under the name of this one.
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
+    /// Addresses of the nodes that have polled this one since its last round of polls.
+    pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
     pub(super) cluster: Name,
     pub(super) weight: f64,
     pub(super) started: Instant,

@@ -196,6 +196,7 @@ impl Peers {
             me,
             instance: fastrand::u64(..),
             name_conflicts: Mutex::default(),
+            callers: Mutex::default(),
             cluster: config.cluster.clone(),
             weight: config.weight,
             started,

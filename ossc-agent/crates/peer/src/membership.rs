@@ -1,6 +1,6 @@
-//! Cluster membership: polls all members for their blocks, and detects dead members. The members come from the settings
-//! and from gossip. New members are polled at once. In each round, all members are polled while they are few, and a
-//! changing part of them when they are many.
+//! Cluster membership: polls all members for their blocks, and detects dead members. The members come from the settings,
+//! from gossip, and from their own polls of this node. Only failed polls end a membership, because gossip is late on a full link.
+//! New members are polled at once. In each round, all members are polled while they are few, and a changing part of them when they are many.
 
 pub(super) mod gossip;
 
@@ -26,7 +26,7 @@ const MAX_FAILURES: u32 = 3;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
 /// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Shortest wait at the start if members are found by gossip: two rounds of it. Seeds that name this node among others are
+/// Shortest wait at the start if members are found by gossip, for nodes that start at the same time. Seeds that name this node among others are
 /// usually all nodes, and need no such wait.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
 /// Age of an unanswered poll from which a member gets no requests for blocks, because all of them would wait with it.
@@ -46,6 +46,8 @@ struct MemberState {
     is_polling: bool,
     /// Failed polls in a row.
     failures: u32,
+    /// It is polled even if it does not answer, because it is a seed, or alive according to gossip.
+    is_expected: bool,
 }
 
 /// Polls the members until the runtime shuts down. With an address at which other nodes reach this one, the seeds tell
@@ -77,24 +79,34 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
                 if Instant::now() >= next_lookup {
                     (listed, next_lookup) = look_up(&seeds).await;
                 }
-                let mut members = listed.clone();
+                let (mut expected, mut members) = (listed.clone(), listed.clone());
                 if let Some(gossip) = &gossip {
-                    let live = gossip::members(gossip).await;
+                    let gossip::Members { known, live } = gossip::members(gossip).await;
                     // chitchat looks the seeds up only once a minute, and a first node may start last.
-                    let is_stranger = |seed: &&SocketAddr| !live.contains(seed) && states.get(seed).is_some_and(|state| state.name.is_some());
+                    let has_answered = |state: &MemberState| state.name.is_some() && !state.is_polling;
+                    let is_stranger = |seed: &&SocketAddr| !known.contains(seed) && states.get(seed).is_some_and(has_answered);
                     if let Some(seed) = fastrand::choice(listed.iter().filter(is_stranger).collect::<Vec<_>>()) {
                         gossip.gossip(*seed).ok();
                     }
-                    members.extend(live.into_iter().filter(|member| Some(*member) != gossip_address));
+                    for caller in std::mem::take(&mut *lock(&inner.callers)) {
+                        let state = states.entry(caller).or_default();
+                        if state.has_failed() {
+                            *state = MemberState::default();
+                        }
+                    }
+                    expected.extend(live);
+                    members.extend(known);
+                    members.extend(states.iter().filter(|(_, state)| !state.has_failed()).map(|(member, _)| *member));
+                    members.retain(|member| Some(*member) != gossip_address || listed.contains(member));
                 }
                 for member in &members {
-                    states.entry(*member).or_default();
+                    states.entry(*member).or_default().is_expected = expected.contains(member);
                 }
-                lock(&inner.name_conflicts).retain(|member| members.contains(member));
                 for (_, gone) in states.extract_if(|member, _| !members.contains(member)) {
                     gone.on_gone(&inner);
                 }
-                poll_members(&inner, &mut states, &mut polls);
+                lock(&inner.name_conflicts).retain(|member| states.get(member).is_some_and(MemberState::is_polled));
+                poll_members(&inner, &mut states, &mut polls, gossip_address.filter(|_| gossip.is_some()));
                 let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT;
                 if is_starting || inner.scheduler().nodes[NodeIndex::ME].is_draining {
                     ticks.reset_after(FAST_POLL_INTERVAL);
@@ -109,9 +121,9 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
             // In a test, the load starts on all nodes at the same moment.
             () = tokio::time::sleep(until(inner.test_hooks.start)), if !until(inner.test_hooks.start).is_zero() => {}
         }
-        let all_heard = states.values().all(|state| state.is_me || state.heard.is_some());
+        let all_heard = states.values().all(|state| !state.is_polled() || state.heard.is_some());
         let waited = began.elapsed();
-        let is_listed = states.len() > 1 && states.values().any(|state| state.is_me);
+        let is_listed = listed.len() > 1 && states.values().any(|state| state.is_me);
         let knows_all = gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
         let may_start = until(inner.test_hooks.start).is_zero();
         if inner.discovered.get().is_none()
@@ -130,6 +142,15 @@ fn until(start: Option<SystemTime>) -> Duration {
 }
 
 impl MemberState {
+    /// Whether the member is gone, or has never answered.
+    fn has_failed(&self) -> bool {
+        self.heard.is_none() && self.failures >= MAX_FAILURES
+    }
+
+    fn is_polled(&self) -> bool {
+        !self.is_me && (self.is_expected || !self.has_failed())
+    }
+
     /// Reports the member as gone, if it has ever answered.
     fn on_gone(mut self, inner: &PeerContext) {
         if let Some(name) = self.name.take() {
@@ -152,6 +173,7 @@ fn poll_members(
     inner: &Arc<PeerContext>,
     states: &mut HashMap<SocketAddr, MemberState>,
     polls: &mut JoinSet<PollResult>,
+    own_address: Option<SocketAddr>,
 ) {
     let is_silent = |(member, state): &(&SocketAddr, &MemberState)| {
         state.is_polling
@@ -161,7 +183,8 @@ fn poll_members(
     for name in states.iter().filter(is_silent).filter_map(|(_, state)| state.name.as_ref()) {
         inner.scheduler().on_poll_failure(name);
     }
-    let mut next: Vec<_> = states.iter_mut().filter(|(_, state)| !state.is_me && !state.is_polling).collect();
+    let mut next: Vec<_> =
+        states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
     // Each node has a random order of its own, so that the nodes do not all know the same peers.
     fastrand::shuffle(&mut next);
     next.sort_by_key(|(_, state)| state.asked);
@@ -170,7 +193,7 @@ fn poll_members(
     for (&member, state) in next {
         (state.asked, state.is_polling) = (Some(Instant::now()), true);
         let inner = Arc::clone(inner);
-        polls.spawn(async move { (member, poll_member(&inner.pool, member).await) });
+        polls.spawn(async move { (member, poll_member(&inner.pool, member, own_address).await) });
     }
 }
 
@@ -215,25 +238,34 @@ fn on_reply(
             if let Some(refusal) = Refusal::of(&error) {
                 inner.refusals.on_refused_by(member, &refusal);
             }
-            state.failures += 1;
+            state.failures = state.failures.saturating_add(1);
             if let Some(name) = &state.name {
                 inner.scheduler().on_poll_failure(name);
             }
             if state.failures >= MAX_FAILURES
                 && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT)
             {
-                let asked = state.asked;
-                std::mem::take(state).on_gone(inner);
                 // The member is not new, so it is not polled at once.
-                state.asked = asked;
+                let failed =
+                    MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
+                std::mem::replace(state, failed).on_gone(inner);
             }
         }
     }
 }
 
-/// Asks a member for its blocks.
-pub(super) async fn poll_member(pool: &Arc<ConnectionPool>, member: SocketAddr) -> std::io::Result<Answer> {
-    let (reply, body) = pool.exchange(OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)).await?;
+/// Asks a member for its blocks. With `own_address`, the member learns of this node.
+pub(super) async fn poll_member(
+    pool: &Arc<ConnectionPool>,
+    member: SocketAddr,
+    own_address: Option<SocketAddr>,
+) -> std::io::Result<Answer> {
+    let address = own_address.map(|address| ("x-ossc-address", address.to_string()));
+    let request = OutgoingRequest {
+        headers: address.as_slice(),
+        ..OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)
+    };
+    let (reply, body) = pool.exchange(request).await?;
     if reply.status != 200 {
         return Err(std::io::Error::other(format!("unexpected HTTP status {}", reply.status)));
     }

@@ -56,7 +56,7 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
 
 async fn probe_address(pool: &Arc<ConnectionPool>, address: SocketAddr) -> ProbeOutcome {
     let sent_at = Instant::now();
-    match membership::poll_member(pool, address).await {
+    match membership::poll_member(pool, address, None).await {
         Ok((announcement, _)) => ProbeOutcome::Reachable(announcement.name, sent_at.elapsed()),
         Err(error) => match error.kind() {
             io::ErrorKind::ConnectionRefused

@@ -26,8 +26,8 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 pub(super) enum RequestKind {
     /// A block, and how long the request may be held.
     Block(BlockRequest, Duration),
-    /// The blocks that this node has.
-    Have,
+    /// The blocks that this node has. A sender that takes part in gossip gives its address.
+    Have(Option<SocketAddr>),
     /// The checksums of an object's blocks.
     Digests(ObjectId),
     /// The learned read orders.
@@ -168,7 +168,7 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
     let body = fields.number("content-length")?.unwrap_or(0);
     let resource: Vec<_> = path.strip_prefix("/v1/").unwrap_or_default().split('/').collect();
     let kind = match (method, resource.as_slice()) {
-        ("GET", ["have"]) => RequestKind::Have,
+        ("GET", ["have"]) => RequestKind::Have(fields.parse("x-ossc-address")?),
         ("GET", ["order"]) => RequestKind::Order,
         ("GET", ["o", id, "digests"]) => RequestKind::Digests(object(id)?),
         ("GET", ["o", id, "b", block]) => {

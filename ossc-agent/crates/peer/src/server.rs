@@ -99,7 +99,8 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
         let mut responder = Responder { inner, stream: &mut stream, request_signature: request.signature };
         match request.kind {
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
-            RequestKind::Have => {
+            RequestKind::Have(address) => {
+                inner.on_polled_by(address);
                 let (headers, body) = inner.availability_reply(&request.from);
                 responder.small(200, headers, &body).await?;
             }

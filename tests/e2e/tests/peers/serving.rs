@@ -76,6 +76,7 @@ fn invalid_requests() -> Vec<(String, u16)> {
         (get("/v1/have", "content-length: 5\r\n") + "12345", 400),
         (get("/v1/have", "transfer-encoding: chunked\r\n"), 400),
         (get("/v1/gossip", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
+        (get("/v1/have", "x-ossc-address: somewhere\r\n"), 400),
         (get("/v1/have", &many), 400),
         (get("/v1/have", &long), 400),
         ("\u{16}\u{3}\u{1} no HTTP at all\r\n\r\n".to_owned(), 400),
@@ -88,6 +89,23 @@ fn invalid_requests() -> Vec<(String, u16)> {
         (get("/v1/have", ""), 200),
         (get("/v1/have", "x-more: 1\r\n"), 200),
     ]
+}
+
+#[test]
+fn a_node_that_polls_becomes_a_member_without_gossip() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(1, MIB))?;
+    let first = cluster.agent(0).env("OSSC_PEERS", "").option("--peers-discovery", "gossip").spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+    // This node sends no gossip, as if all of its messages were late.
+    let second = cluster.agent(1).option("--peers-discovery", "list").spawn()?;
+    second.wait_for(ALL_COMPLETE)?;
+    let poll = format!("GET /v1/have HTTP/1.1\r\n{NAMES}x-ossc-address: {}\r\n\r\n", cluster.address(1));
+    ensure!(response_status(cluster.address(0), poll.as_bytes())? == 200);
+    let found = first.wait_for("peer_discovered")?;
+    ensure!(found.field("address") == Some(&cluster.address(1).to_string().into()), "{}", found.line());
+    second.terminate()?.expect_status(exit::OK)?;
+    first.wait_for("peer_disconnected")?;
+    first.terminate()?.expect_status(exit::OK)
 }
 
 #[test]

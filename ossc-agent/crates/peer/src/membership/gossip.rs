@@ -1,7 +1,8 @@
 //! Cluster membership by gossip, with the chitchat protocol. A node that knows one other node learns of all the
-//! others, and of their deaths, within a second or two. The messages travel as `POST /v1/gossip` on the port that
+//! others with the first reply. The messages travel as `POST /v1/gossip` on the port that
 //! serves blocks, so they are authenticated as blocks are, and may be longer than a datagram.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,9 +18,8 @@ use crate::PeerContext;
 use crate::connection_pool::OutgoingRequest;
 use ossc_base::lock;
 
-/// Interval between two rounds. With chitchat's threshold (phi 8), a death among 50 nodes was detected after 1.4 to 2
-/// s.
-const ROUND: Duration = Duration::from_millis(200);
+/// Interval between two rounds. Each message lists all nodes, so that a round costs each of 50 nodes about 40 KB.
+const ROUND: Duration = Duration::from_secs(1);
 /// How long dead nodes and deleted keys are remembered.
 const GRACE: Duration = Duration::from_secs(600);
 /// Most messages that are being sent; further ones are dropped, as datagrams would be.
@@ -41,7 +41,11 @@ pub(super) async fn start(
         gossip_interval: ROUND,
         listen_addr: address,
         seed_nodes: seeds,
-        failure_detector_config: FailureDetectorConfig { initial_interval: ROUND * 5, ..Default::default() },
+        failure_detector_config: FailureDetectorConfig {
+            initial_interval: ROUND,
+            dead_node_grace_period: GRACE,
+            ..Default::default()
+        },
         marked_for_deletion_grace_period: GRACE,
         catchup_callback: None,
         extra_liveness_predicate: None,
@@ -50,12 +54,19 @@ pub(super) async fn start(
     spawn_chitchat(config, Vec::new(), &transport).await
 }
 
-/// Addresses of the current members; this node may be among them.
-pub(super) async fn members(gossip: &ChitchatHandle) -> Vec<SocketAddr> {
-    let live = |chitchat: &mut chitchat::Chitchat| {
-        chitchat.live_nodes().map(|node| node.gossip_advertise_addr).collect()
+/// Addresses of the nodes that gossip knows, with that of this node.
+pub(super) struct Members {
+    /// Also those that have died lately. A new node counts as dead until two of its heartbeats have arrived.
+    pub(super) known: BTreeSet<SocketAddr>,
+    pub(super) live: BTreeSet<SocketAddr>,
+}
+
+pub(super) async fn members(gossip: &ChitchatHandle) -> Members {
+    let members = |chitchat: &mut chitchat::Chitchat| Members {
+        known: chitchat.node_states().keys().map(|node| node.gossip_advertise_addr).collect(),
+        live: chitchat.live_nodes().map(|node| node.gossip_advertise_addr).collect(),
     };
-    gossip.with_chitchat(live).await
+    gossip.with_chitchat(members).await
 }
 
 /// Parses a gossip message.
@@ -122,6 +133,13 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
+    /// Tells the membership of a node that has polled this one. Without gossip, the seeds are all members.
+    pub(crate) fn on_polled_by(&self, address: Option<SocketAddr>) {
+        if lock(&self.gossip).is_some() {
+            lock(&self.callers).extend(address);
+        }
+    }
+
     /// Passes a gossip message on to the membership. False if it is malformed or cannot be queued.
     pub(crate) fn on_gossip_message(&self, from: SocketAddr, message: &[u8]) -> bool {
         let Some(message) = parse(message) else { return false };
