@@ -24,7 +24,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 12345, seccompProfile: {type: RuntimeDefault}}
       initContainers:
         - name: ossc
-          image: REGISTRY/ossc:0.4.0
+          image: REGISTRY/ossc:0.5.0
           args: [install, /ossc]
           securityContext: &restricted
             allowPrivilegeEscalation: false
