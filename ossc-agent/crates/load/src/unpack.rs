@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, stream as streams};
 use tokio::sync::watch;
 
 use self::archive::Fault;
-use self::stream::Streams;
+use self::stream::{Streams, connections_for};
 use crate::error::{Error, Result};
 use crate::layout::{TICK, on_thread};
 use crate::listing::{self, Listing};
@@ -165,12 +165,17 @@ impl Unpacker<'_> {
         let mut counts = FileCounts { total: jobs.len(), ..FileCounts::default() };
         let (running, stopped) = watch::channel(());
         let (mut running, shared) = (Some(running), Arc::new(Streams::new(self.spec, self.client, stopped)));
-        let start = |job: Job| {
+        let share = |group: &[Job]| {
+            let total = total_size(group.iter().map(|job| &job.layer.object));
+            group.iter().map(|job| connections_for(job.layer.object.size, total)).collect::<Vec<_>>()
+        };
+        let connections: Vec<_> = jobs.chunks(MAX_PARALLEL_LAYERS).flat_map(share).collect();
+        let start = |(job, connections): (Job, usize)| {
             let (files, shared, url) = (Arc::clone(&files), Arc::clone(&shared), self.spec.urls());
-            on_thread(move || unpack_layer(&job, &files, &shared, url))
+            on_thread(move || unpack_layer(&job, connections, &files, &shared, url))
         };
         let mut layers = pin!(
-            streams::iter(jobs)
+            streams::iter(jobs.into_iter().zip(connections))
                 .take_while(|_| std::future::ready(!shared.is_stopped()))
                 .map(start)
                 .buffer_unordered(MAX_PARALLEL_LAYERS)
@@ -210,15 +215,21 @@ impl Unpacker<'_> {
 }
 
 /// Unpacks one layer. Its bytes may have changed on the way, so a fault is final only when it repeats.
-fn unpack_layer(job: &Job, files: &UnpackedFiles, shared: &Streams, url: String) -> Result<()> {
+fn unpack_layer(
+    job: &Job,
+    connections: usize,
+    files: &UnpackedFiles,
+    shared: &Streams,
+    url: String,
+) -> Result<()> {
     let (layer, mut last_reason) = (&job.layer, String::new());
     let is_wanted = |name: &str, etag: &str| match &job.wanted {
         Some(wanted) => wanted.contains(etag),
         None => layer.folder.is_none() || shared.client.admits(layer, name),
     };
     for _ in 0..TRIES {
-        let (has_digest, unpacked) =
-            shared.read(&layer.object, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
+        let (has_digest, unpacked) = shared
+            .read(&layer.object, connections, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
         let reason = match unpacked {
             Err(Fault::Local(error)) => return Err(error.into()),
             Err(Fault::Invalid(reason)) => reason,

@@ -23,8 +23,27 @@ use ossc_spec::LoadSpec;
 /// Bytes of a range, and most ranges of all layers in memory. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
 const RANGE_BYTES: usize = 2 << 20;
 const MAX_RANGES: usize = 24;
+/// A layer begins with ranges of this size, so that its decoder works while TCP is still in its slow start.
+const FIRST_RANGE_BYTES: u64 = 256 << 10;
 /// Pauses between the tries of a range.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
+
+/// The ranges of a layer. Each has half as many bytes as all before it, within the limits.
+fn ranges_of(size: u64) -> impl Iterator<Item = ByteRange> {
+    let at = move |start: u64| {
+        let length =
+            (start / 2).next_multiple_of(FIRST_RANGE_BYTES).clamp(FIRST_RANGE_BYTES, RANGE_BYTES as u64);
+        (start < size).then(|| ByteRange::at(start, length).clip(size))
+    };
+    std::iter::successors(at(0), move |range| at(range.end()))
+}
+
+/// Connections of a layer among layers of `total` bytes. They end together then, and no connection is idle long enough to lose its
+/// congestion window (RFC 5681, section 4.1).
+pub(super) fn connections_for(size: u64, total: u64) -> usize {
+    let share = size.saturating_mul(MAX_RANGES as u64).div_ceil(total.max(1));
+    usize::try_from(share).unwrap_or(MAX_RANGES).max(2)
+}
 
 /// What the layers of a load share.
 #[derive(Debug)]
@@ -50,6 +69,16 @@ pub(super) struct Streams {
 
 /// The buffers that no piece uses. A new one would cost a page fault for each 4 KiB.
 type BufferPool = Mutex<Vec<Vec<u8>>>;
+
+/// The kind of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Range,
+    /// Its failures are logged.
+    ReportingRange,
+    /// The server may ignore the range, and send the whole layer.
+    Rest,
+}
 
 /// The next bytes of a layer.
 #[derive(Debug)]
@@ -139,6 +168,7 @@ impl Streams {
     pub(super) fn read<T, E>(
         &self,
         layer: &Object,
+        connections: usize,
         consume: impl FnOnce(&mut LayerReader) -> Result<T, E>,
     ) -> Result<(bool, Result<T, E>)> {
         let (sender, pieces) = unbounded_channel();
@@ -149,7 +179,7 @@ impl Streams {
                     biased;
                     _ = stopped.changed() => Err(ossc_sys::Error::context("unpack a layer")(io::Error::from(io::ErrorKind::Interrupted)).into()),
                     () = closed.closed() => Ok(false),
-                    result = self.fetch(layer, sender) => result.map_err(Error::from),
+                    result = self.fetch(layer, connections.min(self.connections), sender) => result.map_err(Error::from),
                 }
             })
         };
@@ -173,16 +203,23 @@ impl Streams {
     }
 
     /// Returns whether the bytes have the digest of the layer.
-    async fn fetch(&self, layer: &Object, pieces: UnboundedSender<Piece>) -> Result<bool, OriginError> {
+    async fn fetch(
+        &self,
+        layer: &Object,
+        connections: usize,
+        pieces: UnboundedSender<Piece>,
+    ) -> Result<bool, OriginError> {
         let (mut sink, mut sent) = (Sink { pieces, hasher: Context::new(&SHA256) }, 0);
         let idle = RefCell::new(Vec::new());
-        let fetch_range = async |(index, start): (usize, u64), mut piece: Piece| {
-            let range = ByteRange::at(start, RANGE_BYTES as u64).clip(layer.size);
+        let fetch_range = async |(index, range): (usize, ByteRange), mut piece: Piece| {
             let nic = self.nics.get(index % self.nics.len().max(1)).cloned();
             let connection = idle.borrow_mut().pop();
             let mut connection = connection.unwrap_or_else(|| self.client.connection(nic));
             self.pace(range.len()).await;
-            self.receive(&mut connection, layer, range, false, async |bytes| {
+            // One of the parallel ranges speaks for all.
+            let request =
+                if index.is_multiple_of(connections) { Request::ReportingRange } else { Request::Range };
+            self.receive(&mut connection, layer, range, request, async |bytes| {
                 piece.bytes.extend_from_slice(bytes)
             })
             .await?;
@@ -191,10 +228,10 @@ impl Streams {
         };
         {
             // The permits are taken in the order of the ranges, so that the first one never waits for later ones.
-            let starts = stream::iter((0..layer.size).step_by(RANGE_BYTES).enumerate());
-            let permitted = starts.filter_map(async |start| Some((start, self.empty_piece().await?)));
+            let ranges = stream::iter(ranges_of(layer.size).enumerate());
+            let permitted = ranges.filter_map(async |range| Some((range, self.empty_piece().await?)));
             let mut ranges =
-                pin!(permitted.map(|(start, piece)| fetch_range(start, piece)).buffered(self.connections));
+                pin!(permitted.map(|(range, piece)| fetch_range(range, piece)).buffered(connections));
             while let Some(piece) = ranges.next().await {
                 match piece {
                     Ok(piece) => {
@@ -214,8 +251,14 @@ impl Streams {
                 sink.send(piece);
             }
         };
-        self.receive(&mut self.client.connection(None), layer, ByteRange::new(sent, layer.size), true, send)
-            .await?;
+        self.receive(
+            &mut self.client.connection(None),
+            layer,
+            ByteRange::new(sent, layer.size),
+            Request::Rest,
+            send,
+        )
+        .await?;
         Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finish().as_ref()))
     }
 
@@ -233,19 +276,19 @@ impl Streams {
         }
     }
 
-    /// Passes the bytes of a range to `take`, and requests the rest again after a failure. `accepts_whole`: the server may ignore the range.
+    /// Passes the bytes of a range to `take`, and requests the rest again after a failure.
     async fn receive(
         &self,
         connection: &mut Connection,
         layer: &Object,
         mut range: ByteRange,
-        accepts_whole: bool,
+        request: Request,
         mut take: impl AsyncFnMut(&[u8]),
     ) -> Result<(), OriginError> {
         let (mut failures, mut last_byte) = (0, Instant::now());
         while !range.is_empty() {
             let attempt = async {
-                if accepts_whole {
+                if request == Request::Rest {
                     connection.accept_whole_object();
                 }
                 let mut body = connection.get(layer, range).await?;
@@ -264,8 +307,7 @@ impl Streams {
             {
                 return Err(error);
             }
-            // One of the parallel ranges speaks for all.
-            if failures == 4 && (range.start() / RANGE_BYTES as u64).is_multiple_of(self.connections as u64) {
+            if failures == 4 && request != Request::Range {
                 tracing::warn!(
                     event = "requests_failing",
                     cause = error_chain(&error),
@@ -276,5 +318,29 @@ impl Streams {
             failures += 1;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_begin_small_and_cover_the_layer() {
+        for size in [0, 1, FIRST_RANGE_BYTES, (100 << 20) + 7] {
+            let mut end = 0;
+            for range in ranges_of(size) {
+                assert!(range.start() == end && (1..=RANGE_BYTES as u64).contains(&range.len()), "{range:?}");
+                end = range.end();
+            }
+            assert_eq!(end, size);
+        }
+        let lengths = [0, 40].map(|index| ranges_of(1 << 30).nth(index).unwrap().len());
+        assert_eq!(lengths, [FIRST_RANGE_BYTES, RANGE_BYTES as u64]);
+    }
+
+    #[test]
+    fn layers_share_the_connections_by_size() {
+        assert_eq!([1000, 250, 1].map(|size| connections_for(size, 1000)), [24, 6, 2]);
     }
 }
