@@ -8,8 +8,8 @@ use ossc_sys::processors::scaled;
 /// Bytes that a slow connection receives and writes at once, so that its progress is seen in time.
 pub(super) const MIN_CHUNK_SIZE: u64 = 128 << 10;
 
-/// The same for a fast connection without a large buffer, and for bytes that are received straight into a file.
-pub(super) const CHUNK_SIZE: u64 = 256 << 10;
+/// The same for a fast connection without a large buffer.
+const CHUNK_SIZE: u64 = 256 << 10;
 
 /// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which cost less than
 /// others. In memory, the kernel would also zero the rest of a huge page that is not written at once.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use tokio::time::timeout;
 
-use super::buffers::{CHUNK_SIZE, Chunks, MIN_CHUNK_SIZE};
+use super::buffers::{Chunks, MIN_CHUNK_SIZE};
 use super::connection::{Body, Connection};
 use super::context::{FAILURE_TARGET, FetchContext};
 use super::error::{Cause, FetchError, RequestError};
@@ -309,8 +309,7 @@ impl<'a> Transfer<'a> {
     ) -> Result<(), RequestError> {
         // After the bytes that arrived with the head, the next ones end at a page. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
-        let max =
-            self.next_chunk(if is_aligned { self.chunks.size.min(CHUNK_SIZE) } else { ALIGNMENT as u64 });
+        let max = self.next_chunk(if is_aligned { self.chunks.size } else { ALIGNMENT as u64 });
         // Fewer bytes may arrive than are allowed. The rest is for the next ones.
         if self.allowed < max {
             self.acquire_bandwidth(max - self.allowed, sender).await;
