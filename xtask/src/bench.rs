@@ -99,8 +99,9 @@ pub(crate) struct Args {
     /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes docs/bench/layers.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
-    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disk.md
-    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
+    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disk.md and its bars in the READMEs,
+    /// or with --quick only the bars
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
     disk: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
     /// transformers-recorded or first-command; writes docs/bench/starts.md
@@ -212,8 +213,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.disk {
         setup::slow_disk()?;
         (
-            Some("docs/bench/disk.md"),
-            disk::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
+            (!args.quick).then_some("docs/bench/disk.md"),
+            disk::report(args.rounds.unwrap_or(5) as usize, args.quick, agent, &load, scratch.path()),
         )
     } else if args.starts {
         setup::slow_disk()?;

@@ -12,14 +12,17 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::contenders::Tool;
 use super::engines::{self, Engine};
 use super::memory::MemoryReserve;
 use super::mount::Mount;
+use super::results::{Cell, Measured, Results};
 use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
-use super::{PREFIX, agent, first_token};
+use super::{PREFIX, agent, first_token, machine, quotes};
 use crate::cmd::{self, ChildGuard};
-use crate::server::{Server, Settings};
+use crate::server::{Dialect, Server, Settings};
+use crate::setup;
 
 const LINK_SECONDS: u64 = 10;
 const DIRTY_PERCENT: u64 = 30;
@@ -27,12 +30,17 @@ const DIRTY_PERCENT: u64 = 30;
 const DISKS: [(&str, u32, u64); 3] =
     [("a sixth of the link", 4, 6), ("a thirtieth", 4, 30), ("smaller than the model", 1, 6)];
 const AS_USER: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
-/// The title of each start, whether root makes it, and the words in front of the engine. The last one runs once, on the first disk.
+/// The title of each start, whether root makes it, and the words in front of the engine. The last one runs only on the first disk.
+/// The READMEs quote it, and the first one.
 const STARTS: [(&str, bool, &str); 4] = [
     ("`run` as a user", false, "ossc-agent run"),
     ("`run` as root", true, "ossc-agent run"),
     ("the Connector's line as a user", false, "env LD_PRELOAD=$BIN/libossc_preload.so ENABLE_CONNECTOR=1"),
-    ("`run --on-disk` as a user, one round", false, "ossc-agent run --on-disk"),
+    (
+        "download first, s5cmd",
+        false,
+        r#"sh -c 's5cmd --endpoint-url $AWS_ENDPOINT_URL cp "$OSSC_FROM*" $MODEL_DIR/ && exec "$@"' sh"#,
+    ),
 ];
 const POLL: Duration = Duration::from_millis(10);
 
@@ -59,35 +67,48 @@ impl Drop for DirtyLimit {
     }
 }
 
-/// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch: &Path) -> Result<String> {
+/// Runs the measurement and returns the report. `only_quoted`: only the starts that the READMEs quote.
+pub(super) fn report(
+    rounds: usize,
+    only_quoted: bool,
+    agent: Option<&Path>,
+    load: &str,
+    scratch: &Path,
+) -> Result<String> {
+    let machine = machine::describe(scratch, load)?;
     // An ordinary user may reach neither the target folder nor the project's cache folder.
     let public =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in("/var/tmp")?;
     let (bin, engine) = (public.path(), Engine::llama(scratch.join("bucket"))?);
     let _llama = Mount::read_only(bin.join("llama"), &engines::install_llama()?)?;
     fs::copy(agent.unwrap_or(&agent::release_build()), bin.join("ossc-agent"))?;
+    fs::copy(setup::contender_wheels()?.join("s5cmd/bin/s5cmd"), bin.join("s5cmd"))?;
     cmd::run(
         Command::new(bin.join("ossc-agent"))
             .args(["connector", "install"])
             .arg(bin.join("libossc_preload.so")),
     )?;
     let rate = engine.bytes / LINK_SECONDS;
-    let server = Server::start(&Settings {
-        directory: Some(engine.bucket.clone()),
-        rate: Some(rate),
-        build: agent.map(|_| "debug"),
-        ..Settings::default()
-    })?;
-    // The server computes the checksums of the files for their first load.
-    let mut first = Command::new(bin.join("ossc-agent"));
-    cmd::run(
-        first
-            .envs(server.environment(PREFIX))
-            .args(["download", &server.url(PREFIX)])
-            .arg(scratch.join("first")),
-    )?;
-    fs::remove_dir_all(scratch.join("first"))?;
+    let start_server = |dialect| {
+        let server = Server::start(&Settings {
+            directory: Some(engine.bucket.clone()),
+            rate: Some(rate),
+            dialect,
+            build: agent.map(|_| "debug"),
+            ..Settings::default()
+        })?;
+        // The server computes the checksums of the files for their first load.
+        let mut first = Command::new(bin.join("ossc-agent"));
+        cmd::run(
+            first
+                .envs(server.environment(PREFIX))
+                .args(["download", &server.url(PREFIX)])
+                .arg(scratch.join("first")),
+        )?;
+        fs::remove_dir_all(scratch.join("first"))?;
+        anyhow::Ok(server)
+    };
+    let (oss, s3) = (start_server(Dialect::Oss)?, start_server(Dialect::S3)?);
     let start_disk = |(index, (_, gib, divisor))| {
         SlowDisk::start(&bin.join(format!("disk{index}")), gib, Some(rate * 8 / divisor))
     };
@@ -96,14 +117,36 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
     let mut samples = STARTS.map(|_| DISKS.map(|_| Vec::new()));
     for round in 0..rounds {
         for (column, disk) in disks.iter().enumerate() {
-            let count = STARTS.len() - usize::from(round + 1 < rounds || column > 0);
-            for ((title, is_root, words), samples) in STARTS.iter().zip(&mut samples).take(count) {
+            for (row, ((title, is_root, words), samples)) in STARTS.iter().zip(&mut samples).enumerate() {
+                let is_last = row + 1 == STARTS.len();
+                let is_quoted = column == 0 && (row == 0 || is_last);
+                if !is_quoted && (only_quoted || is_last) {
+                    continue;
+                }
                 let line = format!("{} {words}", if *is_root { "" } else { AS_USER });
-                let times = measure(&line, &engine, &server, bin, &disk.path())?;
+                let times = measure(&line, &engine, if is_last { &s3 } else { &oss }, bin, &disk.path())?;
                 eprintln!("round {round}, {}, {title}: {times:.2?}", DISKS[column].0);
                 samples[column].push(times);
             }
         }
+    }
+    if rounds >= quotes::MIN_ROUNDS {
+        let cell = |(tool, row): (_, usize)| Cell {
+            tool,
+            seconds: samples[row][0].iter().map(|times| times[1]).collect(),
+            memory_mib: None,
+        };
+        let mut results = Results::read(&cmd::root())?;
+        results.insert(Measured {
+            name: quotes::SLOW_DISK.to_owned(),
+            setting: format!("{:.1} GB, {} MB/s", engine.bytes as f64 / 1e9, rate / 1_000_000),
+            link_seconds: Some(LINK_SECONDS as f64),
+            machine: machine::hardware(scratch)?,
+            date: machine::today(),
+            load: load.to_owned(),
+            cells: [(Tool::Agent, 0), (Tool::S5cmd, STARTS.len() - 1)].map(cell).into(),
+        });
+        quotes::publish(&cmd::root(), &results)?;
     }
     let cell = |all: &Vec<[f64; 2]>| match [0, 1].map(|at| median(&sorted(all.iter().map(|times| times[at]))))
     {
@@ -117,7 +160,8 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
         "# Slow and small disks\n\nWritten by `cargo xtask bench --disk`. Medians of {rounds} interleaved rounds.\n\n{machine}\n\
          llama-server reads {:.1} GB of random weights in {} shards, for which the link needs {LINK_SECONDS} s. The model directory and the home are on an emulated disk \
          with ext4, and the dirty limit is {DIRTY_PERCENT} % of the model. The first figure is the time until the engine has mapped all shards, as a multiple of the link's time. \
-         The time until its first token is in brackets.\n\n| the disk | {} |\n|---|---|---|---|\n{}",
+         The time until its first token is in brackets.\n\n| the disk | {} |\n|---|---|---|---|\n{}\n\
+         On the first disk, a download that only waited for the disk would take up to 6 times the link's time.\n",
         engine.bytes as f64 / 1e9,
         engine.files.len(),
         DISKS.map(|disk| disk.0).join(" | "),

@@ -33,11 +33,7 @@ const CAPTION: Translated = [
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
 const S5CMD_FIRST: Translated = ["download first (s5cmd)", "先下载再启动（s5cmd）"];
-const USES: &[(Tool, Translated)] = &[
-    (Tool::Agent, AGENT),
-    (Tool::S5cmd, S5CMD_FIRST),
-    (Tool::Crt, ["download first (AWS CRT)", "先下载再启动（AWS CRT）"]),
-];
+const DISKS: &[(Tool, Translated)] = &[(Tool::Agent, AGENT), (Tool::S5cmd, S5CMD_FIRST)];
 const LOADS: &[(Tool, Translated)] = &[
     (Tool::AgentInMemory, AGENT),
     (Tool::S5cmd, ["s5cmd"; 2]),
@@ -53,25 +49,25 @@ const STARTS: &[(Tool, Translated)] = &[
 
 /// The column that `overlap` measures.
 pub(super) const OVERLAP: &str = "overlap";
+/// The column that `disk` measures.
+pub(super) const SLOW_DISK: &str = "slow-disk";
 
 /// A column that the READMEs quote, its title there, and the tools to quote if they take part.
 struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
 
-const QUOTES: [Quote; 5] = [
+const QUOTES: [Quote; 4] = [
     Quote(
         OVERLAP,
         ["Until vLLM's first token, model in a distant bucket", "vLLM 输出首个 token，模型位于远端存储桶"],
         STARTS,
     ),
     Quote(
-        "llama",
-        ["Until llama.cpp answers, 2.3 GB in a distant bucket", "llama.cpp 开始应答，2.3 GB 位于远端存储桶"],
-        USES,
-    ),
-    Quote(
-        "near-files",
-        ["Until a program has read 1.6 GB from a nearby bucket", "程序从近端存储桶读完 1.6 GB"],
-        USES,
+        SLOW_DISK,
+        [
+            "Until llama.cpp answers, on a disk six times slower than the link",
+            "llama.cpp 开始应答，磁盘速度为链路的六分之一",
+        ],
+        DISKS,
     ),
     Quote(
         "distant-30ms",
@@ -169,8 +165,8 @@ mod tests {
     fn only_medians_of_enough_rounds_are_quoted() {
         let five = [5.0, 1.0, 2.0, 90.0, 3.0];
         let mut results = Results::default();
-        results.insert(measured("near-files", &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
-        results.insert(measured("llama", &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
+        results.insert(measured(OVERLAP, &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
+        results.insert(measured(SLOW_DISK, &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
         let quoted: Vec<_> = groups(&results, 0).into_iter().map(|group| (group.title, group.bars)).collect();
         assert_eq!(quoted, [(QUOTES[1].1[0].to_owned(), vec![("with ossc", 3.0)])]);
     }
