@@ -1,7 +1,7 @@
 //! `cargo xtask dist --try`: tests the packages as an administrator would use them. The .deb is tested on a new Debian
 //! with a real systemd (`container`), in these steps:
 //!
-//! 1. Install it, run the README's first command (`first_command`), write the configuration from its example, and start an inference unit that wants the agent.
+//! 1. Install it, run the OSS Connector's line and the README's first command (`first_command`), write the configuration from its example, and start an inference unit that wants the agent.
 //! 2. Upgrade the package while that unit reads.
 //! 3. Kill agent and keeper together.
 //! 4. Add models with units of their own, one of them as the guide says (`guide`).
@@ -125,6 +125,7 @@ fn install(container: &Container, package: &Path, server: &Server, objects: &Pat
     guide::apt_install(container, package)?;
     container.run("! systemctl --quiet is-active ossc-agent")?;
     container.run("ossc-agent --version && test -s /usr/share/man/man1/ossc-agent.1.gz")?;
+    guide::test_connector(container, objects)?;
     container.run(
         "test ! -e /etc/oss-connector/config.json
          cp /usr/share/doc/ossc/examples/config.json /etc/oss-connector/",

@@ -57,6 +57,27 @@ pub(super) fn apt_install(container: &Container, package: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Runs the OSS Connector's command line as an ordinary user. A script that hashes the model stands for llama-server.
+pub(super) fn test_connector(container: &Container, objects: &Path) -> Result<()> {
+    let store = Server::start(&Settings {
+        directory: Some(objects.to_owned()),
+        build: Some("debug"),
+        ..Settings::default()
+    })?;
+    let line = manual::block("guides/migrating.md", "LD_PRELOAD")?.replace("qwen3.gguf", OBJECTS[0]);
+    let variables = store.environment("").map(|(name, value)| format!("{name}={value}")).join(" ");
+    container.run("install --directory --owner=nobody /srv/connector")?;
+    fs::write(container.root().join("srv/connector/llama-server"), "#!/bin/sh\nsha256sum \"$2\"\n")?;
+    let printed = container.output(&format!(
+        "chmod 755 /srv/connector/llama-server
+         runuser -u nobody -- env {variables} HOME=/srv/connector MODEL_DIR=/srv/connector/model PATH=/srv/connector:/usr/bin sh -c '{line}'"
+    ))?;
+    let wanted = cmd::output(Command::new("sha256sum").arg(objects.join(OBJECTS[0])))?;
+    ensure!(printed.split(' ').next() == wanted.split(' ').next(), "`{line}` printed {printed:?}");
+    report_step("the OSS Connector's command line works as an ordinary user");
+    Ok(())
+}
+
 pub(super) fn test_service(container: &Container, objects: &Path) -> Result<()> {
     let store = Server::start(&Settings {
         directory: Some(objects.to_owned()),
