@@ -64,6 +64,8 @@ enum CliCommand {
     ///
     /// The program runs as you, with your environment. Known engines and clients of Hugging Face start at once. Other
     /// programs do with `--ld-preload on`, as root or with --sudo, and otherwise after the download.
+    ///
+    /// For example: ossc-agent run vllm serve s3://my-bucket/qwen3
     Run(Box<run::Run>),
     /// Only download a model or one object, as any user
     ///

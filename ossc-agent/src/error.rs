@@ -76,7 +76,7 @@ pub enum Error {
     #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
     /// The agent of `run --sudo` was killed, so the program lacks files or has read holes.
-    #[error("the agent was killed before {url} was loaded; repeat the command to resume")]
+    #[error("the process that sudo started was killed before {url} was loaded; repeat the command to resume")]
     AgentKilled { url: String },
     /// The log file cannot be opened.
     #[error("cannot append to the log file {}", path.display())]

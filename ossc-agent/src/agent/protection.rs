@@ -96,6 +96,7 @@ impl ReaderProtection {
                 let held = inherited.pending.len();
                 tracing::info!(
                     event = "readers_taken_over",
+                    waiting = held,
                     held,
                     "readers taken over from an earlier agent"
                 );

@@ -16,12 +16,12 @@ use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 pub(super) const HELP: &str = "\
 Exit status:
   0  ended by SIGTERM or SIGINT while it served readers; --exit-when-complete, download: complete
-  1  an internal error of the agent
+  1  an internal error
   2  the command line, the environment or the configuration file is wrong
   3  the object store refused a request: credentials, permission, bucket or prefix
   4  the files cannot be stored in the model directory: space, file system, or other files there;
      cache rm, cache prune: a model is in use, or cannot be removed
-  5  the kernel or the privileges do not allow the agent to hold readers
+  5  the kernel or the privileges do not allow reads to wait in the kernel
   6  the object store cannot be reached: name, connection, TLS, or no response in time
   7  verify: a file differs from the bucket, or from what was loaded
   8  verify: a file is incomplete, but no file differs

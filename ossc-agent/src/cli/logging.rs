@@ -204,7 +204,7 @@ fn with_common_target(mut line: String) -> String {
     line
 }
 
-/// Fields of a line in plain text, without `event` and `way`, which repeat the message. Control characters are escaped, so that no name starts a line or controls a
+/// Fields of a line in plain text, without `event` and `way`, which repeat the message, and `held`, which repeats `waiting`. Control characters are escaped, so that no name starts a line or controls a
 /// terminal.
 struct TextFields;
 
@@ -220,7 +220,9 @@ struct TextVisitor<'w>(DefaultVisitor<'w>);
 
 impl Visit for TextVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.0.record_debug(field, &format_args!("{}", one_line(format_args!("{value:?}"))));
+        if field.name() != "held" {
+            self.0.record_debug(field, &format_args!("{}", one_line(format_args!("{value:?}"))));
+        }
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {

@@ -32,7 +32,7 @@ pub(super) use hints::{suggest_for, suggest_without_privileges};
 #[derive(Debug, Args)]
 #[command(mut_args = select, override_usage = "ossc-agent run [OPTIONS] PROGRAM [ARGS]...")]
 pub(super) struct Run {
-    /// Run only the agent as root, so that reads wait in the kernel
+    /// Load as root, so that reads wait in the kernel; the program still runs as you
     #[arg(long)]
     sudo: bool,
 

@@ -30,7 +30,7 @@ use ossc_sys::log_file::LogFile;
 use ossc_sys::start_state;
 
 /// Why the program does not wait in the kernel for a further model.
-const FIRST_ONLY: &str = "only the first model can be loaded by an agent";
+const FIRST_ONLY: &str = "reads can wait in the kernel only for the first model";
 
 /// A program that has not been started yet.
 #[derive(Debug)]
@@ -249,7 +249,7 @@ impl Launch {
     /// Another process of `run` has reported why it cannot get the model, and has ended with this status.
     fn without_source(&self, status: u8) -> Next {
         if self.is_load_optional() {
-            do_without("the agent cannot get the model")
+            do_without("ossc cannot get the model")
         } else {
             Next::Exit(Outcome::CommandExited(exit_status(status)))
         }

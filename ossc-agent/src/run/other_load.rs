@@ -179,8 +179,7 @@ fn compare_served_files(config: &Config, objects: &[Object], excluded: &[Object]
         tracing::warn!(
             event = "served_version_outdated",
             file = %object.name,
-            "the other ossc-agent serves an earlier version of {} or only a part of it, which the program reads; for the new one, stop that \
-             agent first, or give another --model-dir",
+            "the other ossc-agent serves an earlier version of {} or only a part of it, which the program reads; for the new one, stop that process first, or give another --model-dir",
             config.urls()
         );
     }

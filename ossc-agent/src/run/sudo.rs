@@ -92,7 +92,7 @@ impl Request {
 pub(crate) enum Failure {
     #[error("cannot start sudo")]
     Start(#[from] io::Error),
-    #[error("sudo or the agent exited with status {0}")]
+    #[error("sudo or the process that it started exited with status {0}")]
     Exited(u8),
 }
 

@@ -492,7 +492,7 @@ fn a_run_beside_an_agent_starts_no_program_on_outdated_weights() -> anyhow::Resu
     warned.expect_status(exit::OK)?;
     site.upload(&checkpoint("v2", 2));
     let refused = second.run()?;
-    refused.expect_event("agent_failed", &["earlier version", "stop that agent first"])?;
+    refused.expect_event("agent_failed", &["earlier version", "stop that process first"])?;
     refused.expect_status(exit::LOCAL)?;
     first.terminate()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site.node)

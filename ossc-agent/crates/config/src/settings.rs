@@ -224,10 +224,10 @@ pub enum LogLevel {
     /// State changes that an operator needs to know.
     #[serde(alias = "1")]
     Info,
-    /// Problems that the agent handles itself.
+    /// Problems that ossc handles itself.
     #[serde(alias = "2")]
     Warn,
-    /// Problems that the agent cannot solve.
+    /// Problems that ossc cannot solve.
     #[serde(alias = "3")]
     Error,
     /// Each block and each event of the gate.

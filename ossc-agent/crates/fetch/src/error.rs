@@ -109,7 +109,7 @@ pub(super) enum Cause {
     Finalize { key: String, source: BoxError },
     #[error("there is no file number {}", .0.0)]
     UnknownFile(FileId),
-    #[error("the agent is shutting down")]
+    #[error("the load is stopping")]
     ShuttingDown,
 }
 

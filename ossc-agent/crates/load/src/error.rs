@@ -43,7 +43,7 @@ pub enum Error {
     VersionChanged { url: String },
     /// A running agent has other weights in the directory than the source.
     #[error(
-        "another ossc-agent serves another model or an earlier version of {url} in {}; stop that agent first, or give another --model-dir",
+        "another ossc-agent serves another model or an earlier version of {url} in {}; stop that process first, or give another --model-dir",
         model_dir.display()
     )]
     ServedVersionOutdated { url: String, model_dir: PathBuf },

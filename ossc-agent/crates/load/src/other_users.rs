@@ -110,7 +110,7 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
             if !geteuid().is_root() && owner_of(&path).is_some_and(|owner| owner != geteuid()) =>
         {
             let cause = if UsageLock::is_held(model_dir) {
-                "another ossc-agent serves it, with sudo or as another user; restart that agent"
+                "another ossc-agent serves it, with sudo or as another user; restart that process"
             } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
                 "this user may not write in it; ask its owner to update it"
             } else if owner_of(&path).is_some_and(Uid::is_root) {

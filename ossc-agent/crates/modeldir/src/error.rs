@@ -97,7 +97,7 @@ pub enum Error {
     /// Another agent has locked the model directory.
     #[error(
         "model directory {path:?} is in use by another ossc-agent{}; to read the same model, start your program without \
-         ossc-agent; else stop the other agent or use another model directory",
+         ossc-agent; else stop the other process or use another model directory",
         pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
     )]
     Busy {

@@ -36,7 +36,9 @@ pub enum PlanFileError {
     #[error("it is not a JSON file of learned orders")]
     Json(#[from] serde_json::Error),
     /// Another format, or a newer version.
-    #[error("it has format '{format}' version {version}, but this agent reads '{FORMAT}' version {VERSION}")]
+    #[error(
+        "it has format '{format}' version {version}, but this version of ossc reads '{FORMAT}' version {VERSION}"
+    )]
     Format {
         /// Format of the file.
         format: String,

@@ -78,6 +78,7 @@ impl ProgressReporter {
             left = left.map(|left| tracing::field::display(format!("{:#}", HumanDuration(left)))),
             files_complete = progress.files.complete,
             files = progress.files.total,
+            waiting = progress.held,
             held = progress.held,
             "loading"
         );

@@ -107,7 +107,7 @@ fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> any
     ensure!(!reader.process().wait(Duration::from_secs(60))?.success(), "the reader has got holes");
     let ended = running.wait()?;
     ended.expect_status(exit::LOCAL)?;
-    ensure!(ended.log_text().contains("the agent was killed"), "{}", ended.log_text());
+    ensure!(ended.log_text().contains("sudo started was killed"), "{}", ended.log_text());
     stall.remove();
     expect_bucket(&machine, &start.command(READ_BUCKET).run()?)
 }

@@ -334,7 +334,7 @@ fn a_second_user_starts_no_program_on_other_weights_during_a_load_of_root() -> a
         upload_at(seconds);
         let refused = start.run()?;
         refused.expect_status(exit::LOCAL)?;
-        refused.expect_event("agent_failed", &["earlier version", "stop that agent first"])?;
+        refused.expect_event("agent_failed", &["earlier version", "stop that process first"])?;
         ensure!(refused.output.is_empty(), "the program has started");
     }
     agent.interrupt()?.expect_status(exit::OK)

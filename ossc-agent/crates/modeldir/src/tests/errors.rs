@@ -138,7 +138,7 @@ fn locked_model_directory_is_rejected() {
     let model_files = scratch.open(&[]);
     let message = format!(
         "model directory \"OUTER/model\" is in use by another ossc-agent (pid {}); to read the same model, start your program \
-         without ossc-agent; else stop the other agent or use another model directory",
+         without ossc-agent; else stop the other process or use another model directory",
         std::process::id()
     );
     assert_rejected(&scratch, &[blocks("a", 1)], &message);

@@ -172,10 +172,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     if names.is_empty() {
         return Err("access_key_id and access_key_secret are missing in section [default]".to_owned());
     }
-    Err(format!(
-        "the keys are in {}, but the agent reads section [default]; rename the section",
-        names.join(", ")
-    ))
+    Err(format!("the keys are in {}, but ossc reads section [default]; rename the section", names.join(", ")))
 }
 
 /// A value without its trailing comment. Keys contain neither blanks nor quotes.
@@ -242,7 +239,7 @@ mod tests {
             ("[default]\naccess_key_id=AK\naccess_key_secret=", "secret is missing in section [default]"),
             (
                 "[prod]\naccess_key_id=AK\naccess_key_secret=HUSH",
-                "in [prod], but the agent reads section [default]",
+                "in [prod], but ossc reads section [default]",
             ),
             ("[default]\ntype=ecs_ram_role\nrole_name=r", "type 'ecs_ram_role'"),
             ("a:AK:HUSH\nb:AK:HUSH", "several buckets"),
