@@ -149,7 +149,7 @@ impl ScenarioRun<'_> {
             .map(|path| fs::read_to_string(log(path)))
             .collect::<Result<String, _>>()
             .context("cannot read the server's log")?;
-        let (sent, timeline) = sent(&log, begin)?;
+        let (sent, timeline) = sent(&log, begin, *scenario)?;
         Ok(Outcome {
             scenario: *scenario,
             alone: self.alone.or(times.first().map(|(seconds, _)| *seconds)).unwrap_or_default(),
@@ -206,8 +206,9 @@ impl ScenarioRun<'_> {
     }
 }
 
-/// Reads the server's request log. Returns the number of object bytes sent since `begin`, and the sum after each response.
-fn sent(log: &str, begin: SystemTime) -> Result<(u64, Vec<(f64, f64)>)> {
+/// Reads the server's request log. Returns the number of object bytes sent, and the sum after each response.
+/// For a late node, only the bytes since `begin` count.
+fn sent(log: &str, begin: SystemTime, scenario: Scenario) -> Result<(u64, Vec<(f64, f64)>)> {
     let requests = parse_log(log)?;
     let gets = requests.iter().filter(|request| request.operation == "get");
     ensure!(gets.clone().any(|get| get.sent > 0), "the server sent nothing");
@@ -215,7 +216,7 @@ fn sent(log: &str, begin: SystemTime) -> Result<(u64, Vec<(f64, f64)>)> {
     // Only the end of each response counts, because a block takes little of the whole load time.
     let end =
         |get: &&Request| get.time as f64 / 1e3 + get.end_ns.saturating_sub(get.start_ns) as f64 / 1e9 - begin;
-    let gets: Vec<_> = gets.filter(|get| end(get) >= 0.0).collect();
+    let gets: Vec<_> = gets.filter(|get| scenario != Scenario::Late || end(get) >= 0.0).collect();
     let sent = gets.iter().map(|get| get.sent).sum();
     let mut ends: Vec<_> = gets.iter().map(|get| (end(get), get.sent as f64)).collect();
     ends.sort_by(|a, b| a.0.total_cmp(&b.0));

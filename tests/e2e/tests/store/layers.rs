@@ -340,8 +340,8 @@ fn a_tar_with_many_small_files_takes_few_requests_and_none_when_it_is_complete()
     publish(&site, &[Layer::new("tar", &entries)?]);
     let files: Vec<_> = entries.iter().map(|(path, size)| (&path[7..], *size)).collect();
     let requests = load(&site, &download(&site), &files)?.len();
-    // The 28 MB take 14 ranges of the full size, and the stream begins with a few smaller ones.
-    ensure!(requests <= 30, "{requests} requests");
+    // The small ranges at the beginning of a layer add 4 requests.
+    ensure!(requests <= 24 + 4, "{requests} requests");
     ensure!(load(&site, &download(&site), &files)?.is_empty());
     Ok(())
 }
