@@ -83,7 +83,7 @@ impl<'a> LoadCommand<'a> {
                 false => (StartMode::Gate, "reads of missing bytes wait in the kernel"),
             };
             match self.missing {
-                0 => mode.announce(format_args!("nothing to download of {}", self.config.urls())),
+                0 => mode.announce(format_args!("no download is needed for {}", self.config.urls())),
                 bytes => {
                     mode.announce_load(self.config, bytes, format_args!("while the program starts; {wait}"))
                 }

@@ -115,19 +115,19 @@ impl Status {
         }
         match self.ready {
             Some(ready) => exit::block_on(check_ready(&which, ready, self.wait)),
-            None => with_client(which, async |model_dir, client| self.show(model_dir, client).await),
+            None => with_client(which, async |model_dir, client| Ok(self.show(model_dir, client).await)),
         }
     }
 
     /// Shows one load, once or until it ends.
-    async fn show(&self, model_dir: &Path, client: &Client) -> Result<Exit, ossc_status::Error> {
+    async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
         let (mut was_there, mut has_broken_off) = (false, false);
         let kind = client.status().await.map(|snapshot| snapshot.agent.kind).ok();
         loop {
             match self.describe(client).await {
                 Ok(text) => {
                     if let Some(exit) = self.print(&text, !was_there && !has_broken_off) {
-                        return Ok(exit);
+                        return exit;
                     }
                     was_there = true;
                 }
@@ -136,17 +136,17 @@ impl Status {
                     (was_there, has_broken_off) = (false, true)
                 }
                 Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
-                    return Ok(if is_unfinished(model_dir) {
+                    return if is_unfinished(model_dir) {
                         exit::with_message(INCOMPLETE, Exit::NOT_YET)
                     } else {
                         exit::with_message("the download has ended", Exit::SUCCESS)
-                    });
+                    };
                 }
                 // An agent removes its socket only if it ends in order.
                 Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
-                    return Ok(exit::with_message("the agent has ended", Exit::SUCCESS));
+                    return exit::with_message("the agent has ended", Exit::SUCCESS);
                 }
-                Err(error) => return Err(error),
+                Err(error) => return report_unanswered(&error),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -247,7 +247,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                 Err(error @ (NoAgent { .. } | AgentDied { .. } | NoResponse { .. })) if wait => {
                     error.to_string()
                 }
-                Err(error) => return exit::of_status(&error),
+                Err(error) => return report_unanswered(&error),
             },
         };
         if !wait {
@@ -261,6 +261,17 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
         if seen.is_none() {
             model_dir = which.model_dir().await;
         }
+    }
+}
+
+/// Reports why a query got no answer. A load that has ended with a complete model needs no advice to start one.
+fn report_unanswered(error: &ossc_status::Error) -> Exit {
+    match error {
+        ossc_status::Error::NoAgent(dir) if agent::is_loaded(dir) => {
+            let text = format!("no load is running, and the last load into {} is complete", dir.display());
+            exit::with_message(text, Exit::NOT_YET)
+        }
+        _ => exit::of_status(error),
     }
 }
 

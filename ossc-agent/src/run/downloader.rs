@@ -105,7 +105,7 @@ impl DownloadObserver for Downloader<'_> {
         if objects.is_empty() && is_left_to_client {
             StartMode::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
         } else if objects.is_empty() {
-            StartMode::Present.announce(format_args!("nothing to download of {url}"));
+            StartMode::Present.announce(format_args!("no download is needed for {url}"));
         } else {
             StartMode::Locks.announce_load(
                 spec,

@@ -221,7 +221,7 @@ impl DownloadObserver for Listed<'_> {
         }
         if objects.is_empty() || self.is_visible(model_dir) {
             StartMode::Present.announce(format_args!(
-                "the files of {url} are there; the program starts when they are compared"
+                "this machine has a copy of {url}; the program starts after ossc has checked it"
             ));
         } else {
             let bytes = ossc_base::total_size(&*objects);

@@ -80,7 +80,7 @@ impl WorkerThreads {
             tracing::warn!(
                 event = "requests_aborted",
                 ?timeout,
-                "requests unfinished after the drain timeout are aborted; the next start fetches their blocks"
+                "the load is stopping and aborts its unfinished requests; the next start fetches their blocks"
             );
             phase.send_replace(ShutdownPhase::Halted);
         }
