@@ -36,6 +36,9 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
             .mut_args(|arg| if is_above(&arg) { arg.hide(true) } else { arg })
             .after_long_help(format!("Options that are described under ossc-agent: {}", shared.join(", ")));
     }
+    if name != root.get_name() {
+        shown = without_repetitions(shown);
+    }
     let help = shown.term_width(WIDTH).render_long_help().to_string();
     // Writing to a String cannot fail.
     write!(text, "\n## {name}\n\n```text\n").unwrap_or_default();
@@ -46,6 +49,17 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
     for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
         describe(root, below, &format!("{name} {}", below.get_name()), text);
     }
+}
+
+/// Hides the texts that the first section has: `--help`, the command `help`, and the levels of the log.
+fn without_repetitions(command: clap::Command) -> clap::Command {
+    command
+        .mut_args(|arg| match arg.get_long() {
+            Some("help") => arg.hide(true),
+            Some("log-level") => arg.hide_possible_values(true),
+            _ => arg,
+        })
+        .mut_subcommands(|below| if below.get_name() == "help" { below.hide(true) } else { below })
 }
 
 #[cfg(test)]
