@@ -268,7 +268,10 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
 fn report_unanswered(error: &ossc_status::Error) -> Exit {
     match error {
         ossc_status::Error::NoAgent(dir) if agent::is_loaded(dir) => {
-            let text = format!("no load is running, and the last load into {} is complete", dir.display());
+            let text = format!(
+                "the last load into {} is complete; a new one answers when its files are laid out",
+                dir.display()
+            );
             exit::with_message(text, Exit::NOT_YET)
         }
         _ => exit::of_status(error),

@@ -222,8 +222,8 @@ fn status_metrics_and_audit_log_agree_with_the_server() -> anyhow::Result<()> {
     agent.terminate()?.expect_status(exit::OK)?;
     let output = run_subcommand(&site.model_dir(), &["status"])?;
     let error = stderr(&output);
-    ensure!(output.status.code() == Some(NO_AGENT) && error.contains("no load is running"), "{error}");
-    ensure!(error.contains("is complete"), "{error}");
+    ensure!(output.status.code() == Some(NO_AGENT) && error.contains("the last load into"), "{error}");
+    ensure!(error.contains("is complete;"), "{error}");
     Ok(())
 }
 
