@@ -20,6 +20,7 @@ use crate::error::{Error, LoadError};
 use ossc_base::{Object, version_of};
 use ossc_config::{ChosenVersion, Config, UrlCache};
 use ossc_load::download::DownloadObserver as _;
+use ossc_load::medium::space_needed;
 use ossc_load::other_users::is_unfinished;
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, listing, outage};
@@ -222,17 +223,18 @@ fn reserve(
     }
     dir.reserve_for_program().map_err(failed)?;
     dirs.prune();
-    if needs_their_space(cache, missing_bytes) {
+    if needs_their_space(cache, missing_bytes, version.objects.len()) {
         dirs.remove_unused();
     }
     Ok(dir)
 }
 
-/// Whether these bytes fit only without the unused versions. Otherwise those stay for an outage.
-fn needs_their_space(cache: &UrlCache, bytes: u64) -> bool {
+/// Whether these bytes, in at most so many files, fit only without the unused versions. Otherwise those stay for an outage.
+fn needs_their_space(cache: &UrlCache, bytes: u64, files: usize) -> bool {
     let unused = version_dirs::list_all(cache).into_iter().filter(|dir| !dir.is_in_use());
     let freed: u64 = unused.map(|dir| dir.unshared_bytes()).sum();
-    let needed = ossc_load::medium::with_reserve(bytes);
+    // Each file may end with a byte that takes a page.
+    let needed = space_needed(std::iter::repeat_n(1, files).chain([bytes]));
     bytes > 0 && FreeSpace::bytes_in(&cache.folder).is_some_and(|free| free < needed && free + freed >= bytes)
 }
 

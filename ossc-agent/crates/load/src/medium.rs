@@ -13,16 +13,14 @@ use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::memory;
 
-/// More than a layout needs besides the bytes of its files: a fixed part, and a share of these bytes.
-const RESERVE_BYTES: u64 = 4 << 20;
-const RESERVE_DIVISOR: u64 = 256;
+/// Space for the directories and the lock, which a load creates before it checks the space for its files.
+const STATE_BYTES: u64 = 256 << 10;
 /// One part in so many of the free memory is left to the load and its program, also with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
 
-/// The free space with which a load of these bytes is certain to fit.
-#[must_use]
-pub fn with_reserve(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / RESERVE_DIVISOR + RESERVE_BYTES)
+/// The free space with which a load of files of these sizes fits.
+pub fn space_needed(sizes: impl IntoIterator<Item = u64>) -> u64 {
+    ossc_modeldir::space_for_files(sizes).saturating_add(STATE_BYTES)
 }
 
 /// The free space of a directory, which need not exist yet.
@@ -56,6 +54,8 @@ pub enum Medium {
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     missing: u64,
+    /// The space that the missing files need in the model directory.
+    needed: u64,
     in_memory: bool,
     on_disk: bool,
     /// Of the model directory, with the space of its incomplete files.
@@ -75,7 +75,8 @@ impl Facts {
         let objects: Vec<_> = objects.iter().filter(|object| !object.is_unpacked()).cloned().collect();
         let missing =
             crate::listing::missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
-        Self::of(spec, ossc_base::total_size(&missing))
+        let needed = space_needed(missing.iter().map(|object| object.size));
+        Self { needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
     }
 
     /// For a load that lacks files of so many bytes.
@@ -88,6 +89,7 @@ impl Facts {
         let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
         Self {
             missing,
+            needed: space_needed([missing]),
             in_memory: spec.in_memory,
             on_disk: spec.on_disk,
             free_space: space
@@ -117,7 +119,7 @@ impl Facts {
     /// If the settings ask for memory, and the model does not fit there.
     pub fn choose(self) -> Result<Medium> {
         let Self { missing, free_memory, .. } = self;
-        let has_room = missing == 0 || with_reserve(missing) <= self.free_space;
+        let has_room = missing == 0 || self.needed <= self.free_space;
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
         let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit);
         if self.in_memory && missing > usable {
@@ -163,6 +165,7 @@ mod tests {
         ] {
             let facts = Facts {
                 missing: missing * GIB,
+                needed: space_needed([missing * GIB]),
                 in_memory: option == "memory",
                 on_disk: option == "disk",
                 free_space: space * GIB,

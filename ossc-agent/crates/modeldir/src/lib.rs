@@ -75,6 +75,7 @@ pub use open::{Config, check_unlocked, hide_incomplete, hide_incomplete_with};
 pub use placeholder::enable_placeholders;
 pub use previous_version::{NewFiles, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
+pub use reclaim::space_for_files;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};

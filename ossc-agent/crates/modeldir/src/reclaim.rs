@@ -86,6 +86,13 @@ pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bo
     needed
 }
 
+/// The free space that a load needs for new files of these sizes.
+pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
+    let mut needed = SpaceNeeded::new(page_size() as u64);
+    sizes.into_iter().for_each(|size| needed.add_file(size));
+    needed.with_reserve()
+}
+
 /// Checks the free space for the next file of a layer. The figures of an error include the bytes that are `unpacked` already.
 pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
@@ -262,12 +269,16 @@ impl SpaceNeeded {
         self.reclaimed = self.reclaimed.saturating_add(bytes);
     }
 
+    /// The bytes that must be free.
+    fn with_reserve(self) -> u64 {
+        let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
+        self.bytes.saturating_add(fixed + self.bytes / RESERVE_DIVISOR).saturating_sub(self.reclaimed)
+    }
+
     /// Fails if the load does not fit.
     fn check(self, space: FreeSpace, path: &Path) -> Result<()> {
         if self.new_files > 0 || self.bytes > 0 {
-            let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
-            let reserve = fixed + self.bytes / RESERVE_DIVISOR;
-            let need = self.bytes.saturating_add(reserve).saturating_sub(self.reclaimed);
+            let need = self.with_reserve();
             if let Some(have) = space.bytes.filter(|have| *have < need) {
                 let (path, is_minimum) = (path.to_owned(), self.is_minimum);
                 return Err(match space.is_memory {

@@ -12,7 +12,7 @@ use e2e::origin::shards;
 use e2e::process::kill_together;
 use e2e::python;
 use e2e::reader::{KINDS, PROCESS_KINDS};
-use e2e::scratch::{FileSystem, run};
+use e2e::scratch::{FileSystem, run, unmount};
 use nix::sys::signal::Signal;
 use oss_server::Config;
 
@@ -269,4 +269,18 @@ fn the_free_memory_of_the_cgroup_decides_for_a_user_and_for_root_slow() -> anyho
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_directory_with_just_enough_room_gets_the_model() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let folder = machine.site.model_dir();
+    run(Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=12m,uid=65534,mode=755", "tmpfs"])
+        .arg(&folder))?;
+    let ended = with_library(&machine).command(["sh", "-c", &reader(&machine, "read")]).run()?;
+    machine.wait_until_idle()?;
+    ended.expect_event(WAY_CHOSEN, &[&format!("into {}", folder.display())])?;
+    machine.site.verify_files()?;
+    unmount(&folder)
 }
