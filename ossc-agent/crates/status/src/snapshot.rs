@@ -270,7 +270,7 @@ pub struct Connections {
 pub struct RequestStats {
     /// Requests that have ended.
     pub total: u64,
-    /// Requests without a response, or with a status of 400 and more.
+    /// Requests without a response, or with a status of 400 and more that is not the answer to a HEAD.
     pub failed: u64,
     /// Requests that the agent cancelled, usually because they stalled and their rest was requested on another
     /// connection.

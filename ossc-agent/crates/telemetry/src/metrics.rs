@@ -54,7 +54,7 @@ pub struct RequestMetrics {
 pub struct RequestTotals<N = u64> {
     /// Requests that have ended.
     pub completed: N,
-    /// Ended requests without a response, or with a status of 400 and more.
+    /// Ended requests without a response, or with a status of 400 and more that is not the answer to a HEAD.
     pub failed: N,
     /// Ended requests whose rest was requested on another connection, or was no longer needed.
     pub given_up: N,
@@ -138,7 +138,9 @@ impl RequestMetrics {
                 ("none".to_owned(), String::new())
             }
             RequestOutcome::Reply { status, code } => {
-                if status >= 400 {
+                // A HEAD asks a question, such as whether a prefix is an object, and a refusal answers it.
+                let is_answer = matches!(operation, "head" | "probe") && status < 500 && status != 429;
+                if status >= 400 && !is_answer {
                     self.totals.failed.inc();
                 }
                 (status.to_string(), code.map_or_else(String::new, |code| self.code_label(code)))
@@ -298,6 +300,22 @@ mod tests {
             requests.totals(),
             RequestTotals { completed: 1006, failed: 1004, given_up: 1, retried: 0 }
         );
+    }
+
+    #[test]
+    fn the_answer_to_a_head_request_is_no_failure() {
+        for (operation, status, failed) in [
+            ("probe", 403, 0),
+            ("head", 404, 0),
+            ("head", 429, 1),
+            ("head", 503, 1),
+            ("get", 404, 1),
+            ("list", 403, 1),
+        ] {
+            let requests = RequestMetrics::new(&[]);
+            requests.on_complete(operation, RequestOutcome::Reply { status, code: None }, Duration::ZERO);
+            assert_eq!(requests.totals().failed, failed, "{operation} {status}");
+        }
     }
 
     #[test]

@@ -11,11 +11,11 @@ use e2e::agent::{AgentCommand, Build, FILE_COMPLETE, TIMEOUT, exit};
 use e2e::collector::Collector;
 use e2e::events::named;
 use e2e::eventually::eventually;
-use e2e::origin::shards;
+use e2e::origin::{from_store, shards};
 use e2e::process::Process;
 use e2e::status_client::{http_address, metrics, render_page, status};
 use nix::sys::signal::Signal;
-use oss_server::{Config, Fault, Operation, Rule};
+use oss_server::{Config, Dialect, Fault, Operation, Rule};
 use serde_json::Value;
 
 use super::machine::{Machine, WEIGHT_BYTES, expect_way};
@@ -194,6 +194,19 @@ fn a_download_answers_its_user_and_root_but_no_other_user() -> anyhow::Result<()
         expect(&mut stranger, NO_AGENT)?;
     }
     listed_status(&machine)?;
+    running.interrupt().map(drop)
+}
+
+#[test]
+fn a_healthy_load_has_no_failed_request() -> anyhow::Result<()> {
+    let machine = from_store(Dialect::S3, Machine::with_bucket)?;
+    let (origin, download) = (machine.site.origin(), machine.run().subcommand("download"));
+    let _stall = origin.server().faults().add(Machine::stall("*.bin"));
+    // Without the slash, the URL may name an object.
+    let running = download.arg(origin.path().trim_end_matches('/')).arg(machine.site.model_dir()).spawn()?;
+    let status = listed_status(&machine)?;
+    ensure!(!origin.server().log().select(|entry| entry.status == 404).is_empty(), "no request was refused");
+    ensure!(status["requests"]["failed"] == 0, "{status}");
     running.interrupt().map(drop)
 }
 
