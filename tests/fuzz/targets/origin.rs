@@ -115,7 +115,7 @@ fn error(bytes: &[u8]) {
         let signed = error.string_to_sign().unwrap_or_default();
         let shows = |line: &str| line.starts_with("x-oss-security-token:") && !line.ends_with(":***");
         assert!(!signed.lines().any(shows), "a token is shown: {signed:?}");
-        let _class = super::Error::Service(Box::new(error)).errno();
+        let _class = super::Error::Service(Box::new(error)).is_retryable();
     }
 }
 

@@ -242,7 +242,7 @@ impl FetchContext {
         tracing::error!(
                     target: FAILURE_TARGET,
         event = "file_failed",
-                    errno = %failure.errno(),
+                    errno = %FetchError::ERRNO,
                     cause = failure.error_chain(),
                     "file failed permanently; all its readers get an error"
                 );

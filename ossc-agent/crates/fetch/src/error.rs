@@ -114,16 +114,12 @@ pub(super) enum Cause {
 }
 
 impl FetchError {
+    /// Errno of a reader's system call, whatever the cause. ENOSPC means nothing to a reader, and fanotify cannot return ESTALE
+    /// (fanotify(7), `FAN_DENY_ERRNO`).
+    pub const ERRNO: Errno = Errno::EIO;
+
     pub(super) fn new(cause: Cause) -> Self {
         Self(Arc::new(cause))
-    }
-
-    /// Errno that the reader's system call should return: ESTALE if the object was replaced or deleted, else EIO. A
-    /// full disk is EIO too, because ENOSPC means nothing to a reader. The gate returns the errno if its mechanism can;
-    /// fanotify does not support ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
-    #[must_use]
-    pub fn errno(&self) -> Errno {
-        if self.is_changed() { Errno::ESTALE } else { Errno::EIO }
     }
 
     /// Whether the object was replaced or deleted, so that a new listing would show the current version.

@@ -90,7 +90,7 @@ impl Load {
         let (sender, result) = mpsc::channel();
         let done = Box::new(move |result: Result<(), FetchError>| {
             // The test may have dropped the receiver.
-            sender.send(result.map_err(|failure| failure.errno())).ok();
+            sender.send(result.map_err(|_| FetchError::ERRNO)).ok();
         });
         self.fetcher.demand(FileId(file), ByteRange::new(start, end), done);
         result
@@ -307,11 +307,11 @@ fn replaced_object_fails_its_file_and_no_other() {
     let mut load = Load::start(1, 2, &[40 * BLOCK, BLOCK], origin);
     let map = load.demand(0, 0, 40 * BLOCK);
     let read = load.demand(0, 39 * BLOCK, 40 * BLOCK);
-    assert_eq!(map.recv().unwrap(), Err(Errno::ESTALE));
-    assert_eq!(read.recv().unwrap(), Err(Errno::ESTALE));
-    assert!(matches!(load.event(), Event::Failed(FileId(0), _)));
+    assert_eq!(map.recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(read.recv().unwrap(), Err(Errno::EIO));
+    assert!(matches!(load.event(), Event::Failed(FileId(0), failure) if failure.is_changed()));
     let before = load.origin.requests().len();
-    assert_eq!(load.demand(0, 5, 6).recv().unwrap(), Err(Errno::ESTALE));
+    assert_eq!(load.demand(0, 5, 6).recv().unwrap(), Err(Errno::EIO));
     load.fetcher.start_background();
     assert!(matches!(load.event(), Event::Complete(FileId(1))));
     assert_eq!(load.origin.requests().len(), before + 1);
@@ -338,7 +338,7 @@ fn checksum_mismatch_refetches_once_and_then_fails_the_file() {
             load.check_bytes(0, ByteRange::new(0, 3 * BLOCK));
         } else {
             let Event::Failed(FileId(0), failure) = event else { panic!("{event:?}") };
-            assert_eq!(failure.errno(), Errno::EIO);
+            assert!(!failure.is_changed());
             assert_eq!(result, Err(Errno::EIO));
             assert_eq!(load.fetcher.progress().bytes_ready, 0);
         }

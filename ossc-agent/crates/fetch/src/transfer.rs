@@ -523,7 +523,7 @@ impl<'a> Transfer<'a> {
             source => Cause::Origin { key, range, source },
         });
         shared.checksums.unavailable.with(|files| files.insert(self.file.id()));
-        let (errno, cause) = (failure.errno(), failure.error_chain());
+        let (errno, cause) = (FetchError::ERRNO, failure.error_chain());
         // Each new demand retries the block, and only its first failure is logged as an error.
         if shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause) {
             tracing::error!(target: FAILURE_TARGET, event = "block_failed", %errno, cause, "block failed; the readers that wait for it get an error");

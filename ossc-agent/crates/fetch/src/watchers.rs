@@ -57,7 +57,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
             tracing::error!(
                 target: READERS_TARGET,
                 event = "block_failed",
-                errno = %failure.errno(),
+                errno = %FetchError::ERRNO,
                 cause = failure.error_chain(),
                 readers = readers.len(),
                 "readers have waited too long for bytes that do not arrive, and get an error"

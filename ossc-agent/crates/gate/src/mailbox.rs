@@ -12,7 +12,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::gated_file::GatedFile;
 use ossc_base::{ByteRange, FileId};
-use ossc_fetch::{FetchCallback, Fetcher};
+use ossc_fetch::{FetchCallback, FetchError, Fetcher};
 use ossc_keeper::InheritedEvent;
 use ossc_modeldir::Inode;
 
@@ -121,7 +121,7 @@ impl FetchReply {
     }
 
     fn into_callback(self) -> FetchCallback {
-        Box::new(move |outcome| self.send(outcome.map_err(|error| error.errno())))
+        Box::new(move |outcome| self.send(outcome.map_err(|_| FetchError::ERRNO)))
     }
 }
 

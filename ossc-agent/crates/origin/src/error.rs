@@ -1,13 +1,12 @@
-//! Error type of the client, with its classification for retries and readers. Its methods say whether a retry can
-//! help, how long to wait, whether the object was replaced, and which errno a reader gets. The retry loops (`session`,
-//! and those of `fetch`) and the gate branch on these methods only, never on error codes. Messages say what failed,
-//! on which object and why, and for the usual codes what to do.
+//! Error type of the client, with its classification for retries.
+//!
+//! Its methods say whether a retry can help, how long to wait, and whether the object was replaced. The retry loops (`session`, and those
+//! of `fetch`) branch on these methods only, never on error codes. Messages say what failed, on which object and why, and for the usual
+//! codes what to do.
 
 mod service;
 
 use std::io;
-
-use nix::errno::Errno;
 
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, REGION_HEADER, sanitize_for_log};
@@ -170,17 +169,6 @@ impl Error {
     #[must_use]
     pub fn is_changed(&self) -> bool {
         self.reaction() == Reaction::Changed
-    }
-
-    /// The errno for readers of the object: ESTALE for a replaced object, EACCES and ENOENT as the store says, else EIO.
-    #[must_use]
-    pub fn errno(&self) -> Errno {
-        match self {
-            Self::Changed { .. } => Errno::ESTALE,
-            Self::NoObject { .. } => Errno::ENOENT,
-            Self::Service(error) => error.errno(),
-            _ => Errno::EIO,
-        }
     }
 
     /// Whether the response is not one of a store or a hub.

@@ -11,7 +11,7 @@ use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{Outcome, reexec};
 use ossc_config::OnChange;
-use ossc_fetch::Event;
+use ossc_fetch::{Event, FetchError};
 use ossc_keeper::Shutdown;
 use ossc_load::Load;
 use ossc_sys::signals::CaughtSignal;
@@ -72,7 +72,7 @@ impl AgentLoop<'_> {
     pub(super) fn on_fetch(&mut self, event: Event) {
         if let Event::Failed(id, failure) = &event {
             if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(*id)) {
-                protection.gate().fail(&**file, failure.errno());
+                protection.gate().fail(&**file, FetchError::ERRNO);
             }
             if failure.is_changed() && self.config.agent.on_change == OnChange::Restart {
                 tracing::warn!(

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nix::errno::Errno;
 use serde::Deserialize;
 
 use crate::provider::{Provider, Reaction};
@@ -207,16 +206,6 @@ impl ServiceError {
     /// Whether a signed address may have ended.
     pub(crate) fn is_refused_address(&self) -> bool {
         matches!(self.status, 300..400 | 400 | 401 | 403 | 410)
-    }
-
-    pub(super) fn errno(&self) -> Errno {
-        match self.status {
-            _ if self.proxy.is_some() || self.is_outage => Errno::EIO,
-            401 | 403 => Errno::EACCES,
-            404 => Errno::ENOENT,
-            412 => Errno::ESTALE,
-            _ => Errno::EIO,
-        }
     }
 
     /// The text that the store signed, with the token masked, for the debug log; only with `SignatureDoesNotMatch`.

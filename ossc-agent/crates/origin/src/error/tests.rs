@@ -1,6 +1,5 @@
 //! Tests of parsing and classifying error responses. The table repeats the one of the error codes in the official
-//! documentation (help.aliyun.com "HTTP status code 403", "503") and the retry policy of the SDKs, with the errno a
-//! reader gets.
+//! documentation (help.aliyun.com "HTTP status code 403", "503") and the retry policy of the SDKs.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -59,39 +58,38 @@ fn unreadable_error_body_keeps_status_headers_and_excerpt() {
 }
 
 #[test]
-fn error_codes_map_to_retry_throttle_and_errno() {
-    // status, code, retry, slow down, expired, changed, errno
+fn error_codes_map_to_retry_and_throttle() {
+    // status, code, retry, slow down, expired, changed
     let cases = [
-        (400, "InvalidArgument", false, false, false, false, Errno::EIO),
-        (400, "BadRequest", true, false, false, false, Errno::EIO),
-        (400, "RequestTimeout", true, false, false, false, Errno::EIO),
-        (403, "AccessDenied", false, false, false, false, Errno::EACCES),
-        (403, "SignatureDoesNotMatch", false, false, false, false, Errno::EACCES),
-        (403, "RequestTimeTooSkewed", true, false, false, false, Errno::EACCES),
-        (403, "InvalidAccessKeyId", false, false, true, false, Errno::EACCES),
-        (403, "SecurityTokenExpired", false, false, true, false, Errno::EACCES),
-        (403, "InvalidSecurityToken", false, false, true, false, Errno::EACCES),
-        (403, "AccessKeyIdAndSecurityTokenNotMatch", false, false, true, false, Errno::EACCES),
-        (403, "InvalidObjectState", false, false, false, false, Errno::EACCES),
-        (404, "NoSuchKey", false, false, false, true, Errno::ENOENT),
-        (404, "NoSuchBucket", false, false, false, false, Errno::ENOENT),
-        (412, "PreconditionFailed", false, false, false, true, Errno::ESTALE),
-        (416, "InvalidRange", false, false, false, false, Errno::EIO),
-        (429, "TooManyRequests", true, true, false, false, Errno::EIO),
-        (500, "InternalError", true, false, false, false, Errno::EIO),
-        (503, "ServiceUnavailable", true, false, false, false, Errno::EIO),
-        (503, "TotalQpsLimitExceeded", true, true, false, false, Errno::EIO),
-        (503, "MetaOperationQpsLimitExceeded", true, true, false, false, Errno::EIO),
-        (503, "DownloadTrafficRateLimitExceeded", true, true, false, false, Errno::EIO),
-        (503, "ActiveRequestLimitExceeded", true, true, false, false, Errno::EIO),
+        (400, "InvalidArgument", false, false, false, false),
+        (400, "BadRequest", true, false, false, false),
+        (400, "RequestTimeout", true, false, false, false),
+        (403, "AccessDenied", false, false, false, false),
+        (403, "SignatureDoesNotMatch", false, false, false, false),
+        (403, "RequestTimeTooSkewed", true, false, false, false),
+        (403, "InvalidAccessKeyId", false, false, true, false),
+        (403, "SecurityTokenExpired", false, false, true, false),
+        (403, "InvalidSecurityToken", false, false, true, false),
+        (403, "AccessKeyIdAndSecurityTokenNotMatch", false, false, true, false),
+        (403, "InvalidObjectState", false, false, false, false),
+        (404, "NoSuchKey", false, false, false, true),
+        (404, "NoSuchBucket", false, false, false, false),
+        (412, "PreconditionFailed", false, false, false, true),
+        (416, "InvalidRange", false, false, false, false),
+        (429, "TooManyRequests", true, true, false, false),
+        (500, "InternalError", true, false, false, false),
+        (503, "ServiceUnavailable", true, false, false, false),
+        (503, "TotalQpsLimitExceeded", true, true, false, false),
+        (503, "MetaOperationQpsLimitExceeded", true, true, false, false),
+        (503, "DownloadTrafficRateLimitExceeded", true, true, false, false),
+        (503, "ActiveRequestLimitExceeded", true, true, false, false),
     ];
-    for (status, code, retry, slow, expired, changed, errno) in cases {
+    for (status, code, retry, slow, expired, changed) in cases {
         let error = service_error(status, code);
         assert_eq!(error.is_retryable(), retry, "{code} retry");
         assert_eq!(error.is_throttled(), slow, "{code} slow down");
         assert_eq!(error.is_expired_credentials(), expired, "{code} expired");
         assert_eq!(error.is_changed(), changed, "{code} changed");
-        assert_eq!(error.errno(), errno, "{code} errno");
     }
 }
 

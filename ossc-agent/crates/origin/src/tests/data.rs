@@ -4,8 +4,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use nix::errno::Errno;
-
 use super::server::{MockResponse, MockServer, ReceivedRequest};
 use super::*;
 use ossc_base::ByteRange;
@@ -213,7 +211,6 @@ async fn changed_etag_is_reported_as_estale() {
     });
     let error = connect(&server).get(&object(SIZE), ByteRange::new(0, 5)).await.unwrap_err();
     assert!(error.is_changed() && !error.is_retryable(), "{error:?}");
-    assert_eq!(error.errno(), Errno::ESTALE);
 }
 
 #[tokio::test]
@@ -337,11 +334,11 @@ async fn connection_close_is_honoured_and_interim_responses_skipped() {
 
 #[tokio::test]
 async fn error_responses_are_parsed_and_keep_the_connection() {
-    for (status, code, errno, changed) in [
-        (412, "PreconditionFailed", Errno::ESTALE, true),
-        (404, "NoSuchKey", Errno::ENOENT, true),
-        (403, "AccessDenied", Errno::EACCES, false),
-        (503, "DownloadTrafficRateLimitExceeded", Errno::EIO, false),
+    for (status, code, changed) in [
+        (412, "PreconditionFailed", true),
+        (404, "NoSuchKey", true),
+        (403, "AccessDenied", false),
+        (503, "DownloadTrafficRateLimitExceeded", false),
     ] {
         let server = MockServer::start(move |_| MockResponse::Send(error_reply(status, code, "")));
         let mut connection = connect(&server);
@@ -350,7 +347,7 @@ async fn error_responses_are_parsed_and_keep_the_connection() {
             let service = error.service().unwrap();
             assert_eq!((service.status, service.code.as_str()), (status, code));
             assert_eq!((service.request_id.as_str(), service.ec.as_str()), ("RID", "0001"));
-            assert_eq!((error.errno(), error.is_changed()), (errno, changed), "{error}");
+            assert_eq!(error.is_changed(), changed, "{error}");
             assert_eq!(error.is_throttled(), status == 503);
         }
         // Without the HEAD that asks for the current ETag.

@@ -156,10 +156,7 @@ async fn an_address_that_has_ended_is_renewed_once() {
     let client = Client::new(config).unwrap();
     let object = client.list().await.unwrap().remove(0);
     let error = read(&mut client.connection(None), &object, range).await.unwrap_err();
-    assert!(
-        error.is_retryable() && error.errno() == nix::errno::Errno::EIO,
-        "an outage of the hub's storage"
-    );
+    assert!(error.is_retryable(), "an outage of the hub's storage");
     let error = error.to_string();
     assert!(
         error.contains("403 AccessDenied: Request has expired: ***") && !error.contains("token"),
@@ -194,7 +191,7 @@ async fn a_listing_with_hidden_ids_is_that_of_a_gated_model() {
     let config =
         Config { kind: &HUGGING_FACE, bucket: "a/b".to_owned(), credentials, ..config(&server.url, "") };
     let error = Client::new(config).unwrap().list().await.unwrap_err();
-    assert!(error.to_string().contains("HF_TOKEN") && error.errno() == nix::errno::Errno::EACCES, "{error}");
+    assert!(error.to_string().contains("HF_TOKEN") && !error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
