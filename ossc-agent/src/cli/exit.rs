@@ -160,6 +160,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         Error::Origin(_) | Error::VersionChanged { .. } => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }
+        | Error::LoadOfOtherUser { .. }
         | Error::OfOtherUser { .. }
         | Error::Overtaken { .. }
         | Error::ServedVersionOutdated { .. }

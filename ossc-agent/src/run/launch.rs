@@ -217,7 +217,10 @@ impl Launch {
         match way {
             Unprivileged::Offline => {
                 Destination::of(config).check_offline(config)?;
-                StartMode::Present.announce("offline; starting the program on the local files");
+                let folder = config.folder().display();
+                StartMode::Present.announce(format_args!(
+                    "starting the program on the files in {folder}, without a download"
+                ));
             }
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),
             Unprivileged::Locks => {}

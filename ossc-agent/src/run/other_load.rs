@@ -21,7 +21,7 @@ use crate::error::{Error, LoadError};
 use ossc_base::{Object, error_chain};
 use ossc_config::{Config, HubClient};
 use ossc_load::download::DownloadObserver;
-use ossc_load::other_users::is_loaded_by_other_user;
+use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, LoadSpec, listing};
 use ossc_modeldir::{Error as DirError, FileRole, is_weights};
@@ -222,6 +222,12 @@ impl DownloadObserver for Listed<'_> {
         if objects.is_empty() || self.is_visible(model_dir) {
             StartMode::Present.announce(format_args!(
                 "this machine has a copy of {url}; the program starts after ossc has checked it"
+            ));
+        } else if has_earlier_weights(model_dir) {
+            // The update may be refused, or need only a few of the bytes.
+            StartMode::DownloadFirst.announce(format_args!(
+                "comparing {url} with the files in {}, and the program starts after any download; {advice}",
+                spec.folder().display()
             ));
         } else {
             let bytes = ossc_base::total_size(&*objects);

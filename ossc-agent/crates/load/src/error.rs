@@ -22,10 +22,9 @@ pub enum Error {
     ModelDir(#[from] ossc_modeldir::Error),
     /// Some files cannot be loaded, so a load with `--exit-when-complete` cannot be completed.
     #[error(
-        "cannot complete the load: {missing} of {all} files cannot be loaded: {files}; fix the cause or leave them out \
-         with --exclude, and start again (the files loaded so far are kept)"
+        "cannot complete the load: {missing} of {all} files cannot be loaded: {files}; {advice} (the files loaded so far are kept)"
     )]
-    Missing { missing: usize, all: usize, files: String },
+    Missing { missing: usize, all: usize, files: String, advice: &'static str },
     /// The files of the source are loaded, but are not a whole checkpoint.
     #[error(
         "{url} is not a whole model: {missing}; start again when the upload has ended, or leave that file out with --exclude (the \
@@ -56,6 +55,12 @@ pub enum Error {
     /// The locks of a shared file system do not keep the loads of two nodes apart.
     #[error("another node replaced files in {}; try again when its load is complete", model_dir.display())]
     Overtaken { model_dir: PathBuf },
+    /// The state directory is closed until the other user's load is complete.
+    #[error(
+        "another user is loading into {}, whose state is closed to this user until that load is complete; start again then, or use \
+         another directory", model_dir.display()
+    )]
+    LoadOfOtherUser { model_dir: PathBuf },
     /// The state directory is another user's.
     #[error("cannot update {}: {cause}, or use another directory", model_dir.display())]
     OfOtherUser { model_dir: PathBuf, cause: &'static str },

@@ -106,6 +106,9 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
         Error::ModelDir(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
             Error::AbandonedLoad { model_dir: model_dir.to_owned() }
         }
+        Error::ModelDir(DirError::Io { .. }) if is_loaded_by_other_user(model_dir) => {
+            Error::LoadOfOtherUser { model_dir: model_dir.to_owned() }
+        }
         Error::ModelDir(DirError::UntrustedStateDir { path, .. })
             if !geteuid().is_root() && owner_of(&path).is_some_and(|owner| owner != geteuid()) =>
         {

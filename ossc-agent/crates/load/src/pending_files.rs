@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher, Progress};
-use ossc_modeldir::{File, ModelFiles};
+use ossc_modeldir::{File, FileRole, ModelFiles, is_weights};
 use ossc_spec::LoadSpec;
 
 /// How long a load waits while no byte arrives.
@@ -168,7 +168,16 @@ impl PendingFiles {
         let reason = refused.get(incomplete.first()?)?;
         let names: Vec<_> = incomplete.iter().filter_map(|file| self.name(*file)).collect();
         let files = ossc_origin::summarize_names(&names, names.len());
+        let is_essential = |file: &Arc<File>| {
+            is_weights(file.name(), file.size()) || FileRole::of(file.name()) != FileRole::Data
+        };
+        let advice = if incomplete.iter().filter_map(|file| model.file(*file)).any(is_essential) {
+            "fix the cause if it persists, and start again"
+        } else {
+            "fix the cause or leave them out with --exclude, and start again"
+        };
         Some(Error::Missing {
+            advice,
             missing: incomplete.len(),
             all: model.files().len(),
             files: format!("{files}: {reason}"),

@@ -116,6 +116,8 @@ fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Erro
                 | LoadError::TmpfsBeyondLimit { .. },
             ),
         ) => return Err(error),
+        // The launcher reports the refusal.
+        Err(Error::Load(LoadError::IncompleteUpdate { .. })) => Report::Declined(UPDATE.to_owned()).send(),
         Err(error) => Report::Declined(error_chain(&error)).send(),
     }
     Ok(())

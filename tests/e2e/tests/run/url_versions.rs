@@ -13,7 +13,7 @@ use e2e::process::Process;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
-use super::machine::{Machine, WAIT_IN_SHELL, expect_way, wait_for_line};
+use super::machine::{Machine, WAIT_IN_SHELL, WAY_CHOSEN, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 
 const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
@@ -338,4 +338,62 @@ fn a_second_user_starts_no_program_on_other_weights_during_a_load_of_root() -> a
         ensure!(refused.output.is_empty(), "the program has started");
     }
     agent.interrupt()?.expect_status(exit::OK)
+}
+
+#[test]
+fn a_refused_update_is_called_neither_a_download_nor_offline() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let starts = [serve(&machine, machine.run()), serve_directory(&machine, machine.run())];
+    starts.iter().try_for_each(|start| load(&machine, start, "v1").map(drop))?;
+    put(&machine, SHARDS[0], "the first shard of v2");
+    machine.site.origin().server().delete(&format!("{PREFIX}{}", SHARDS[1]));
+    for (start, words) in starts.iter().zip(["without a download", "comparing"]) {
+        let ended = start.run()?;
+        expect_version(&ended, "v1")?;
+        ended.expect_event(WAY_CHOSEN, &[words])?;
+        let log = ended.log_text();
+        ensure!(log.matches("is not a whole model").count() == 1, "{log}");
+        ensure!(!log.contains("downloading") && !log.contains("offline"), "{log}");
+    }
+    machine.wait_until_idle()
+}
+
+#[test]
+fn a_second_user_learns_that_another_one_is_downloading() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let download = machine.run_as_root().subcommand("download").arg(machine.site.origin().path());
+    let download = download.arg(machine.site.model_dir()).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    let start = serve_directory(&machine, machine.run());
+    let refused = start.run()?;
+    refused.expect_status(exit::LOCAL)?;
+    refused.expect_event("agent_failed", &["another user is loading", "start again"])?;
+    stall.remove();
+    download.wait()?.expect_status(exit::OK)?;
+    load(&machine, &start, "v1").map(drop)
+}
+
+#[test]
+fn replaced_weights_are_logged_with_the_errno_of_their_reader_and_with_fitting_advice() -> anyhow::Result<()>
+{
+    let machine = machine()?;
+    let replace = Fault::Put { key: format!("{PREFIX}{}", SHARDS[1]), size: 100 };
+    machine
+        .site
+        .origin()
+        .server()
+        .faults()
+        .add(Rule::new(replace).operation(Operation::Get).key("*2-of*").times(1));
+    let running = serve_directory(&machine, machine.run()).env("LC_ALL", "C").spawn()?;
+    let failed = running.wait_for("file_failed")?;
+    ensure!(failed.str_field("errno").starts_with("EIO"), "{}", failed.line());
+    let ended = running.wait()?;
+    machine.wait_until_idle()?;
+    let log = ended.log_text();
+    ensure!(
+        log.contains("Input/output error") && log.contains("start again") && !log.contains("--exclude"),
+        "{log}"
+    );
+    Ok(())
 }
