@@ -50,6 +50,14 @@ struct Load {
     dir: Option<TempDir>,
 }
 
+/// Why a demand has failed.
+#[derive(Debug, PartialEq, Eq)]
+enum Failure {
+    /// The object was replaced or deleted.
+    Changed,
+    Other,
+}
+
 impl Load {
     /// Starts `threads` threads with `connections` each, for files of these sizes.
     fn start(threads: u32, connections: u32, sizes: &[u64], origin: Arc<Origin>) -> Self {
@@ -86,11 +94,12 @@ impl Load {
     }
 
     /// Demands a range. The result arrives on the channel.
-    fn demand(&self, file: u32, start: u64, end: u64) -> mpsc::Receiver<Result<(), Errno>> {
+    fn demand(&self, file: u32, start: u64, end: u64) -> mpsc::Receiver<Result<(), Failure>> {
         let (sender, result) = mpsc::channel();
         let done = Box::new(move |result: Result<(), FetchError>| {
+            let kind = |error: FetchError| if error.is_changed() { Failure::Changed } else { Failure::Other };
             // The test may have dropped the receiver.
-            sender.send(result.map_err(|_| FetchError::ERRNO)).ok();
+            sender.send(result.map_err(kind)).ok();
         });
         self.fetcher.demand(FileId(file), ByteRange::new(start, end), done);
         result
@@ -253,8 +262,8 @@ fn a_permanent_failure_reaches_exactly_the_readers_of_its_blocks() {
     let after = load.demand(0, 4 * BLOCK, 5 * BLOCK);
     let other = load.demand(1, 0, 1);
     release.send(true).unwrap();
-    assert_eq!(failed.recv().unwrap(), Err(Errno::EIO));
-    assert_eq!(around.recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(failed.recv().unwrap(), Err(Failure::Other));
+    assert_eq!(around.recv().unwrap(), Err(Failure::Other));
     for result in [first, after, other] {
         assert_eq!(result.recv().unwrap(), Ok(()));
     }
@@ -288,7 +297,7 @@ fn tries_are_bounded() {
     {
         let origin = Origin::new(1, move |_| Reply { fault: Some(action), ..Reply::default() });
         let load = Load::start(1, 1, &[BLOCK], origin);
-        assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Errno::EIO));
+        assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Failure::Other));
         let count = load.origin.requests().len();
         assert!(requests.contains(&count), "{action:?}: {count}");
         let counts = load.fetcher.progress().counts;
@@ -307,11 +316,11 @@ fn replaced_object_fails_its_file_and_no_other() {
     let mut load = Load::start(1, 2, &[40 * BLOCK, BLOCK], origin);
     let map = load.demand(0, 0, 40 * BLOCK);
     let read = load.demand(0, 39 * BLOCK, 40 * BLOCK);
-    assert_eq!(map.recv().unwrap(), Err(Errno::EIO));
-    assert_eq!(read.recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(map.recv().unwrap(), Err(Failure::Changed));
+    assert_eq!(read.recv().unwrap(), Err(Failure::Changed));
     assert!(matches!(load.event(), Event::Failed(FileId(0), failure) if failure.is_changed()));
     let before = load.origin.requests().len();
-    assert_eq!(load.demand(0, 5, 6).recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(load.demand(0, 5, 6).recv().unwrap(), Err(Failure::Changed));
     load.fetcher.start_background();
     assert!(matches!(load.event(), Event::Complete(FileId(1))));
     assert_eq!(load.origin.requests().len(), before + 1);
@@ -339,7 +348,7 @@ fn checksum_mismatch_refetches_once_and_then_fails_the_file() {
         } else {
             let Event::Failed(FileId(0), failure) = event else { panic!("{event:?}") };
             assert!(!failure.is_changed());
-            assert_eq!(result, Err(Errno::EIO));
+            assert_eq!(result, Err(Failure::Other));
             assert_eq!(load.fetcher.progress().bytes_ready, 0);
         }
     }
@@ -371,7 +380,7 @@ fn a_full_disk_fails_the_reader_and_a_later_read_tries_again() {
     let full = std::fs::write(&filler, vec![1; 9 << 21]).unwrap_err();
     assert_eq!(full.raw_os_error(), Some(Errno::ENOSPC as i32));
     let load = Load::start_on(model, 1, 1, Origin::new(1 << 20, plain), FAST_RETRY);
-    assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Failure::Other));
     assert_eq!(load.origin.requests().len(), 1);
     std::fs::remove_file(&filler).unwrap();
     assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Ok(()));
@@ -389,7 +398,7 @@ fn drain_lets_blocks_in_flight_arrive_and_fails_the_rest() {
     std::thread::scope(|scope| {
         let drain = scope.spawn(|| load.fetcher.drain(Duration::from_secs(60)));
         // A new demand fails at once when the drain has begun, and waits before that.
-        let is_draining = || load.demand(0, 2 * BLOCK, 3 * BLOCK).try_recv() == Ok(Err(Errno::EIO));
+        let is_draining = || load.demand(0, 2 * BLOCK, 3 * BLOCK).try_recv() == Ok(Err(Failure::Other));
         while !is_draining() {
             std::thread::yield_now();
         }
@@ -397,7 +406,7 @@ fn drain_lets_blocks_in_flight_arrive_and_fails_the_rest() {
         drain.join().unwrap();
     });
     assert_eq!(in_flight.recv().unwrap(), Ok(()));
-    assert_eq!(waiting.recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(waiting.recv().unwrap(), Err(Failure::Other));
     load.check_bytes(0, ByteRange::new(0, BLOCK));
     assert_eq!(load.demand(0, 0, BLOCK).recv().unwrap(), Ok(()));
     assert_eq!(load.origin.requests().len(), 1);
@@ -410,7 +419,7 @@ fn drain_aborts_requests_at_the_deadline() {
     let in_flight = load.demand(0, 0, 4 * BLOCK);
     load.origin.await_requests(4);
     load.fetcher.drain(Duration::ZERO);
-    assert_eq!(in_flight.recv().unwrap(), Err(Errno::EIO));
+    assert_eq!(in_flight.recv().unwrap(), Err(Failure::Other));
 }
 
 #[test]
@@ -430,7 +439,7 @@ fn full_file_is_finalized_at_start() {
 #[test]
 fn unknown_files_and_empty_ranges_are_answered_at_once() {
     let load = Load::start(1, 1, &[BLOCK], Origin::new(1, plain));
-    assert_eq!(load.demand(7, 0, 1).try_recv(), Ok(Err(Errno::EIO)));
+    assert_eq!(load.demand(7, 0, 1).try_recv(), Ok(Err(Failure::Other)));
     assert_eq!(load.demand(0, BLOCK, 2 * BLOCK).try_recv(), Ok(Ok(())));
 }
 

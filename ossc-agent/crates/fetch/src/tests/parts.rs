@@ -146,7 +146,7 @@ fn a_reader_is_served_while_the_thread_of_the_load_is_blocked() {
 
 #[test]
 fn after_a_failed_part_the_whole_block_is_fetched() {
-    for (fault, result) in [(None, Ok(())), (Some(RetryAction::GiveUp), Err(Errno::EIO))] {
+    for (fault, result) in [(None, Ok(())), (Some(RetryAction::GiveUp), Err(Failure::Other))] {
         let origin = Origin::new(1 << 20, move |request| Reply {
             fault: if request.number == 0 { Some(RetryAction::TryAgain) } else { fault },
             ..Reply::default()

@@ -37,7 +37,7 @@ fn a_reader_of_failing_bytes_gives_up_while_others_load_and_a_new_one_tries_agai
         assert_eq!(load.demand(other, 0, 1).recv().unwrap(), Ok(()));
         failing.recv_timeout(Duration::from_millis(100)).ok()
     });
-    assert_eq!(outcome, Some(Err(Errno::EIO)));
+    assert_eq!(outcome, Some(Err(Failure::Other)));
     repair.send(false).unwrap();
     assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Ok(()));
 }
@@ -63,6 +63,6 @@ fn readers_give_up_when_nothing_arrives_at_all() {
     // The second one is not even requested.
     let readers = [load.demand(0, 0, 1), load.demand(0, BLOCK, BLOCK + 1)];
     for reader in readers {
-        assert_eq!(reader.recv().unwrap(), Err(Errno::EIO));
+        assert_eq!(reader.recv().unwrap(), Err(Failure::Other));
     }
 }

@@ -204,7 +204,7 @@ async fn symlink_crc64_is_ignored() {
 }
 
 #[tokio::test]
-async fn changed_etag_is_reported_as_estale() {
+async fn another_etag_is_reported_as_a_change() {
     let server = MockServer::start(|seen| {
         let text = head_for(requested_range(seen)).replace("5B3C", "FFFF");
         MockResponse::Send([text.into_bytes(), bytes_of(requested_range(seen))].concat())

@@ -192,6 +192,7 @@ async fn a_listing_with_hidden_ids_is_that_of_a_gated_model() {
         Config { kind: &HUGGING_FACE, bucket: "a/b".to_owned(), credentials, ..config(&server.url, "") };
     let error = Client::new(config).unwrap().list().await.unwrap_err();
     assert!(error.to_string().contains("HF_TOKEN") && !error.is_retryable(), "{error}");
+    assert!(error.service().is_some_and(|service| matches!(service.status, 401 | 403)), "{error:?}");
 }
 
 #[tokio::test]
