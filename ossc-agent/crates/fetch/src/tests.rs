@@ -1,6 +1,7 @@
 //! Tests of the queue and the workers, with a scripted source and real files.
 
 mod fake;
+mod hedging;
 mod in_memory;
 mod interleaving;
 mod parts;

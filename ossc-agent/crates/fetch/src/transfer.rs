@@ -149,6 +149,25 @@ impl<'a> Transfer<'a> {
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
+    /// Whether the first remaining block has yet to arrive. A hedge may have completed it, from the copy on a disk or in parts.
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.shared
+            .queue
+            .with_scheduler(|scheduler| scheduler.is_in_flight(self.remaining.file, self.block()))
+    }
+
+    /// Moves on to the first block that has yet to arrive, so that retries keep no connection from missing blocks. False if there is none.
+    pub(super) fn skip_hedged_blocks(&mut self) -> bool {
+        while !self.is_in_flight() {
+            self.remaining.blocks.start += 1;
+            if self.remaining.blocks.is_empty() {
+                return false;
+            }
+            self.restart_block();
+        }
+        true
+    }
+
     /// Returns all remaining blocks but the first to the queue. False if there are none.
     pub(super) fn keep_first_block(&mut self) -> bool {
         let rest = self.remaining.blocks.start + 1..self.remaining.blocks.end;

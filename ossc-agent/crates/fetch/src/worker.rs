@@ -294,6 +294,9 @@ impl<C: Connection + 'static> Worker<C> {
         let mut retry = Retry::new(shared.retry_policy);
         let (mut moves, mut had_no_ranges) = (0, false);
         for tries in 1.. {
+            if tries > 1 && !transfer.skip_hedged_blocks() {
+                return;
+            }
             let blocks = transfer.remaining.blocks.len();
             let Err(error) = self.request(transfer, priority, tries, is_stream.get()).await else { return };
             match error {
@@ -483,7 +486,11 @@ impl<C: Connection + 'static> Worker<C> {
 }
 
 /// Ends a transfer after its last try. Its blocks go back to the queue if readers keep waiting, and otherwise the first one fails.
+/// A block that a hedge has completed does not fail.
 fn give_up(transfer: &Transfer<'_>, error: RequestError) {
+    if !transfer.is_in_flight() {
+        return transfer.give_back();
+    }
     let (shared, is_refused) = (transfer.shared, error.action() == RetryAction::GiveUp);
     let readers_wait = shared.retry_policy.reader_timeout.is_some()
         && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));

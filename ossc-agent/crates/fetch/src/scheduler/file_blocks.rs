@@ -278,7 +278,8 @@ impl FileBlocks {
 
     /// Records that a request for a block has failed and is sent again, or that its bytes arrive (`None`).
     pub(crate) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
-        match now {
+        // After a hedge has completed the block, no arrival would end its failure.
+        match now.filter(|_| self.block_state(BlockIndex(block)).is_pending()) {
             Some(now) => drop(self.failing_since.entry(block).or_insert(now)),
             None => drop(self.failing_since.remove(&block)),
         }
