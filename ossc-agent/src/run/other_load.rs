@@ -24,7 +24,7 @@ use ossc_load::download::DownloadObserver;
 use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
 use ossc_load::update::{self, Loader};
 use ossc_load::{Destination, LoadSpec, listing};
-use ossc_modeldir::{Error as DirError, FileRole, is_weights};
+use ossc_modeldir::{Error as DirError, is_essential};
 use ossc_origin::Observers;
 
 /// Interval of looks at the other load.
@@ -172,7 +172,7 @@ fn compare_served_files(config: &Config, objects: &[Object], excluded: &[Object]
         }
         None => (files.filter(|object| has_time_of_other_version(model_dir, object)).collect(), None),
     };
-    if replaced.iter().any(|it| is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data) {
+    if replaced.iter().any(|it| is_essential(&it.name, it.size)) {
         return Err(LoadError::ServedVersionOutdated { url: config.urls(), model_dir: model_dir.clone() });
     }
     if let Some(object) = added.or(replaced.first().copied()) {

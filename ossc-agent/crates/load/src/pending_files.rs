@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher, Progress};
-use ossc_modeldir::{File, FileRole, ModelFiles, is_weights};
+use ossc_modeldir::{File, ModelFiles, is_essential};
 use ossc_spec::LoadSpec;
 
 /// How long a load waits while no byte arrives.
@@ -168,10 +168,8 @@ impl PendingFiles {
         let reason = refused.get(incomplete.first()?)?;
         let names: Vec<_> = incomplete.iter().filter_map(|file| self.name(*file)).collect();
         let files = ossc_origin::summarize_names(&names, names.len());
-        let is_essential = |file: &Arc<File>| {
-            is_weights(file.name(), file.size()) || FileRole::of(file.name()) != FileRole::Data
-        };
-        let advice = if incomplete.iter().filter_map(|file| model.file(*file)).any(is_essential) {
+        let mut missing = incomplete.iter().filter_map(|file| model.file(*file));
+        let advice = if missing.any(|file| is_essential(file.name(), file.size())) {
             "fix the cause if it persists, and start again"
         } else {
             "fix the cause or leave them out with --exclude, and start again"

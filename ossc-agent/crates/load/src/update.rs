@@ -16,7 +16,7 @@ use super::{Destination, Listing, listing, shards};
 use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, is_weights, series_of};
+use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
@@ -139,10 +139,8 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     }
     let listing = client.list_with_archived().await?;
     let current: HashMap<_, _> = listing.objects.iter().map(|it| (&it.key, &it.etag)).collect();
-    let is_changed = |it: &&Object| {
-        (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
-            && current.get(&it.key) != Some(&&it.etag)
-    };
+    let is_changed =
+        |it: &&Object| is_essential(&it.name, it.size) && current.get(&it.key) != Some(&&it.etag);
     // A version in a directory of its own stays as it is, unless a file that it has taken from the one before was outdated.
     let files = model.files().iter().filter(|file| spec.version.is_none() || file.has_other_name());
     files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {

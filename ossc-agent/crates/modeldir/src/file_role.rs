@@ -75,6 +75,12 @@ pub fn is_weights(name: &str, size: u64) -> bool {
         && !TRAINING_STATE.iter().any(|part| leaf.contains(part))
 }
 
+/// Whether a file of this name and size makes up the model: weights, an index or a configuration.
+#[must_use]
+pub fn is_essential(name: &str, size: u64) -> bool {
+    is_weights(name, size) || FileRole::of(name) != FileRole::Data
+}
+
 /// The name of the unsharded file that a shard or an index stands for. Any other name stands for itself.
 #[must_use]
 pub fn unsharded_name(name: &str) -> String {

@@ -60,7 +60,9 @@ pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use dir::{all_files, state_dir};
 pub use error::Error;
-pub use file_role::{FileRole, extension_of, is_weights, series_of, split_folder, unsharded_name};
+pub use file_role::{
+    FileRole, extension_of, is_essential, is_weights, series_of, split_folder, unsharded_name,
+};
 pub use hard_links::link_equal_files;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{
