@@ -22,7 +22,7 @@ fn load_with_hedge(size: u64, failure: Reply) {
     let failure = Reply { hold: held.hold, ..failure };
     let origin =
         Origin::new(1 << 20, move |it| if hedged(it.range) { failure.clone() } else { Reply::default() });
-    let mut load = Load::start(1, 1, &[size], origin);
+    let mut load = Load::start(1, 1, &[size, 1], origin);
     assert_eq!(load.demand(0, 0, BLOCK).recv().unwrap(), Ok(()));
     let reader = load.demand(0, 0, size);
     load.origin.await_requests(2);
@@ -34,6 +34,8 @@ fn load_with_hedge(size: u64, failure: Reply) {
     }
     release.send(true).unwrap();
     assert_eq!(reader.recv().unwrap(), Ok(()));
+    // The connection is free for another file only after its last try.
+    assert_eq!(load.demand(1, 0, 1).recv().unwrap(), Ok(()));
     assert_eq!(load.origin.requests().iter().filter(|it| hedged(it.range)).count(), 1);
     assert_eq!(queue.with_scheduler(|scheduler| scheduler.first_failing()), None);
     assert_eq!(queue.counts().failed_blocks, 0);
