@@ -20,12 +20,12 @@ pub(crate) mod header_prefetch;
 mod holes;
 mod in_memory;
 pub(crate) mod learn;
-mod listing;
 mod load;
 mod load_parts;
 pub mod manifest;
 mod model_dirs;
 pub(crate) mod monitor;
+mod network_wait;
 mod observe;
 mod outcome;
 mod protection;
@@ -38,7 +38,6 @@ mod status_server;
 mod target_filter;
 pub(crate) mod telemetry;
 mod verify;
-mod volume;
 mod warmup;
 
 pub use crate::error::{Error, ManifestError};
@@ -57,7 +56,7 @@ use self::in_memory::TmpfsModelDir;
 use self::telemetry::Telemetry;
 use ossc_config::Config;
 use ossc_keeper::{Inherited, Takeover};
-use ossc_load::Destination;
+use ossc_load::{Destination, Plan};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
@@ -65,18 +64,33 @@ use ossc_sys::{kernel_lock, mlock, privileges};
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
 
+/// The part that `ossc-agent run` has in the start of an agent.
+#[derive(Clone, Copy, Default)]
+pub struct Launcher<'a> {
+    /// The process of `run --sudo` that starts the PROGRAM in place of this one.
+    pub pid: Option<u32>,
+    /// Whether `run` has a better way to carry out a plan. The agent then ends without a change.
+    pub takes_plan: Option<&'a dyn Fn(&Plan<'_>) -> bool>,
+}
+
+impl std::fmt::Debug for Launcher<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.pid.fmt(f)
+    }
+}
+
 /// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete. If an
 /// object changed in the object store and the config asks for a restart, executes the program again and does not return.
 /// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
 /// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the PROGRAM
-/// may have run. `launcher` is the process of `run --sudo` that starts the PROGRAM in place of this one.
+/// may have run. Returns `None` if the launcher has taken the plan.
 pub fn run(
     config: &Config,
-    launcher: Option<u32>,
+    launcher: Launcher<'_>,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     has_started: &mut bool,
-) -> Result<Outcome, Error> {
+) -> Result<Option<Outcome>, Error> {
     *has_started = reexec::start_kind() != reexec::StartKind::Fresh;
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
@@ -114,8 +128,8 @@ pub fn run(
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
-        (Ok((_, true)), Some(in_memory)) => in_memory.unmount(),
-        (Ok((Outcome::CommandExited(_), false)), Some(_)) => tracing::info!(
+        (Ok(Some((_, true))), Some(in_memory)) => in_memory.unmount(),
+        (Ok(Some((Outcome::CommandExited(_), false))), Some(_)) => tracing::info!(
             target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
@@ -127,9 +141,9 @@ pub fn run(
     destination.close(config, earlier.as_deref());
     if let Err(Error::Interrupted(signal)) = result {
         ossc_sys::process::end_by_signal(signal as i32);
-        return Ok(Outcome::Interrupted(signal));
+        return Ok(Some(Outcome::Interrupted(signal)));
     }
-    result.map(|(outcome, _)| outcome)
+    Ok(result?.map(|(outcome, _)| outcome))
 }
 
 /// Takes over the readers and files that the keeper of this model directory holds. Without a keeper, hides incomplete
@@ -161,12 +175,12 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
 /// once the files are visible.
 fn load(
     config: &Config,
-    launcher: Option<u32>,
+    launcher: Launcher<'_>,
     destination: &Destination,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     is_visible: &mut bool,
-) -> Result<(Outcome, bool), Error> {
+) -> Result<Option<(Outcome, bool)>, Error> {
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
     // Before the probes are attached, so that a PROGRAM has the same limit whenever it starts.
@@ -189,17 +203,20 @@ fn load(
     let end = runtime.block_on(async {
         telemetry.reopen_on_hangup()?;
         download::catch_file_signals()?;
-        let prepare = startup::prepare(config, destination, inherited, telemetry.observers.clone());
-        let (load, parts) = service::extend_start_timeout(prepare).await?;
+        let prepare = startup::prepare(config, launcher, destination, inherited, telemetry.observers.clone());
+        let Some((load, parts)) = service::extend_start_timeout(prepare).await? else { return Ok(None) };
         *is_visible = true;
-        load::run(config, launcher, load, parts).await
+        load::run(config, launcher.pid, load, parts).await.map(Some)
     });
     drop(telemetry);
     if !*is_visible && !is_takeover {
         destination.release(None);
     }
     match end? {
-        load::LoadEnd::Finished { outcome, is_model_unneeded } => Ok((outcome, is_model_unneeded)),
-        load::LoadEnd::ObjectChanged { command } => Err(reexec::execute(config, command)),
+        None => Ok(None),
+        Some(load::LoadEnd::Finished { outcome, is_model_unneeded }) => {
+            Ok(Some((outcome, is_model_unneeded)))
+        }
+        Some(load::LoadEnd::ObjectChanged { command }) => Err(reexec::execute(config, command)),
     }
 }

@@ -201,8 +201,8 @@ pub fn run() -> Exit {
         Err(error) => return report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(&config, None, listen_fds, log, &mut false) {
-        Ok(outcome) => Exit::from(outcome),
+    match agent::run(&config, agent::Launcher::default(), listen_fds, log, &mut false) {
+        Ok(outcome) => outcome.map_or(Exit::SUCCESS, Exit::from),
         Err(error) => {
             let exit = report(&error, log_on_stderr);
             run::suggest_without_privileges(&error, &arguments);

@@ -39,21 +39,9 @@ pub enum Error {
     /// A signal has ended the start, before any file was visible.
     #[error("the start was interrupted by {0}")]
     Interrupted(nix::sys::signal::Signal),
-    /// The agent leaves the load to the preloaded library.
-    #[error("the disk would delay the model or has no room for it")]
-    BetterInMemory,
-    /// The source of a volume has other objects than those that its pods were given.
-    #[error("{url} has changed since its load began; delete the pod, and the next one gets the new version")]
-    VersionChanged { url: String },
     /// A file that cannot be in a manifest.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// An offline start needs complete files.
-    #[error(
-        "cannot start offline: {incomplete} of the {files} files in {} are incomplete, so their readers would wait; \
-         start without --offline", model_dir.display()
-    )]
-    Incomplete { incomplete: usize, files: usize, model_dir: PathBuf },
     /// There is no tmpfs for a model in memory.
     #[error(
         "cannot {action} {}; mount a tmpfs there yourself, and the agent uses it: mount -t tmpfs -o \

@@ -8,14 +8,15 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
 use super::monitor::Monitor;
 use super::{Error, Outcome};
-use ossc_config::Config;
+use ossc_config::{Config, LoadSpec};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_sys::{signals, start_state};
 
-/// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
+/// `ossc-agent download` of `spec`, with the reports of `config`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
 pub(crate) fn download(
     config: &Config,
+    spec: &LoadSpec,
     target: Target,
     show: Option<fn(&LoadProgress)>,
 ) -> Result<(Outcome, Download), Error> {
@@ -23,8 +24,8 @@ pub(crate) fn download(
         let mut stop = StopSignals::listen()?;
         let mut monitor = Monitor::start(config)?;
         monitor.show = show;
-        let download = ossc_load::download::download(config, target, &mut stop, &mut monitor).await;
-        ossc_load::Destination::of(config).close(config, None);
+        let download = ossc_load::download::download(spec, target, &mut stop, &mut monitor).await;
+        ossc_load::Destination::of(spec).close(spec, None);
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use super::Error;
 use ossc_keeper::Takeover;
 use ossc_load::Destination;
-use ossc_load::listing::missing_files;
+use ossc_load::recorded::missing_files;
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::kernel_lock;
 

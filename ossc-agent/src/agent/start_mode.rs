@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use ossc_base::ByteSize;
 use ossc_config::{ChosenVersion, LoadSpec, PEERS_KEY_VARIABLE};
-use ossc_load::medium::{Facts, Medium};
+use ossc_load::medium::{Medium, MemoryFacts};
 
 /// Target of the log lines that `run` shows at every log level.
 pub const RUN_TARGET: &str = "ossc_agent::run";
@@ -44,7 +44,7 @@ impl StartMode {
         let is_suggested = matches!(self, Self::Gate | Self::Preload)
             && spec.hub_cache.is_none()
             && !spec.in_memory
-            && !matches!(Facts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
+            && !matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
         let advice =
             if is_suggested { "; --in-memory is faster if the disk is slower than the network" } else { "" };
         self.announce(format_args!("downloading {size} of {url} into {folder} {when}{advice}"));

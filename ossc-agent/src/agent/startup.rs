@@ -1,40 +1,42 @@
-//! Startup sequence of a load, from a checked config to visible, gated files. The steps are: list the objects, lay out
-//! the files, choose the kind of gate, mark the files, publish them. Called once by [`super::run`]. If a step fails,
-//! each part undoes its changes.
+//! Starts an agent's load, from a checked config to visible, gated files.
+//!
+//! `ossc_load` plans the load and lays out its files. This module then chooses the kind of gate, marks the files, and publishes them.
+//! Called once by [`super::run`]. If a step fails, each part undoes its changes.
 
 use std::collections::HashSet;
+use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
+use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
-use super::listing::{self, NetworkWait};
 use super::load_parts::LoadParts;
+use super::network_wait::NetworkWait;
 use super::protection::{ReaderProtection, is_gate_disabled};
-use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
+use super::{Error, Launcher, header_prefetch, model_dirs, observe, service, shared_order};
+use crate::error::LoadError;
 use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::medium::{Facts, Medium};
-use ossc_load::other_users::has_earlier_weights;
-use ossc_load::{
-    Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, LoadTrace, PeerUse, Prepared,
-};
-use ossc_modeldir::{Condition, Inode, ModelFiles};
+use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers};
+use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
+use ossc_status::ProgressReporter;
 use ossc_sys::signals::Signals;
 
+/// Returns `None` if the launcher takes the plan.
 pub(super) async fn prepare(
     config: &Config,
+    launcher: Launcher<'_>,
     destination: &Destination,
     inherited: Option<Inherited>,
     observers: ossc_origin::Observers,
-) -> Result<(Load, LoadParts), Error> {
-    let started = Instant::now();
+) -> Result<Option<(Load, LoadParts)>, Error> {
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
     // The default action would leave root's state in the cache of a user.
@@ -51,50 +53,37 @@ pub(super) async fn prepare(
             result => break result?,
         }
     };
-    let trace = LoadTrace::start(&observers);
-    let client = ossc_load::connect(config, observers.clone())?;
-    let list = listing::find_objects(config, destination, &client, inherited.is_some());
-    let listing = unless_stopped(&mut early_signals, trace.step("list", list)).await??;
-    if config.agent.yields_to_library && inherited.is_none() && belongs_in_memory(config, &listing) {
-        return Err(Error::BetterInMemory);
-    }
-    let probes = observe::start(config);
-    let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
-    let layout = trace.step("lay out", lay_out(config, destination, listing, inherited.as_ref(), started));
-    let both = async { tokio::join!(layout, shared_order::download(&client, &excluded)) };
-    let mut both = Box::pin(both);
-    let (layout, order) = match unless_stopped(&mut early_signals, &mut both).await {
-        Ok(both) => both,
-        Err(stopped) => {
-            // The thread that lays out the files has their lock until it is done.
-            if let Ok((Ok(layout), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
-                layout.model.roll_back(|| ())?;
-                destination.release(Some(&layout.model));
+    let (trace, is_takeover) = (LoadTrace::start(&observers), inherited.is_some());
+    let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
+    let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
+    let (mut load, order, probes, is_recorded) = loop {
+        let plan = trace.step("list", ossc_load::plan(config, Purpose::Agent(agent), observers.clone()));
+        let started = match unless_stopped(&mut early_signals, plan).await? {
+            Ok(plan) if !is_takeover && launcher.takes_plan.is_some_and(|takes| takes(&plan)) => {
+                return Ok(None);
             }
-            return Err(stopped);
+            Ok(plan) => {
+                let probes = observe::start(config);
+                let (gated, is_recorded) =
+                    (Gated { config, inherited: inherited.as_ref() }, plan.listing.is_recorded);
+                let started = start(plan, &gated, &trace, &mut early_signals).await;
+                started.map(|(load, order)| (load, order, probes, is_recorded))
+            }
+            Err(error) => Err(error.into()),
+        };
+        match started {
+            Err(Error::Load(LoadError::Origin(error))) if agent.is_service && error.is_retryable() => {
+                unless_stopped(&mut early_signals, wait.pause(&error)).await?;
+            }
+            started => break started?,
         }
     };
-    drop(both);
-    let layout = layout?;
-    // The store may not be reachable then.
-    let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
-    let of_client =
-        config.wait_mode.policy().holds_locks.then(|| IdleTimeouts::for_client(config).within_file);
-    let reader_timeout = of_client.or(config.fetch.reader_timeout);
-    let fetch = FetchOptions {
-        settings: ossc_fetch::Config { is_paused: is_from_copy, reader_timeout, ..config.fetch.clone() },
-        peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },
-        observers,
-        is_takeover: inherited.is_some(),
-        has_room: true,
-    };
-    // From here on, a signal must not end the process before it has dealt with its readers.
-    let signals =
-        early_signals.map_or_else(Signals::listen, Ok).map_err(ossc_sys::Error::context("receive signals"));
-    let report = layout.model.report();
-    let source = (!is_recorded && report.new.files + report.resumed.files > 0).then(|| client.clone());
-    layout.start(config, client, fetch, move |mut load| {
-        let signals = signals?;
+    let report = load.model.report();
+    let source = (!is_recorded && report.new.files + report.resumed.files > 0).then(|| load.client.clone());
+    let show = || {
+        // From here on, a signal must not end the process before it has dealt with its readers.
+        let signals = early_signals.map_or_else(Signals::listen, Ok);
+        let signals = signals.map_err(ossc_sys::Error::context("receive signals"))?;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
@@ -107,7 +96,7 @@ pub(super) async fn prepare(
             Comparison::start(&load.model, &load.fetcher, protection.as_ref(), load.event_sender.clone())?;
         load.model.create_link();
         load.trace.record_step("show", publish_started);
-        let parts = LoadParts {
+        Ok(LoadParts {
             source,
             learner,
             probes,
@@ -116,23 +105,42 @@ pub(super) async fn prepare(
             comparison,
             signals,
             status_listener,
-        };
-        Ok((load, parts))
-    })
+        })
+    };
+    match show() {
+        Ok(parts) => Ok(Some((load, parts))),
+        Err(error) => load.undo(is_takeover).map_err(Error::from).and(Err(error)),
+    }
 }
 
-/// The preloaded library serves only a first load. An update keeps its gate.
-fn belongs_in_memory(config: &Config, listing: &Listing) -> bool {
-    let model_dir = &config.files.model_dir;
-    let is_first_load = || {
-        let listed: HashSet<_> = listing.objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
-        let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-        !has_earlier_weights(model_dir)
-            && recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
+/// Starts the load of a plan. Also returns the learned order that lies beside the model in its source.
+async fn start(
+    plan: Plan<'_>,
+    gated: &Gated<'_>,
+    trace: &LoadTrace,
+    signals: &mut Option<Signals>,
+) -> Result<(Load, Option<Vec<u8>>), Error> {
+    let (client, excluded, mut reporter) = (plan.client().clone(), plan.listing.excluded.clone(), None);
+    let start = async {
+        let mut show =
+            |progress: &_| reporter.get_or_insert_with(|| ProgressReporter::start(progress)).update(progress);
+        let started = ossc_load::start(plan, gated, &mut show).await;
+        reporter.iter_mut().for_each(ProgressReporter::finish);
+        started.map(|ControlFlow::Continue(load)| load)
     };
-    !listing.is_recorded
-        && is_first_load()
-        && matches!(Facts::of_objects(config, &listing.objects).choose(), Ok(Medium::Memory { .. }))
+    let mut both = Box::pin(async {
+        tokio::join!(trace.step("lay out", start), shared_order::download(&client, &excluded))
+    });
+    match unless_stopped(signals, &mut both).await {
+        Ok((load, order)) => Ok((load?, order)),
+        Err(stopped) => {
+            // The thread that lays out the files has their lock until it is done.
+            if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
+                load.undo(false)?;
+            }
+            Err(stopped)
+        }
+    }
 }
 
 /// Does `work`, unless one of these signals ends the start. SIGHUP only reopens the log.
@@ -150,50 +158,32 @@ async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Outp
     }
 }
 
-/// Creates or resumes the files.
-async fn lay_out(
-    config: &Config,
-    destination: &Destination,
-    mut listing: Listing,
-    inherited: Option<&Inherited>,
-    started: Instant,
-) -> Result<Layout, Error> {
-    let is_intact = |condition| matches!(condition, Condition::Complete { .. } | Condition::Unsynced);
-    let prepared = Prepared::new(destination, &mut listing, is_intact)?;
-    if let Some(inherited) = inherited {
-        release_other_files(destination.model_dir(), &listing.objects, inherited);
-    }
-    let files = inherited.iter().flat_map(|inherited| &inherited.files);
-    let inherited = files
-        .map(|(_, fd)| fd.try_clone())
-        .collect::<Result<_, _>>()
-        .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
-    let start = ossc_modeldir::StartOptions {
-        inherited,
-        keep_edited: config.keep_edited,
-        may_compare_later: !listing.is_recorded && !is_gate_disabled(config),
-        ..Default::default()
-    };
-    Ok(ossc_load::lay_out(config, prepared, listing, start, started).await?)
+/// Readers that wait in the kernel.
+struct Gated<'a> {
+    config: &'a Config,
+    /// What the keeper of an earlier agent holds.
+    inherited: Option<&'a Inherited>,
 }
 
-/// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.
-fn needs_copy(config: &Config, destination: &Destination, model: &ModelFiles) -> Result<bool, Error> {
-    let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
-    let objects = incomplete.iter().map(|file| file.object().clone()).collect();
-    if ossc_load::listing::is_copied(config, destination, objects).unwrap_or(false) {
-        return Ok(!incomplete.is_empty());
+impl Readers for Gated<'_> {
+    /// An agent also serves a complete model.
+    type Complete = Infallible;
+
+    async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Infallible, StartOptions>, LoadError> {
+        plan.prepare_destination(|condition| {
+            matches!(condition, Condition::Complete { .. } | Condition::Unsynced)
+        })?;
+        if let Some(inherited) = self.inherited {
+            release_other_files(plan.destination.model_dir(), &plan.listing.objects, inherited);
+        }
+        let files = self.inherited.iter().flat_map(|inherited| &inherited.files);
+        let inherited = files
+            .map(|(_, fd)| fd.try_clone())
+            .collect::<Result<_, _>>()
+            .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
+        let may_compare_later = !plan.listing.is_recorded && !is_gate_disabled(self.config);
+        Ok(ControlFlow::Continue(StartOptions { inherited, may_compare_later, ..StartOptions::default() }))
     }
-    for file in &incomplete {
-        tracing::error!(
-            event = "offline_file_incomplete",
-            file = %file.name(),
-            "file is incomplete, so the load cannot start offline; start without --offline"
-        );
-    }
-    let (incomplete, files) = (incomplete.len(), model.files().len());
-    model.roll_back(|| ())?;
-    Err(Error::Incomplete { incomplete, files, model_dir: destination.model_dir().to_owned() })
 }
 
 /// Removes the marks of an earlier agent from files that its keeper does not hold, because it was comparing them. Opening

@@ -11,9 +11,8 @@ use tokio::runtime::Runtime;
 
 use super::Error;
 use ossc_base::{Algorithm, Certainty, Digest, Object, error_chain};
-use ossc_config::Config;
 use ossc_hub_cache::{Contents, HubFiles};
-use ossc_load::{Listing, listing};
+use ossc_load::{Listing, LoadSpec, Purpose, listing, recorded};
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
 
@@ -91,20 +90,20 @@ const ADVICE_TAKE_OVER: &str =
     "run ossc-agent: it takes the file over if the bytes match the object; otherwise move the file away";
 const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no longer belongs to the model";
 
-/// Compares the model directory with the bucket. Called by `cli` with a checked config; `deep` is the flag `--deep`. Calls
+/// Compares the model directory with the bucket. Called by `cli` with checked settings; `deep` is the flag `--deep`. Calls
 /// `on_read` before it reads a whole file.
-pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
-    let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(config)?;
+pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
+    let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(spec)?;
     let has_patterns =
-        config.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
+        spec.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
     let left_out =
         hub.as_mut().filter(|_| !has_patterns).map(|hub| hub.select_loaded(&mut objects, &mut excluded));
-    let model_dir = &config.files.model_dir;
+    let model_dir = &spec.files.model_dir;
     let has_layers = objects.iter().any(Object::is_layer);
     let mut inspection = match &hub {
         // A client alone has filled the cache.
         Some(_) if objects.is_empty() && !model_dir.exists() => Inspection::default(),
-        _ => ossc_modeldir::inspect(model_dir, config.key_prefix(), objects)?,
+        _ => ossc_modeldir::inspect(model_dir, spec.key_prefix(), objects)?,
     };
     // What patterns leave out is in the bucket, and an earlier load may have made its file.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
@@ -145,8 +144,8 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     files.extend(inspection.unlisted.iter().map(report_unlisted));
     Ok(Report {
         status: files.iter().map(|file| file.status).max().unwrap_or(Status::Ok),
-        oss_path: config.url(),
-        from: config.sources.iter().map(ossc_origin::Config::url).collect(),
+        oss_path: spec.url(),
+        from: spec.sources.iter().map(ossc_origin::Config::url).collect(),
         model_dir: model_dir.clone(),
         deep,
         files,
@@ -163,14 +162,14 @@ pub fn is_loaded(model_dir: &Path) -> bool {
     if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
         HubFiles::new(&cache, cache.revision.clone()).exclude_downloaded(&mut objects, &mut Vec::new());
     }
-    has_records && listing::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
+    has_records && recorded::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.
-pub(super) fn list_objects(config: &Config) -> Result<(Runtime, Client, Listing), Error> {
-    let (runtime, client) = (ossc_load::runtime()?, ossc_load::connect(config, Observers::default())?);
-    let listing = runtime.block_on(listing::list(config, &client, 0..=0))?;
-    Ok((runtime, client, listing))
+pub(super) fn list_objects(spec: &LoadSpec) -> Result<(Runtime, Client, Listing), Error> {
+    let runtime = ossc_load::runtime()?;
+    let plan = runtime.block_on(ossc_load::plan(spec, Purpose::Comparison, Observers::default()))?;
+    Ok((runtime, plan.client().clone(), plan.listing))
 }
 
 impl FileReport {

@@ -16,9 +16,10 @@ use crate::run::cached_model;
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
 use ossc_fetch::LoadProgress;
-use ossc_load::download::{Download as Downloaded, Target, dry_run};
-use ossc_load::unverified_note;
+use ossc_load::download::{Download as Downloaded, Target};
 use ossc_load::update::Preview;
+use ossc_load::{Purpose, unverified_note};
+use ossc_origin::Observers;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those of peers and for access to the store.
@@ -111,20 +112,23 @@ impl Download {
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
-        let mut config = match verify::resolve_config(&flags) {
+        let config = match verify::resolve_config(&flags) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
         // The settings have the secrets now.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
-            let preview = agent::download::block_on(async { Ok(dry_run(&config, target).await?) });
+            let preview = agent::download::block_on(async {
+                let plan = ossc_load::plan(&config, Purpose::DryRun(target), Observers::default()).await?;
+                Ok(plan.preview().await)
+            });
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
         let show = self.json.then_some((|progress| print_json(progress, None)) as fn(&LoadProgress));
-        let result = match config.run.url_cache.take() {
-            Some(cache) => cached_model::download(config, &cache, show),
-            None => agent::download::download(&config, target, show),
+        let result = match &config.run.url_cache {
+            Some(cache) => cached_model::download(&config, cache, show),
+            None => agent::download::download(&config, &config, target, show),
         };
         match result {
             Ok((Outcome::Complete, downloaded)) if self.json => {

@@ -133,12 +133,9 @@ pub(super) fn of_error(error: &Error) -> Exit {
     Exit(match error {
         Error::Load(error) => of_load_error(error),
         Error::Config(_) => 2,
-        Error::VersionChanged { .. } => 3,
         Error::Manifest(_)
-        | Error::Incomplete { .. }
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
-        | Error::BetterInMemory
         | Error::Cache { .. }
         | Error::NotCached { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
@@ -157,7 +154,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
         Error::Origin(Origin::Setting { .. } | Origin::Tls(TlsError::CaFile { .. } | TlsError::NoRoots))
         | Error::Peer(_) => 2,
-        Error::Origin(_) | Error::VersionChanged { .. } => 3,
+        Error::Origin(_) | Error::VersionChanged { .. } | Error::VolumeChanged { .. } => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }
         | Error::LoadOfOtherUser { .. }
@@ -165,6 +162,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::Overtaken { .. }
         | Error::ServedVersionOutdated { .. }
         | Error::NothingRecorded { .. }
+        | Error::IncompleteOffline { .. }
         | Error::MissingOffline { .. }
         | Error::NotEnoughMemory { .. }
         | Error::TmpfsBeyondLimit { .. }

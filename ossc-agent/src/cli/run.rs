@@ -15,7 +15,8 @@ use super::logging;
 use super::message::print_message;
 use crate::agent::{Error, Outcome};
 use crate::run::launch::{self, Launch};
-use crate::run::preload::{downloader::Report, library::LdPreload};
+use crate::run::preload::downloader::{self, Report};
+use crate::run::preload::library::LdPreload;
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
 use crate::run::{readahead, seeder, sudo, url_version};
@@ -65,35 +66,23 @@ impl Run {
         let environment = Environment::from_process().without_foreign_source();
         let role = Role::of(&environment);
         let model_index = if let Some(Role::Downloader(_, model)) = role { model } else { 0 };
-        let flags = Flags { subcommand: Subcommand::Run, model_index, ..self.access.0 };
+        let (process, on_disk) = (role.map(Role::process).unwrap_or_default(), self.on_disk);
+        let flags = Flags { subcommand: Subcommand::Run, process, on_disk, model_index, ..self.access.0 };
         if let Some(Role::Readahead(_)) = role {
             ossc_sys::process::lower_priority();
         }
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
-        let is_first_start = environment.get(ChosenVersion::VARIABLE).is_none();
-        match (role, ossc_config::warmup(&flags, &environment)) {
+        let is_first_start = role.is_none() && environment.get(ChosenVersion::VARIABLE).is_none();
+        let warmup = ossc_config::warmup(&flags, &environment);
+        if let Some(Role::Readahead(program)) = role {
+            return read_ahead(&flags, warmup, program);
+        } else if is_first_start && warmup.is_some() && readahead::start_records().is_some() {
             // Without that process, the program only starts more slowly.
-            (None, Some(_)) if is_first_start && readahead::start_records().is_some() => {
-                role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
-            }
-            (Some(Role::Readahead(program)), log) => {
-                privileges::wipe_env_vars(&ossc_config::secret_variables());
-                let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
-                if let Err(error) = readahead::read_ahead(&flags.command, program, readahead::log) {
-                    let error = error_chain(&error);
-                    tracing::info!(
-                        event = "start_record_not_saved",
-                        error,
-                        "the next start cannot use this one's record"
-                    );
-                }
-                return Exit::SUCCESS;
-            }
-            _ => {}
+            role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
         }
-        let mut config = match ossc_config::resolve(&flags, &environment) {
+        let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
             // A file of the settings may have changed since the launcher has read it. Only the launcher starts the program.
             Err(error) if role.is_some() || !error.is_no_model() && names_a_source(&flags, &environment) => {
@@ -108,74 +97,83 @@ impl Run {
             // Only the launcher passes them on to the program.
             privileges::wipe_env_vars(&ossc_config::secret_variables());
         }
-        config.load.on_disk = self.on_disk;
-        config.load.in_memory &= !self.on_disk;
         let log = match start_log(&config, &flags, role) {
             Ok(log) => log,
             Err(error) => return exit::report(&error, false),
         };
         Terminal::set_shared(true);
-        let log_on_stderr = log.is_none();
-        let new_launch = |config, model| {
-            let agent_options = agent_options(&flags).filter(|_| model == 0).collect();
-            Launch {
-                config,
-                model,
-                agent_options,
-                ld_preload: self.ld_preload,
-                log: log.clone(),
-                is_source_error: Exit::is_source_error,
-            }
+        let launch = Launch {
+            config: &config,
+            flags: &flags,
+            environment: &environment,
+            agent_options: agent_options(&flags).filter(|_| model_index == 0).collect(),
+            ld_preload: if let Some(Role::Attached(_)) = role { LdPreload::Loaded } else { self.ld_preload },
+            log,
+            is_source_error: Exit::is_source_error,
         };
-        let (mut launch, mut has_started) = (new_launch(config, model_index), false);
-        let result = match role {
-            Some(Role::Downloader(program, _)) => launch.download(program),
-            Some(Role::PreloadDownloader(program)) => {
-                let exit = launch
-                    .download_for_library(program)
-                    .map_or_else(|error| report(&error, log_on_stderr), Exit::from);
-                Report::Failed(exit.code()).send();
-                return exit;
-            }
-            Some(Role::Cleaner(program)) => {
-                url_version::remove_earlier_versions(&launch.config, program);
-                return Exit::SUCCESS;
-            }
-            Some(Role::Seeder(program)) => {
-                seeder::seed(launch.config, program);
-                return Exit::SUCCESS;
-            }
-            Some(Role::Attached(_)) => launch.attach(),
-            Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
-            _ => {
-                warn_of_ignored_model_dir(&flags, &launch.config);
-                let privileges = match ossc_gate::new_group() {
-                    Ok(_) => Privileges::Own,
-                    Err(_) if self.sudo => Privileges::Sudo,
-                    Err(_) => Privileges::None,
-                };
-                let provide = |model_index| {
-                    let config = ossc_config::resolve(&Flags { model_index, ..flags.clone() }, &environment)?;
-                    new_launch(config, model_index).provide()
-                };
-                let advice = sudo::advice(&launch.config);
-                launch.start(privileges, advice, provide)
-            }
-        };
-        match result {
-            Ok(outcome) => end_like(outcome),
-            Err(Error::Interrupted(signal)) => {
-                end_like(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
-            }
-            // The launcher joins the other load, or reports this error.
-            Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))
-                if !is_launcher(role) && !has_started =>
-            {
-                exit::of_error(&error)
-            }
-            Err(error) => report(&error, log_on_stderr),
-        }
+        dispatch(&launch, role, self.sudo)
     }
+}
+
+/// Does the work of a process of `run`.
+fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit {
+    let (config, log_on_stderr, mut has_started) = (launch.config, launch.log.is_none(), false);
+    let result = match role {
+        Some(Role::Downloader(program, _)) => launch.download(program),
+        Some(Role::PreloadDownloader(program)) => {
+            let result = downloader::download(config, program);
+            let exit = result.map_or_else(|error| report(&error, log_on_stderr), |()| Exit::SUCCESS);
+            Report::Failed(exit.code()).send();
+            return exit;
+        }
+        Some(Role::Cleaner(program)) => {
+            url_version::remove_earlier_versions(config, program);
+            return Exit::SUCCESS;
+        }
+        Some(Role::Seeder(program)) => {
+            seeder::seed(config, program);
+            return Exit::SUCCESS;
+        }
+        Some(Role::Attached(_)) => launch.attach(),
+        Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
+        Some(Role::Readahead(_)) | None => {
+            warn_of_ignored_model_dir(launch.flags, config);
+            let privileges = match ossc_gate::new_group() {
+                Ok(_) => Privileges::Own,
+                Err(_) if may_use_sudo => Privileges::Sudo,
+                Err(_) => Privileges::None,
+            };
+            launch.start(privileges, sudo::advice(config))
+        }
+    };
+    match result {
+        Ok(outcome) => end_like(outcome),
+        Err(Error::Interrupted(signal)) => {
+            end_like(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
+        }
+        // The launcher joins the other load, or reports this error.
+        Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))
+            if !is_launcher(role) && !has_started =>
+        {
+            exit::of_error(&error)
+        }
+        Err(error) => report(&error, log_on_stderr),
+    }
+}
+
+/// The work of the process that reads ahead for `program`. It needs no model, so it does not resolve the settings.
+fn read_ahead(flags: &Flags, log: Option<Log>, program: u32) -> Exit {
+    privileges::wipe_env_vars(&ossc_config::secret_variables());
+    let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
+    if let Err(error) = readahead::read_ahead(&flags.command, program, readahead::log) {
+        let error = error_chain(&error);
+        tracing::info!(
+            event = "start_record_not_saved",
+            error,
+            "the next start cannot use this one's record"
+        );
+    }
+    Exit::SUCCESS
 }
 
 fn is_launcher(role: Option<Role>) -> bool {

@@ -38,20 +38,17 @@ impl Verify {
     pub(super) fn run(mut self) -> Exit {
         self.access.0.in_cache = self.url.is_some();
         self.access.0.from.extend(self.url);
-        let mut config = match resolve_access(self.access) {
+        let config = match resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
-        if let Err(error) = cached_model::select_newest(&mut config) {
-            return exit::report(&error, true);
-        }
         // At the speed of a disk, a large model takes many minutes.
         let on_read = |object: &Object| {
             if io::stderr().is_terminal() {
                 print_message(format_args!("reading {} ({})", object.name, ByteSize(object.size)));
             }
         };
-        match agent::verify(&config, self.deep, on_read) {
+        match cached_model::newest(&config).and_then(|spec| agent::verify(&spec, self.deep, on_read)) {
             Ok(report) => print_report(&report, self.json),
             Err(error) => exit::report(&error, true),
         }

@@ -2,44 +2,46 @@
 //!
 //! `url_version` chooses the version and its directory. These commands know no engine, so this file chooses the weights.
 
+use std::path::PathBuf;
+
 use super::url_version;
 use super::version_dirs::VersionDirs;
 use crate::agent::{self, Outcome};
 use crate::error::Error;
 use ossc_base::total_size;
-use ossc_config::{Config, UrlCache, Weights};
+use ossc_config::{Config, LoadSpec, UrlCache, Weights};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
 use ossc_modeldir::recorded_objects;
 
 /// Downloads the version that the source has, unless a place of the cache has it. `show` replaces the progress bar.
 pub(crate) fn download(
-    mut config: Config,
+    config: &Config,
     cache: &UrlCache,
     show: Option<fn(&LoadProgress)>,
 ) -> Result<(Outcome, Download), Error> {
-    choose_weights(&mut config, UrlCache::WEIGHTS);
-    let version = agent::download::block_on(async { Ok(url_version::list(&config, cache).await?) })?;
-    let model_dir = url_version::choose_dir(&config, cache, &version)?.path;
+    let spec = with_weights(config, UrlCache::WEIGHTS);
+    let version = agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache).await?) })?;
+    let model_dir = url_version::choose_dir(config, cache, &version)?.path;
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
         progress.files.total = version.objects.len();
         return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
     }
-    config.load.files.model_dir = model_dir;
-    config.load.version = Some(version.name());
-    let result = agent::download::download(&config, Target::ModelDir, show);
+    let spec = LoadSpec { version: Some(version.name()), ..in_dir(spec, model_dir) };
+    let result = agent::download::download(config, &spec, Target::ModelDir, show);
     VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
     result
 }
 
-/// If the settings name a URL in the cache, selects its newest directory of any choice, and the forms of the weights that this has.
-pub(crate) fn select_newest(config: &mut Config) -> Result<(), Error> {
-    let Some(cache) = config.run.url_cache.take() else { return Ok(()) };
-    let newest = url_version::all_dirs(&cache).into_iter().next();
-    config.load.files.model_dir = newest.ok_or(Error::NotCached { url: config.url() })?.path;
-    let objects = recorded_objects(&config.files.model_dir).unwrap_or_default();
+/// The load to compare with its source. For a URL in the cache, that of its newest directory of any choice, with the forms of the weights
+/// that this directory has.
+pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
+    let Some(cache) = &config.run.url_cache else { return Ok(LoadSpec::clone(config)) };
+    let newest =
+        url_version::all_dirs(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
+    let objects = recorded_objects(&newest.path).unwrap_or_default();
     let has = |start| {
         objects.iter().any(|object| object.name.starts_with(start) && object.name.ends_with(".safetensors"))
     };
@@ -48,13 +50,15 @@ pub(crate) fn select_newest(config: &mut Config) -> Result<(), Error> {
         (true, false) => Weights::Consolidated,
         (false, _) => Weights::Indexed,
     };
-    choose_weights(config, weights);
-    Ok(())
+    Ok(in_dir(with_weights(config, weights), newest.path))
 }
 
 /// `--include` replaces the choice, as it does for `run`.
-fn choose_weights(config: &mut Config, weights: Weights) {
-    if config.sources.iter().all(|source| source.include.is_empty()) {
-        config.load.weights = Some(weights);
-    }
+fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
+    let is_chosen = spec.sources.iter().all(|source| source.include.is_empty());
+    LoadSpec { weights: is_chosen.then_some(weights).or(spec.weights.clone()), ..spec.clone() }
+}
+
+fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
+    LoadSpec { files: ossc_modeldir::Config { model_dir, ..spec.files }, ..spec }
 }

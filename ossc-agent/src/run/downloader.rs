@@ -10,10 +10,10 @@ use crate::agent::{RUN_TARGET, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_config::{Config, Environment, HubCache, WaitMode};
+use ossc_config::{Config, Environment, HubCache};
 use ossc_hub_cache::BlobLocks;
 use ossc_load::download::{Download, DownloadObserver};
-use ossc_load::{Listing, LoadSpec, unverified_note};
+use ossc_load::{Listing, Plan, unverified_note};
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,9 +32,8 @@ pub(super) fn log_completion(download: &Download) {
 }
 
 /// The work of the downloader for the process `program`. Logs its error.
-pub(super) fn download(mut config: Config, program: u32) {
-    config.load.wait_mode = WaitMode::DownloadLocks;
-    match config.hub_cache.as_ref().map(|cache| download_behind_locks(&config, cache, program)) {
+pub(super) fn download(config: &Config, program: u32) {
+    match config.hub_cache.as_ref().map(|cache| download_behind_locks(config, cache, program)) {
         None | Some(Ok(())) => {}
         Some(Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))) => {
             StartMode::announce_other_load(&config.url())
@@ -64,7 +63,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen()?;
-        let mut downloader = Downloader { cache, locks, program, stop, is_announced };
+        let mut downloader = LockDownloader { cache, locks, program, stop, is_announced };
         log_completion(&with_monitor(config, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             while downloader.next_demand().await.is_some() {}
@@ -75,7 +74,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
 }
 
 /// The part of the download that serves the program's client.
-struct Downloader<'a> {
+struct LockDownloader<'a> {
     cache: &'a HubCache,
     locks: BlobLocks,
     program: u32,
@@ -84,8 +83,10 @@ struct Downloader<'a> {
     is_announced: bool,
 }
 
-impl DownloadObserver for Downloader<'_> {
-    fn claim(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+impl DownloadObserver for LockDownloader<'_> {
+    async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
+        let (spec, Listing { objects, hub, .. }) = (plan.spec(), &mut plan.listing);
+        hub.iter().for_each(|hub| hub.commit.clone_into(&mut self.locks.commit));
         let missing = objects.len();
         *objects = self.locks.take(std::mem::take(objects))?;
         let is_left_to_client = objects.len() < missing;
@@ -118,10 +119,6 @@ impl DownloadObserver for Downloader<'_> {
 
     fn completed(&mut self, object: &Object) {
         self.locks.release(object);
-    }
-
-    async fn listed(&mut self, _: &ossc_origin::Client, listing: &Listing) {
-        listing.hub.iter().for_each(|hub| hub.commit.clone_into(&mut self.locks.commit));
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {

@@ -8,21 +8,20 @@ use std::fmt::Display;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::abandoned_load::withdraw_abandoned_load;
 use super::other_load::{Provided, download_or_join};
 use super::preload::connector;
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
-use super::strategy::{Facts, Privileges, Strategy, Unprivileged};
-use super::{cache_entries, downloader, preload, program, seeder, sudo, url_version};
+use super::strategy::{LaunchFacts, Privileges, Strategy, Unprivileged};
+use super::{cache_entries, downloader, program, seeder, sudo, url_version};
 use crate::agent::dependents::join_load;
-use crate::agent::{self, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
+use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
-use ossc_config::{Config, Environment, HubClient, OnChange, WaitMode};
-use ossc_load::Destination;
+use ossc_config::{Config, Environment, Flags, HubClient, RunProcess};
+use ossc_load::{Destination, Plan};
 use ossc_modeldir::UsageLock;
 use ossc_status::Terminal;
 use ossc_sys::command::exit_status;
@@ -33,11 +32,11 @@ use ossc_sys::start_state;
 const FIRST_ONLY: &str = "reads can wait in the kernel only for the first model";
 
 /// A program that has not been started yet.
-#[derive(Debug)]
-pub(crate) struct Launch {
-    pub(crate) config: Config,
-    /// Index of its model among those that the command names.
-    pub(crate) model: usize,
+pub(crate) struct Launch<'a> {
+    pub(crate) config: &'a Config,
+    /// The flags of `config`, which also select one of the models that the command names.
+    pub(crate) flags: &'a Flags,
+    pub(crate) environment: &'a Environment,
     /// Options of the command line that only an agent follows.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) ld_preload: LdPreload,
@@ -57,19 +56,13 @@ enum Next {
     Exit(Outcome),
 }
 
-impl Launch {
-    /// Runs the program on its model. Does not return if this process becomes the program. `provide_model` is called
-    /// with the index of each further model. `advice` says why readers cannot wait in the kernel, or what would hold them
-    /// there.
-    pub(crate) fn start(
-        &mut self,
-        privileges: Privileges,
-        advice: &str,
-        provide_model: impl Fn(usize) -> Result<(), Error>,
-    ) -> Result<Outcome, Error> {
+impl Launch<'_> {
+    /// Runs the program on its model. Does not return if this process becomes the program. `advice` says why readers
+    /// cannot wait in the kernel, or what would hold them there.
+    pub(crate) fn start(&self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
         let next = if let Some(cache) = &self.config.run.url_cache {
             // Executes `run` again with the version of the URL in the command.
-            let Err(error) = url_version::choose_and_execute(&self.config, cache);
+            let Err(error) = url_version::choose_and_execute(self.config, cache);
             if self.config.offline || matches!(error, Error::Interrupted(_)) {
                 return Err(error);
             }
@@ -82,13 +75,13 @@ impl Launch {
                     "each node reads the whole model from the store; with the same OSSC_PEERS_KEY on all nodes, they read it once together"
                 );
             }
-            (1..self.config.run.model_count).try_for_each(provide_model)?;
+            (1..self.config.run.model_count).try_for_each(|model| self.provide_further(model))?;
             self.carry_out(privileges, advice)
         };
         let command = &self.config.command;
         let (words, variables) = match next? {
             Next::Execute(mut variables) => {
-                seeder::start(&self.config);
+                seeder::start(self.config);
                 variables.extend(self.config.run.variables.iter().cloned());
                 variables
                     .extend((self.config.peers.is_some() || self.config.run.is_ray_node).then(program::mark));
@@ -101,29 +94,26 @@ impl Launch {
     }
 
     /// Chooses the strategy for the first model, and carries it out. Called again without privileges if an agent fails.
-    fn carry_out(&mut self, privileges: Privileges, advice: &str) -> Result<Next, Error> {
-        let facts = Facts::of(&self.config);
-        self.config.load.wait_mode = facts.behind_agent();
+    fn carry_out(&self, privileges: Privileges, advice: &str) -> Result<Next, Error> {
+        let facts = LaunchFacts::of(self.config);
+        let of_agent = || {
+            ossc_config::resolve(
+                &Flags { process: RunProcess::Agent, ..self.flags.clone() },
+                self.environment,
+            )
+        };
         match facts.choose(privileges) {
-            Strategy::Agent => {
-                self.config.agent.yields_to_library = facts.may_use_library;
-                self.with_agent()
-            }
-            Strategy::Sudo => self.with_sudo(),
-            Strategy::NoAgent(way) => {
-                // A downloader has its own mode, and this process may still have to download first.
-                self.config.load.wait_mode = WaitMode::Launcher(self.config.hub_client());
-                self.without_agent(way, advice)
-            }
+            Strategy::Agent => self.with_agent(&of_agent()?, facts),
+            Strategy::Sudo => self.with_sudo(&of_agent()?),
+            Strategy::NoAgent(way) => self.without_agent(way, advice),
         }
     }
 
     /// Provides the model of a program that runs already, and waits in its library.
-    pub(crate) fn attach(&mut self) -> Result<Outcome, Error> {
-        self.ld_preload = LdPreload::Loaded;
+    pub(crate) fn attach(&self) -> Result<Outcome, Error> {
         let variables = match self.carry_out(Privileges::None, "the program waits for it")? {
             Next::Execute(variables) => {
-                seeder::start(&self.config);
+                seeder::start(self.config);
                 variables
             }
             Next::ExecuteAlone => Vec::new(),
@@ -135,13 +125,20 @@ impl Launch {
     }
 
     /// Provides a model besides the first one, which alone may get an agent.
-    pub(crate) fn provide(&self) -> Result<(), Error> {
-        let way = Facts::of(&self.config).without_agent();
+    fn provide_further(&self, model_index: usize) -> Result<(), Error> {
+        let flags = Flags { model_index, ..self.flags.clone() };
+        let config = ossc_config::resolve(&flags, self.environment)?;
+        Launch { config: &config, flags: &flags, agent_options: Vec::new(), log: self.log.clone(), ..*self }
+            .provide()
+    }
+
+    fn provide(&self) -> Result<(), Error> {
+        let way = LaunchFacts::of(self.config).without_agent();
         if way != Unprivileged::Download {
             return self.without_agent(way, FIRST_ONLY).map(drop);
         }
         // In a child, because a process can install the signal handlers of a load only once.
-        let (name, role) = Role::Downloader(std::process::id(), self.model).variable();
+        let (name, role) = Role::Downloader(std::process::id(), self.flags.model_index).variable();
         let child = |path| Command::new(path).args(std::env::args_os().skip(1)).env(name, role).status();
         std::env::current_exe().and_then(child).map_err(ossc_sys::Error::context("start the download"))?;
         std::mem::forget(join_load(&self.config.files.model_dir));
@@ -149,9 +146,8 @@ impl Launch {
     }
 
     /// The work of the downloader for the process `program`.
-    pub(crate) fn download(mut self, program: u32) -> Result<Outcome, Error> {
+    pub(crate) fn download(&self, program: u32) -> Result<Outcome, Error> {
         if self.config.hub_client() == HubClient::Locking {
-            self.detach_audit_log();
             downloader::download(self.config, program);
         } else if let Next::Exit(outcome) = self.without_agent(Unprivileged::Download, FIRST_ONLY)? {
             return Ok(outcome);
@@ -159,44 +155,16 @@ impl Launch {
         Ok(Outcome::Complete)
     }
 
-    /// The work of the downloader for the preloaded library of the process `program`.
-    pub(crate) fn download_for_library(mut self, program: u32) -> Result<Outcome, Error> {
-        let of_user = Environment::from_process()
-            .state_home()
-            .filter(|_| self.config.state_dir == *ossc_config::DEFAULT_STATE_DIR);
-        if let Some(home) = of_user {
-            self.config.load.state_dir = home.join("ossc");
-        }
-        self.config.load.wait_mode = WaitMode::Preload;
-        self.config.load.idle_timeout = self.config.agent.eviction.idle_timeout;
-        self.detach_audit_log();
-        preload::downloader::download(self.config, program).map(|()| Outcome::Complete)
-    }
-
-    /// A detached process has no standard output.
-    fn detach_audit_log(&mut self) {
-        if let Some(path) = self.config.audit_path.as_mut().filter(|path| **path == *"/dev/stdout") {
-            *path = "/dev/stderr".into();
-        }
-    }
-
     /// The work of the agent that sudo has started for the process `launcher`.
-    pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
-        let config = &mut self.config;
-        config.load.wait_mode = Facts::of(config).behind_agent();
-        config.load.caller = Environment::from_process().sudo_caller();
-        config.load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
-        if !config.agent.is_takeover_deadline_given {
-            // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
-            config.agent.takeover_deadline =
-                Duration::from_secs(if config.agent.on_change == OnChange::Restart { 10 } else { 0 });
-        }
-        agent::run(config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
+    pub(crate) fn serve(&self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
+        let launcher = Launcher { pid: Some(launcher), takes_plan: None };
+        let outcome = agent::run(self.config, launcher, ListenFds::none(), self.log.clone(), has_started)?;
+        Ok(outcome.unwrap_or(Outcome::Stopped))
     }
 
     /// Returns when the program may start, or with the signal that keeps it from starting.
     fn without_agent(&self, way: Unprivileged, advice: &str) -> Result<Next, Error> {
-        let config = &self.config;
+        let config = self.config;
         let library = match way {
             Unprivileged::Preload => {
                 self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
@@ -229,7 +197,7 @@ impl Launch {
         // The program inherits the descriptor. It comes before the downloader, which does not count as another load.
         std::mem::forget(join_load(&config.files.model_dir));
         if way == Unprivileged::Locks
-            && let Err(error) = downloader::start(self.model)
+            && let Err(error) = downloader::start(self.flags.model_index)
         {
             return self.fall_back(error);
         }
@@ -239,7 +207,7 @@ impl Launch {
     /// Waits until the preloaded library can serve the program, or else until the model is downloaded.
     fn wait_for_files(&self, library: Result<Variables, String>) -> Result<Next, Error> {
         Terminal::set_shared(false);
-        match download_or_join(&self.config, library) {
+        match download_or_join(self.config, library) {
             Ok(Provided::Files(variables)) => Ok(Next::Execute(variables)),
             Ok(Provided::Interrupted(signal)) => {
                 Ok(Next::Exit(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))))
@@ -258,17 +226,14 @@ impl Launch {
         }
     }
 
-    fn with_agent(&mut self) -> Result<Next, Error> {
-        let mut has_started = false;
-        match agent::run(&self.config, None, ListenFds::none(), self.log.clone(), &mut has_started) {
+    fn with_agent(&self, config: &Config, facts: LaunchFacts) -> Result<Next, Error> {
+        let takes_plan =
+            |plan: &Plan<'_>| facts.prefers_library(plan) && self.ld_preload.prepare(config).is_ok();
+        let (launcher, mut has_started) = (Launcher { pid: None, takes_plan: Some(&takes_plan) }, false);
+        match agent::run(config, launcher, ListenFds::none(), self.log.clone(), &mut has_started) {
+            Ok(Some(outcome)) => Ok(Next::Exit(outcome)),
+            Ok(None) => self.carry_out(Privileges::None, "with --on-disk, reads wait in the kernel"),
             Err(error) if has_started => Err(error),
-            Err(Error::BetterInMemory) if self.ld_preload.prepare(&self.config).is_ok() => {
-                self.carry_out(Privileges::None, "with --on-disk, reads wait in the kernel")
-            }
-            Err(Error::BetterInMemory) => {
-                self.config.agent.yields_to_library = false;
-                self.with_agent()
-            }
             Err(
                 error @ Error::Load(
                     LoadError::Origin(_)
@@ -280,13 +245,12 @@ impl Launch {
             Err(error) => {
                 self.carry_out(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
             }
-            Ok(outcome) => Ok(Next::Exit(outcome)),
         }
     }
 
-    fn with_sudo(&mut self) -> Result<Next, Error> {
+    fn with_sudo(&self, config: &Config) -> Result<Next, Error> {
         match sudo::ElevatedAgent::start() {
-            Ok(agent) => agent.run(&self.config).map(Outcome::CommandExited).map(Next::Exit),
+            Ok(agent) => agent.run(config).map(Outcome::CommandExited).map(Next::Exit),
             Err(sudo::Failure::Exited(status)) if (self.is_source_error)(status) => {
                 Ok(self.without_source(status))
             }

@@ -18,19 +18,17 @@ use crate::agent::StartMode;
 use crate::agent::dependents::join_load;
 use crate::agent::download::{StopSignals, block_on, with_monitor};
 use crate::error::{Error, LoadError};
-use ossc_base::{Object, error_chain};
+use ossc_base::Object;
 use ossc_config::{Config, HubClient};
 use ossc_load::download::DownloadObserver;
 use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
-use ossc_load::update::{self, Loader};
-use ossc_load::{Destination, LoadSpec, listing};
+use ossc_load::version::Basis;
+use ossc_load::{Listing, Plan, Purpose};
 use ossc_modeldir::{Error as DirError, is_essential};
 use ossc_origin::Observers;
 
 /// Interval of looks at the other load.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the question for a newer version may delay a program whose files are there.
-const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the wait of a launcher has ended.
 pub(super) enum Provided {
@@ -103,9 +101,6 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
                 tracing::warn!(event = "shards_missing", "{error}");
                 return Ok(());
             }
-            Err(Error::Load(error @ LoadError::IncompleteUpdate { .. })) => {
-                return Ok(update::keep_loaded_version(config, &Destination::of(config), error).map(drop)?);
-            }
             Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {}
             Err(error) => return Err(error),
         }
@@ -133,26 +128,9 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
 
 /// [`compare_served_files`], if the source answers with a whole model.
 async fn check_served_version(config: &Config) -> Result<(), LoadError> {
-    let list = async {
-        let client = ossc_load::connect(config, Observers::default())?;
-        let listing = listing::list_source(config, &client, 0..=0).await?;
-        update::check(config, &Destination::of(config), &client, &listing, Loader::Agent).await?;
-        Ok::<_, LoadError>(listing)
-    };
-    let listing = match tokio::time::timeout(LIST_TIMEOUT, list).await {
-        Ok(Ok(listing)) => listing,
-        // The other agent may have keys or a route that this process lacks.
-        failed => {
-            let cause =
-                failed.ok().and_then(Result::err).map_or("no answer".to_owned(), |it| error_chain(&it));
-            tracing::warn!(
-                event = "recorded_model_used",
-                "using the model that the other ossc-agent serves, without a comparison with its source: {cause}"
-            );
-            return Ok(());
-        }
-    };
-    compare_served_files(config, &listing.objects, &listing.excluded)
+    let Plan { listing: Listing { objects, excluded, .. }, basis, .. } =
+        ossc_load::plan(config, Purpose::Join, Observers::default()).await?;
+    if basis == Basis::Current { compare_served_files(config, &objects, &excluded) } else { Ok(()) }
 }
 
 /// Fails if the other agent serves other weights or settings than the source has, and warns of any other difference. That agent
@@ -212,14 +190,15 @@ impl Listed<'_> {
 }
 
 impl DownloadObserver for Listed<'_> {
-    fn claim(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+    async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
+        let (spec, objects) = (plan.spec(), &plan.listing.objects);
         self.objects.clone_from(objects);
         let Some(advice) = self.advice.take() else { return Ok(()) };
         let (url, model_dir) = (spec.url(), &spec.files.model_dir);
         if is_loaded_by_other_user(model_dir) {
             return Ok(());
         }
-        if objects.is_empty() || self.is_visible(model_dir) {
+        if plan.listing.is_recorded || objects.is_empty() || self.is_visible(model_dir) {
             StartMode::Present.announce(format_args!(
                 "this machine has a copy of {url}; the program starts after ossc has checked it"
             ));
@@ -230,7 +209,7 @@ impl DownloadObserver for Listed<'_> {
                 spec.folder().display()
             ));
         } else {
-            let bytes = ossc_base::total_size(&*objects);
+            let bytes = ossc_base::total_size(objects);
             StartMode::DownloadFirst.announce_load(
                 spec,
                 bytes,

@@ -14,7 +14,7 @@ use std::{env, io};
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 
 use crate::agent::COMMAND_VARIABLE;
-use ossc_config::Environment;
+use ossc_config::{Environment, RunProcess};
 use ossc_sys::start_state;
 
 const VARIABLE: &str = "OSSC_RUN_ROLE";
@@ -54,6 +54,17 @@ impl Role {
             "seeder" => Some(Self::Seeder(pid)),
             "attached" => Some(Self::Attached(pid)),
             _ => None,
+        }
+    }
+
+    /// The job for which the process resolves its settings.
+    pub(crate) fn process(self) -> RunProcess {
+        match self {
+            // The mode of the load decides which files of a hub belong to the model.
+            Self::Downloader(..) | Self::Seeder(_) => RunProcess::Downloader,
+            Self::PreloadDownloader(_) => RunProcess::PreloadDownloader,
+            Self::Elevated(_) => RunProcess::ElevatedAgent,
+            Self::Readahead(_) | Self::Cleaner(_) | Self::Attached(_) => RunProcess::Launcher,
         }
     }
 

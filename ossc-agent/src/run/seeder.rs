@@ -9,7 +9,7 @@ use super::role::{self, Role};
 use crate::agent::download::block_on;
 use crate::error::Error;
 use ossc_base::error_chain;
-use ossc_config::{Config, HubClient, WaitMode};
+use ossc_config::Config;
 use ossc_load::seed::Seed;
 use ossc_sys::standard_error;
 
@@ -28,15 +28,10 @@ pub(super) fn start(config: &Config) {
 }
 
 /// The work of the seeder for the process `program`. Logs its error.
-pub(crate) fn seed(mut config: Config, program: u32) {
-    // The mode of the load decides which files of a hub belong to the model.
-    config.load.wait_mode = match config.hub_client() {
-        HubClient::Locking => WaitMode::DownloadLocks,
-        client => WaitMode::Launcher(client),
-    };
+pub(crate) fn seed(config: &Config, program: u32) {
     ossc_sys::process::raise_nofile_limit().ok();
     let serve = async {
-        let mut seed = Seed::new(&config).await?;
+        let mut seed = Seed::new(config).await?;
         let _peers = loop {
             match seed.start()? {
                 Some(peers) => break peers,

@@ -1,6 +1,8 @@
 //! Chooses how the program of `run` waits for its model. Pure.
 
-use ossc_config::{Config, HubClient, OnChange, Targets, WaitMode};
+use ossc_config::{Config, HubClient, OnChange, Targets};
+use ossc_load::Plan;
+use ossc_load::medium::Medium;
 use ossc_load::other_users::is_loaded_by_other_user;
 
 /// What the launcher does before it starts the program.
@@ -38,7 +40,7 @@ pub(crate) enum Privileges {
 }
 
 /// What the settings ask for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Demand {
     /// Nothing that a download lacks.
     Download,
@@ -50,58 +52,62 @@ enum Demand {
 
 /// All that the choice depends on, besides the privileges.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Facts {
+pub(super) struct LaunchFacts {
     client: HubClient,
     demand: Demand,
     is_offline: bool,
     is_loaded_by_other_user: bool,
     /// The preloaded library follows all settings, so it can take a model that belongs in memory from an agent.
-    pub(super) may_use_library: bool,
+    may_use_library: bool,
 }
 
-impl Demand {
-    fn of(config: &Config) -> Self {
-        let needs_agent = config.in_memory
-            || config.copy_dir.is_some()
-            || config.peers.is_some()
-            || config.status_address.is_some()
-            || config.audit_path.is_some()
-            || config.otlp_endpoint.is_some()
-            || config.agent.targets != Targets::default();
-        if config.agent.eviction.is_limited() || config.agent.on_change != OnChange::default() {
-            Self::Gate
-        } else if needs_agent {
-            Self::Agent
-        } else {
-            Self::Download
-        }
-    }
+/// A setting that asks for more than a download behind locks.
+struct Setting {
+    is_set: bool,
+    demand: Demand,
+    /// The downloader of the preloaded library follows it, too.
+    works_with_library: bool,
 }
 
-impl Facts {
+/// The table of these settings.
+fn settings(config: &Config) -> impl Iterator<Item = Setting> {
+    let agent = &config.agent;
+    let rows = [
+        (config.peers.is_some(), Demand::Agent, true),
+        (config.status_address.is_some(), Demand::Agent, true),
+        (config.audit_path.is_some(), Demand::Agent, true),
+        (config.otlp_endpoint.is_some(), Demand::Agent, true),
+        (config.in_memory, Demand::Agent, false),
+        (config.copy_dir.is_some(), Demand::Agent, false),
+        (agent.targets != Targets::default(), Demand::Agent, false),
+        (agent.eviction.idle_timeout.is_some(), Demand::Gate, true),
+        (agent.eviction.memory_budget.is_some(), Demand::Gate, false),
+        (agent.on_change != OnChange::default(), Demand::Gate, false),
+    ];
+    rows.into_iter().map(|(is_set, demand, works_with_library)| Setting {
+        is_set,
+        demand,
+        works_with_library,
+    })
+}
+
+impl LaunchFacts {
     pub(super) fn of(config: &Config) -> Self {
-        let has_agent_settings = config.in_memory
-            || config.copy_dir.is_some()
-            || config.agent.targets != Targets::default()
-            || config.agent.eviction.memory_budget.is_some()
-            || config.agent.on_change != OnChange::default();
+        let given = || settings(config).filter(|setting| setting.is_set);
         Self {
             may_use_library: config.hub_client() == HubClient::None
                 && config.hub_cache.is_none()
-                && !has_agent_settings,
+                && given().all(|setting| setting.works_with_library),
             client: config.hub_client(),
-            demand: Demand::of(config),
+            demand: given().map(|setting| setting.demand).max().unwrap_or(Demand::Download),
             is_offline: config.offline,
             is_loaded_by_other_user: is_loaded_by_other_user(&config.files.model_dir),
         }
     }
 
-    /// How the program waits if an agent loads its model. After a kill, locks leave no link to an incomplete file.
-    pub(super) fn behind_agent(self) -> WaitMode {
-        match (self.client, self.demand) {
-            (HubClient::Locking, Demand::Download | Demand::Agent) => WaitMode::AgentLocks,
-            (client, _) => WaitMode::Kernel(client),
-        }
+    /// Whether the preloaded library carries out the plan of an agent, because the model belongs in memory. An update keeps its gate.
+    pub(super) fn prefers_library(self, plan: &Plan<'_>) -> bool {
+        self.may_use_library && plan.is_first_load() && matches!(plan.medium(), Ok(Medium::Memory { .. }))
     }
 
     /// The strategy that starts the program soonest on whole files.
@@ -159,29 +165,9 @@ mod tests {
             (P::None, C::Offline, D::Download, false, true, NoAgent(Download)),
             (P::None, C::None, D::Download, true, false, NoAgent(Offline)),
         ] {
-            let facts = Facts { client, demand, is_offline, is_loaded_by_other_user, may_use_library: false };
+            let facts =
+                LaunchFacts { client, demand, is_offline, is_loaded_by_other_user, may_use_library: false };
             assert_eq!(facts.choose(privileges), expected, "{privileges:?}, {facts:?}");
-        }
-    }
-
-    #[test]
-    fn an_agent_holds_the_locks_of_a_client_unless_files_become_incomplete_again() {
-        for (client, demand, expected) in [
-            (C::None, D::Download, WaitMode::Kernel(C::None)),
-            (C::Offline, D::Download, WaitMode::Kernel(C::Offline)),
-            (C::Online, D::Agent, WaitMode::Kernel(C::Online)),
-            (C::Locking, D::Download, WaitMode::AgentLocks),
-            (C::Locking, D::Agent, WaitMode::AgentLocks),
-            (C::Locking, D::Gate, WaitMode::Kernel(C::Locking)),
-        ] {
-            let facts = Facts {
-                client,
-                demand,
-                is_offline: false,
-                is_loaded_by_other_user: false,
-                may_use_library: false,
-            };
-            assert_eq!(facts.behind_agent(), expected, "{facts:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Chooses the version that a program gets of the URL in its command.
+//! Gives the version of the URL in a command its model directory.
 //!
-//! That is the version that the source has, or during an outage the newest complete one. The launcher executes itself again with the
+//! The plan has the version of the source, or during an outage the newest complete one of the cache. The launcher executes itself again with the
 //! choice, so that each process of `run` has the same model directory and loads no other version into it.
 //!
 //! A complete copy in another place of the cache is used where it is. So is one of `download --cache`, which has more files than most
@@ -22,8 +22,8 @@ use ossc_config::{ChosenVersion, Config, UrlCache};
 use ossc_load::download::DownloadObserver as _;
 use ossc_load::medium::space_needed;
 use ossc_load::other_users::is_unfinished;
-use ossc_load::update::{self, Loader};
-use ossc_load::{Destination, listing, outage};
+use ossc_load::version::Basis;
+use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, recorded};
 use ossc_modeldir::{compare_read_only, link_equal_files, listed_version, recorded_objects};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
@@ -56,11 +56,7 @@ impl Version {
 /// Gives the version a model directory, and executes `run` again for it.
 pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<Infallible, Error> {
     let failed = |source| Error::Cache { path: cache.folder.clone(), source };
-    let version = if config.offline {
-        find_copy(config, cache).ok_or(LoadError::NothingRecorded { model_dir: cache.folder.clone() })?
-    } else {
-        list_unless_stopped(config, cache)?
-    };
+    let version = plan_unless_stopped(config, cache)?;
     let dir = choose_dir(config, cache, &version)?;
     if version_dirs::list(cache).len() > 1 {
         // Without that process, the next start removes them.
@@ -138,23 +134,38 @@ fn is_elsewhere(cache: &UrlCache, dir: &VersionDir) -> bool {
     above(&dir.path) != if dir.is_legacy { above(&cache.folder) } else { cache.folder.canonicalize().ok() }
 }
 
-/// The newest version whose files are all complete.
-fn find_copy(config: &Config, cache: &UrlCache) -> Option<Version> {
-    let cached = candidates(cache).filter_map(|dir| Some((dir.objects()?, dir.path)));
-    let on_disk = config.copy_dir.iter();
-    let on_disk =
-        on_disk.filter_map(|dir| Some((listing::recorded_objects(config, dir, None).ok()?, dir.clone())));
-    let (objects, dir) = (cached.chain(on_disk))
-        .find(|(objects, dir)| !objects.is_empty() && compare_read_only(dir, objects).is_some())?;
-    Some(Version { objects, excluded: Vec::new(), copy: Some(dir) })
+/// The directories of a URL in all places of the cache.
+#[derive(Debug)]
+struct Versions<'a> {
+    spec: &'a LoadSpec,
+    cache: &'a UrlCache,
 }
 
-fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Error> {
+impl CachedVersions for Versions<'_> {
+    fn newest_complete(&self) -> Option<(PathBuf, Vec<Object>)> {
+        let cached = candidates(self.cache).filter_map(|dir| Some((dir.path.clone(), dir.objects()?)));
+        let on_disk = self.spec.copy_dir.iter();
+        let on_disk =
+            on_disk.filter_map(|dir| Some((dir.clone(), recorded::objects(self.spec, dir, None).ok()?)));
+        cached
+            .chain(on_disk)
+            .find(|(dir, objects)| !objects.is_empty() && compare_read_only(dir, objects).is_some())
+    }
+
+    fn replaced(&self) -> Vec<PathBuf> {
+        let own = version_dirs::list(self.cache);
+        // The versions of other places and choices are not pruned, so one counts only while it is the newest.
+        let newest = candidates(self.cache).find(|dir| !is_unfinished(&dir.path) && dir.objects().is_some());
+        newest.filter(|dir| !own.contains(dir)).into_iter().chain(own).map(|dir| dir.path).collect()
+    }
+}
+
+fn plan_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Error> {
     block_on(async {
         // Process 1 of a container has no default actions.
         let mut stop = StopSignals::listen()?;
         let listed = tokio::select! {
-            listed = list(config, cache) => Some(listed),
+            listed = plan(config, config, cache) => Some(listed),
             _ = stop.next_demand() => None,
         };
         match (stop.finish().await, listed) {
@@ -164,27 +175,15 @@ fn list_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
     })
 }
 
-/// The version that the source has, or during an outage the newest complete one.
-pub(super) async fn list(config: &Config, cache: &UrlCache) -> Result<Version, LoadError> {
-    let mut telemetry = Telemetry::default();
+/// Plans which version of `spec` the program gets. `config` has the audit log.
+pub(super) async fn plan(config: &Config, spec: &LoadSpec, cache: &UrlCache) -> Result<Version, LoadError> {
+    let (mut telemetry, versions) = (Telemetry::default(), Versions { spec, cache });
     // The load reports an audit log that cannot be opened.
     telemetry.open_audit_log(config).ok();
-    let client = ossc_load::connect(config, telemetry.observers.clone())?;
-    let list = async {
-        let mut listing = listing::list_source(config, &client, 0..=0).await?;
-        let excluded = listing.excluded.clone();
-        // The weights of a side folder, such as `original`, are no model for the engine.
-        listing.excluded.retain(|object| !object.name.contains('/'));
-        let own = version_dirs::list(cache);
-        // The versions of other places and choices are not pruned, so one counts only while it is the newest.
-        let newest = candidates(cache).find(|dir| !is_unfinished(&dir.path) && dir.objects().is_some());
-        for earlier in newest.filter(|dir| !own.contains(dir)).into_iter().chain(own) {
-            update::check(config, &Destination::Directory(earlier.path), &client, &listing, Loader::Agent)
-                .await?;
-        }
-        Ok(Version { objects: listing.objects, excluded, copy: None })
-    };
-    outage::list_or_copy(config, &client, list, || find_copy(config, cache)).await
+    let Plan { listing, basis, destination, .. } =
+        ossc_load::plan(spec, Purpose::Cache(&versions), telemetry.observers.clone()).await?;
+    let copy = (basis != Basis::Current).then(|| destination.model_dir().to_owned());
+    Ok(Version { objects: listing.objects, excluded: listing.excluded, copy })
 }
 
 /// Finds or creates the directory of a version, and reserves it for the program.

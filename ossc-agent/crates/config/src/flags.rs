@@ -311,6 +311,16 @@ pub struct Flags {
     #[serde(skip)]
     pub in_cache: bool,
 
+    /// The process of `run` that has these flags.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub process: RunProcess,
+
+    /// `run --on-disk`.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub on_disk: bool,
+
     /// Which of the models of `run` to load, below `Config::model_count`.
     #[arg(skip)]
     #[serde(skip)]
@@ -447,6 +457,29 @@ impl Subcommand {
 
 /// Only the command line gives it.
 impl super::layer::Value for Subcommand {
+    fn is_given(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
+/// The jobs among the processes of `run`. Each has its own way to wait, and its own defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RunProcess {
+    /// Starts the program, after a download if nothing else serves it.
+    #[default]
+    Launcher,
+    /// Makes the readers wait in the kernel.
+    Agent,
+    /// The same behind sudo.
+    ElevatedAgent,
+    /// Loads a hub's model beside the program, or serves a model to peers.
+    Downloader,
+    /// Loads the model for the preloaded library.
+    PreloadDownloader,
+}
+
+/// Only the command line gives it.
+impl super::layer::Value for RunProcess {
     fn is_given(&self) -> bool {
         *self != Self::default()
     }

@@ -18,6 +18,7 @@ mod merge;
 mod paths;
 mod peers;
 mod resolve;
+mod run_process;
 mod settings;
 mod source;
 mod source_url;
@@ -25,7 +26,7 @@ mod url_cache;
 
 pub use env::Environment;
 pub use error::Error;
-pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
+pub use flags::{AccessFlags, Flags, PrefetchFlags, RunProcess, Subcommand, unquote_values};
 pub use hub_command::Preload;
 pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, WaitMode, Weights, is_commit};
 pub use peers::PEERS_KEY_VARIABLE;

@@ -14,11 +14,12 @@ use super::merge::{Merged, given_urls, merge};
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags,
     HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
-    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url,
+    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, run_process, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
 use ossc_origin::{CredentialSource, SettingError, Variables as _};
+use ossc_spec::VolumeLayout;
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -139,6 +140,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             config.load.weights = Some(program.weights.clone());
         }
     }
+    if flags.subcommand.is_run() {
+        run_process::adapt(&mut config, flags.process, settings, env);
+    }
     Ok(config)
 }
 
@@ -152,7 +156,8 @@ fn load_spec(
     let Merged { settings, further, named_by, program, .. } = merged;
     // A source that the settings name does not get the keys and tokens of the program.
     let of_engine = if named_by.is_some() { &program.env } else { env };
-    let is_volume = env.get(Volume::VERSION_VARIABLE).is_some();
+    let volume_version = env.get(Volume::VERSION_VARIABLE).map(str::to_owned);
+    let is_volume = volume_version.is_some();
     let fetch = fetch(settings, is_volume)?;
     let timeout = match settings.request_timeout_sec {
         Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
@@ -197,11 +202,14 @@ fn load_spec(
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
         // `--on-change restart` asks for later versions.
-        version: chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart)),
-        is_volume,
+        version: volume_version
+            .or(chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart))),
+        volume: is_volume
+            .then(|| VolumeLayout { folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned) }),
         keep_edited: settings.keep_edited,
         force_update: settings.force_update,
-        in_memory: settings.in_memory,
+        in_memory: settings.in_memory && !flags.on_disk,
+        on_disk: flags.on_disk,
         copy_dir: settings.copy_dir.clone(),
         sync_at_exit: settings.fsync,
         ..LoadSpec::default()
@@ -252,9 +260,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
     let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
     Ok(AgentSettings {
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
-        yields_to_library: false,
         takeover_deadline: seconds(settings.takeover_deadline_sec, takeover_seconds),
-        is_takeover_deadline_given: settings.takeover_deadline_sec.is_some(),
         on_change,
         // Many times what a restart takes, and no longer than a reader of a service that was stopped permanently should be
         // kept from its error.
@@ -269,10 +275,6 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
             )?
             .map(NonZeroU64::get),
         },
-        volume: env.get(Volume::VERSION_VARIABLE).map(|version| Volume {
-            version: version.to_owned(),
-            folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned),
-        }),
         warm_page_cache: !settings.no_warm,
         // Naming targets turns observation on, whatever the file says.
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),

@@ -16,6 +16,8 @@ use ossc_spec::LoadSpec;
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
 /// The checked settings of a command. It dereferences to its [`LoadSpec`], so the crate `load` takes it as that.
+///
+/// Nothing changes it afterwards. A process of `run` with another job resolves its own ([`crate::RunProcess`]).
 #[derive(Debug)]
 pub struct Config {
     /// What is loaded, and where.
@@ -48,12 +50,8 @@ pub struct Config {
 pub struct AgentSettings {
     /// Processes whose accesses are observed; empty = all.
     pub targets: Targets,
-    /// The agent ends before its layout if the model belongs in memory, where the preloaded library of `run` can serve it.
-    pub yields_to_library: bool,
     /// How long readers wait for another agent after this one has died.
     pub takeover_deadline: Duration,
-    /// Whether a setting names that time.
-    pub is_takeover_deadline_given: bool,
     /// Reaction to an object that changes in the bucket.
     pub on_change: OnChange,
     /// How long readers wait for another agent after SIGTERM; zero = they get an error at once.
@@ -62,8 +60,6 @@ pub struct AgentSettings {
     pub secret_variables: SecretVariables,
     /// Limits above which complete files are evicted.
     pub eviction: EvictionLimits,
-    /// What the CSI driver has decided for this load; None = no driver started it.
-    pub volume: Option<Volume>,
     /// Read complete files from a disk into the page cache ahead of their readers.
     pub warm_page_cache: bool,
     /// Observe accesses with eBPF probes and learn their order.
@@ -73,6 +69,14 @@ pub struct AgentSettings {
     /// Tests turn the gate off to check that they fail without it. No release build has this.
     #[cfg(debug_assertions)]
     pub is_gate_disabled: bool,
+}
+
+impl AgentSettings {
+    /// Whether a complete file may become incomplete again, by an eviction or a new version.
+    #[must_use]
+    pub fn unloads_files(&self) -> bool {
+        self.eviction.is_limited() || self.on_change != OnChange::default()
+    }
 }
 
 /// What the words of the PROGRAM say about its models.
@@ -96,21 +100,16 @@ pub struct RunSettings {
     pub variables: Vec<(&'static str, OsString)>,
 }
 
-/// The copy of a model behind volumes of the CSI driver.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Volume {
-    /// Hash of the objects. The agent loads no other version.
-    pub version: String,
-    /// Folder of the model directory that has the files, so that volumes do not show `.ossc`; None = the directory itself.
-    pub folder: Option<String>,
-}
+/// What the CSI driver tells the agent of a volume.
+#[derive(Debug)]
+pub enum Volume {}
 
 impl Volume {
     /// How long readers wait for other keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its jitter).
     pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
-    /// Variable by which the driver passes [`Self::version`] to its agents.
+    /// Variable by which the driver passes [`LoadSpec::version`] to its agents.
     pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
-    /// Variable by which the driver passes [`Self::folder`].
+    /// Variable by which the driver passes [`ossc_spec::VolumeLayout::folder`].
     pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
     /// Variable by which the driver passes [`LoadSpec::other_copies`], with one path on each line.
     pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";

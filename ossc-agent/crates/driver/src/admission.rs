@@ -1,6 +1,7 @@
-//! Checks the keys of a volume, and chooses its version.
+//! Checks the keys of a volume, and finds the copies that it may get.
 //!
-//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a copy that is complete.
+//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a copy that is complete. `ossc_load::version`
+//! chooses among them.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -13,6 +14,7 @@ use super::grants::{GrantId, Grants};
 use super::model_copy::Record;
 use super::settings::Settings;
 use ossc_base::{Object, error_chain};
+use ossc_load::version::{self, Basis, Choice, Failure, Rules, SourceError};
 
 /// Interval at which the keys of mounted volumes are tried again.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
@@ -27,18 +29,18 @@ pub(super) struct Admission {
 /// What a volume gets.
 pub(super) struct Admitted {
     pub(super) wanted: Wanted,
+    /// Only the current version is mounted before it is complete.
     pub(super) basis: Basis,
 }
 
-/// The reason for a volume's version. Only the current one is mounted before it is complete.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Basis {
-    /// The source has it.
-    Current,
-    /// The volume had it before a reboot, and the source may have lost it.
-    Pinned,
-    /// The node has it, and the store has not answered.
-    Outage,
+impl SourceError for Error {
+    fn failure(&self) -> Failure {
+        match self {
+            _ if self.is_outage() => Failure::Outage,
+            Self::Source(error) => error.failure(),
+            _ => Failure::Refusal,
+        }
+    }
 }
 
 impl Admission {
@@ -57,38 +59,35 @@ impl Admission {
         // A changed secret may name another server.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
-        let present = || self.present(inline, &source, pinned.as_ref());
-        let check = async {
+        let ask = async {
             // A task of its own also revokes the keys if the refusal comes late.
             let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
             let (content, objects) =
                 listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
             match &pinned {
-                Some(record) if record.content.version == content.version => Ok((content, Basis::Current)),
-                Some(record) => Ok((record.content.clone(), Basis::Pinned)),
-                None => self
-                    .check_files(&connected, &id, &content, objects)
-                    .await
-                    .map(|()| (content, Basis::Current)),
+                Some(record) if record.content.version == content.version => Ok(content),
+                Some(_) => Err(ossc_load::Error::VolumeChanged { url: url.clone() }.into()),
+                None => self.check_files(&connected, &id, &content, objects).await.map(|()| content),
             }
         };
-        let checked = tokio::select! {
-            checked = check => checked,
-            error = connected.silence(), if present().is_some() => Err(error),
+        let find_copy = |basis| {
+            Ok(match basis {
+                Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
+                Basis::Outage => self.present(inline, &source, pinned.as_ref()),
+                Basis::Current | Basis::Offline | Basis::Immutable | Basis::IncompleteSource => None,
+            })
         };
-        let (content, basis) = match checked {
-            Ok(chosen) => chosen,
-            Err(error) => {
-                let Some(content) = present().filter(|_| error.is_outage()) else { return Err(error) };
-                tracing::warn!(
-                    event = "present_version_used",
-                    from = url,
-                    error = error_chain(&error),
-                    "the store is not available; using the version that the node has"
-                );
-                (content, Basis::Outage)
-            }
-        };
+        let (rules, silence) = (Rules { accepts_outage: true, ..Rules::default() }, connected.silence());
+        let Choice { version: content, basis, cause } =
+            version::choose(&connected.config, rules, ask, silence, find_copy).await?;
+        if let Some(error) = cause.filter(|_| basis == Basis::Outage) {
+            tracing::warn!(
+                event = "present_version_used",
+                from = url,
+                error = error_chain(&error),
+                "the store is not available; using the version that the node has"
+            );
+        }
         let (source, in_memory) = (inline.source.clone(), inline.in_memory);
         Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, basis })
     }

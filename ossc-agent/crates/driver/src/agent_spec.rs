@@ -1,6 +1,7 @@
 //! Settings and keys with which a model is read, and the check of those keys.
 
 use std::path::Path;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -11,6 +12,8 @@ use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
 use ossc_base::{Json, Object, total_size, version_of};
 use ossc_config::{Config, Environment, Volume};
+use ossc_load::listing::{Preconnect, list_source};
+use ossc_load::version::silence_for;
 use ossc_origin::{Client, Kind, Observers, matches_any};
 
 /// Most concurrent requests of the check.
@@ -189,7 +192,7 @@ impl Connected {
 
     /// Lists the source, and reads a byte of its largest file. Also returns the other files.
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
-        let mut objects = ossc_load::listing::list(&self.config, &self.client, 0..=0).await?.objects;
+        let mut objects = list_source(&self.config, &self.client, Preconnect::None).await?.objects;
         let mut content = self.content(&objects);
         if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
@@ -211,14 +214,13 @@ impl Connected {
     pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
         tokio::select! {
             listed = self.list() => listed,
-            error = self.silence() => Err(error),
+            _ = self.silence() => Err(Error::NoAnswer { url: self.config.urls() }),
         }
     }
 
     /// Returns when the store has given no answer for [`STORE_TIMEOUT`].
-    pub(super) async fn silence(&self) -> Error {
-        ossc_load::outage::silence(&self.client, STORE_TIMEOUT).await;
-        Error::NoAnswer { url: self.config.urls() }
+    pub(super) async fn silence(&self) -> Duration {
+        silence_for(&self.client, STORE_TIMEOUT).await
     }
 
     /// Reads a byte of each of these files of a bucket. A hub grants a repository as a whole, and limits requests.

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
-use super::admission::{Admission, Admitted, Basis, REFRESH_INTERVAL};
+use super::admission::{Admission, Admitted, REFRESH_INTERVAL};
 use super::agent_spec::{AgentSpec, Content};
 use super::attributes::Volume;
 use super::cache::{Cache, Lease, Wanted, refusal};
@@ -28,6 +28,7 @@ use super::settings::Settings;
 use super::usage::Usage;
 use ossc_base::error_chain;
 use ossc_csi::{NodeService, PublishRequest, Status};
+use ossc_load::version::Basis;
 use ossc_modeldir::STATE_DIR;
 use ossc_status::snapshot::LoadState;
 use ossc_sys::bind_mount::{self, Protection};

@@ -1,7 +1,6 @@
 //! The place to which the files of a load go.
 //!
-//! It is resolved once, before the load. The types give the order of the steps: `Prepared::new` takes it and returns what
-//! `lay_out` takes, and `finish` consumes a running `Load`. Each step names every variant.
+//! A plan resolves it once, before the load. Each step names every variant.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -146,6 +145,15 @@ impl Destination {
                 "the files stay root's; the next load with sudo gives them to their user"
             );
         }
+    }
+
+    /// Undoes the layout of a load that cannot start. `is_takeover`: a keeper holds readers, so the place stays root's.
+    pub(crate) fn undo(&self, model: &ModelFiles, is_takeover: bool) -> Result<()> {
+        model.roll_back(|| ())?;
+        if !is_takeover {
+            self.release(Some(model));
+        }
+        Ok(())
     }
 
     /// Removes what only a running program needs. After a model in memory, shows the `earlier` version again, or none.

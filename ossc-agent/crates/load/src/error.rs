@@ -40,6 +40,9 @@ pub enum Error {
     /// The source has another version than the one that a program was given.
     #[error("{url} has changed since this start began; start again to get the new version")]
     VersionChanged { url: String },
+    /// The source of a volume has other objects than those that its pods were given.
+    #[error("{url} has changed since its load began; delete the pod, and the next one gets the new version")]
+    VolumeChanged { url: String },
     /// A running agent has other weights in the directory than the source.
     #[error(
         "another ossc-agent serves another model or an earlier version of {url} in {}; stop that process first, or give another --model-dir",
@@ -70,6 +73,12 @@ pub enum Error {
         model_dir.display()
     )]
     NothingRecorded { model_dir: PathBuf },
+    /// An offline agent needs complete files.
+    #[error(
+        "cannot start offline: {incomplete} of the {files} files in {} are incomplete, so their readers would wait; \
+         start without --offline", model_dir.display()
+    )]
+    IncompleteOffline { incomplete: usize, files: usize, model_dir: PathBuf },
     /// An offline program would get a part of the model.
     #[error(
         "{} lacks {missing} of the {files} files of the model, such as {name}; start without --offline to load them",

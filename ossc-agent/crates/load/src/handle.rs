@@ -18,6 +18,7 @@ use crate::shards::ShardCheck;
 use crate::trace::LoadTrace;
 use ossc_fetch::{Event, Fetcher, LoadProgress};
 use ossc_modeldir::ModelFiles;
+use ossc_origin::Client;
 use ossc_peer::Peers;
 use ossc_telemetry::metrics::RequestMetrics;
 
@@ -38,6 +39,8 @@ pub struct Load {
     pub pending: PendingFiles,
     /// To be run when every file is complete.
     pub shards: ShardCheck,
+    /// Has listed the source.
+    pub client: Client,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
     /// Gets the spans of files.
@@ -120,6 +123,16 @@ impl Load {
             peers.finish_uploads().await;
             peers.shutdown();
         }
+    }
+
+    /// Ends a load whose files have never been shown, and undoes its layout. `is_takeover`: a keeper holds readers of these files.
+    ///
+    /// # Errors
+    /// If incomplete files cannot be hidden.
+    pub fn undo(self, is_takeover: bool) -> Result<()> {
+        let (destination, model) = (self.placement.destination.clone(), Arc::clone(&self.placement.model));
+        drop(self);
+        destination.undo(&model, is_takeover)
     }
 
     /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` are the processes

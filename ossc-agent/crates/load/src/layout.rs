@@ -3,21 +3,22 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use tokio::runtime::Runtime;
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::error::Result;
-use crate::listing::locations;
+use crate::destination::Destination;
+use crate::error::{Error, Result};
+use crate::handle::Load;
+use crate::listing::{Listing, locations};
 use crate::medium::Medium;
+use crate::pending_files::PendingFiles;
+use crate::placement::Placement;
+use crate::runtime::{TICK, on_thread};
 use crate::shards::ShardCheck;
-use crate::{
-    Destination, Error, Listing, Load, LoadTrace, PendingFiles, Placement, Prepared, peer_bridge, update,
-};
+use crate::trace::LoadTrace;
+use crate::{bottlenecks, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
@@ -27,24 +28,16 @@ use ossc_spec::LoadSpec;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
-/// Interval of progress updates; a progress bar looks live at this rate.
-pub(crate) const TICK: Duration = Duration::from_millis(250);
-
-/// The event loop of a command that has no readers.
-pub fn runtime() -> Result<Runtime> {
-    Ok(ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?)
-}
 
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
 /// must ask the service manager for more time.
-pub async fn lay_out(
+pub(crate) async fn lay_out(
     spec: &LoadSpec,
-    prepared: Prepared<'_>,
+    destination: &Destination,
     mut listing: Listing,
     start: StartOptions,
     started: Instant,
 ) -> Result<Layout> {
-    let destination = prepared.destination;
     if listing.has_layers() {
         let reason = "the indexes of its unpacked layers cannot be read from the model directory".to_owned();
         return Err(ossc_origin::Error::Listing { target: spec.urls(), reason }.into());
@@ -71,7 +64,7 @@ pub async fn lay_out(
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
     let replaces_commit = update::replaces_commit(spec, &listing);
-    let Listing { objects, excluded, is_recorded, hub, layer_bytes } = listing;
+    let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
     let keep_edited = start.keep_edited || is_recorded;
     let start = StartOptions {
         excluded,
@@ -114,21 +107,11 @@ pub async fn lay_out(
     })
 }
 
-/// Does work that may read all files, on a thread that the end of the process does not wait for.
-pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    let (sender, done) = oneshot::channel();
-    let run = async {
-        thread::Builder::new().name("ossc-layout".into()).spawn(move || drop(sender.send(work())))?;
-        done.await.map_err(|_| std::io::Error::other("it panicked"))
-    };
-    Ok(run.await.map_err(ossc_sys::Error::context("run the thread that lays out the files"))?)
-}
-
 /// Files that are laid out. The new ones are hidden.
 #[derive(Debug)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// The files.
-    pub model: Arc<ModelFiles>,
+    pub(crate) model: Arc<ModelFiles>,
     stand_in: Option<ModelFiles>,
     destination: Destination,
     shards: ShardCheck,
@@ -140,22 +123,22 @@ pub struct Layout {
 }
 
 /// How a load fetches.
-pub struct FetchOptions {
+pub(crate) struct FetchOptions {
     /// The settings of the fetch threads.
-    pub settings: ossc_fetch::Config,
+    pub(crate) settings: ossc_fetch::Config,
     /// Whether peers take part.
-    pub peers: PeerUse,
+    pub(crate) peers: PeerUse,
     /// Get the requests among peers, and the spans of files.
-    pub observers: Observers,
+    pub(crate) observers: Observers,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
-    pub is_takeover: bool,
-    /// The directory of a model in memory gets a copy.
-    pub has_room: bool,
+    pub(crate) is_takeover: bool,
+    /// The medium of the plan.
+    pub(crate) medium: Medium,
 }
 
 /// Whether a load exchanges blocks with the peers of its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PeerUse {
+pub(crate) enum PeerUse {
     /// Never.
     Off,
     /// Not if the exchange cannot start, for example because an agent on this machine has the address.
@@ -165,30 +148,19 @@ pub enum PeerUse {
 }
 
 impl Layout {
-    /// Starts the threads that fetch and verify the files, and passes the load to `show`. If either fails, undoes the layout.
-    pub fn start<T, E: From<Error>>(
-        self,
-        spec: &LoadSpec,
-        client: Client,
-        options: FetchOptions,
-        show: impl FnOnce(Load) -> Result<T, E>,
-    ) -> Result<T, E> {
+    /// Starts the threads that fetch and verify the files. If that fails, undoes the layout.
+    pub(crate) fn start(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
         let (model, destination, is_takeover) =
             (Arc::clone(&self.model), self.destination.clone(), options.is_takeover);
-        self.fetch(spec, client, options).map_err(E::from).and_then(show).or_else(|error| {
-            model.roll_back(|| ()).map_err(Error::from)?;
-            if !is_takeover {
-                destination.release(Some(&model));
-            }
-            Err(error)
-        })
+        self.fetch(spec, client, options)
+            .or_else(|error| destination.undo(&model, is_takeover).and(Err(error)))
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
         let Self { model: stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } =
             self;
         let (model, medium) = match stand_in {
-            Some(stand_in) => (Arc::new(stand_in), Medium::Memory { has_room: options.has_room }),
+            Some(stand_in) => (Arc::new(stand_in), options.medium),
             None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
         };
         if !has_descriptors && spec.peers.is_some() {
@@ -217,12 +189,12 @@ impl Layout {
         let files = model.files().iter().filter(|file| file.lacks_bytes());
         let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
         let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
-        for (seen, advice) in crate::bottlenecks::find(spec, directory, &missing, false) {
+        for (seen, advice) in bottlenecks::find(spec, directory, &missing, false) {
             tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
         }
         let pending = PendingFiles::of(&model);
         let (event_sender, events) = unbounded_channel();
-        let requests = client.metrics();
+        let (requests, source) = (client.metrics(), client.clone());
         let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
         let fetcher = Fetcher::start(
             &ossc_fetch::Config { has_copy, ..options.settings },
@@ -246,6 +218,7 @@ impl Layout {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Load {
+            client: source,
             requests,
             layer_bytes,
             trace: LoadTrace::start(&options.observers),

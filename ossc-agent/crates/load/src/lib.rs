@@ -1,8 +1,8 @@
-//! The steps of every load: connect, list, lay out, fetch and verify.
+//! The steps of every load: plan, lay out, fetch and verify.
 //!
-//! A [`LoadSpec`] goes in. [`lay_out`] and [`Layout::start`] make a [`Load`] of it, the handle that has progress,
-//! priorities, cancellation and the end. [`download::download`] does all steps, and shows each file when it is
-//! verified. The agent puts a gate in front of the files, and shows them at once.
+//! A [`LoadSpec`] goes in. [`plan()`] decides which objects a start gets and where they go, and [`start()`] makes a [`Load`] of that
+//! plan: the handle that has progress, priorities, cancellation and the end. [`download::download`] drives it, and shows each file when it
+//! is verified. The agent puts a gate in front of the files, and shows them at once.
 //!
 //! This crate knows no command line, signals, environment or terminal. Its caller provides a tokio runtime, and catches
 //! SIGIO and SIGXFSZ, which operations on files may cause. A load raises the soft limit of open descriptors.
@@ -17,30 +17,33 @@ mod layout;
 pub mod listing;
 pub mod medium;
 pub mod other_users;
-pub mod outage;
 mod peer_bridge;
 mod pending_files;
 mod placement;
-mod prepared;
-mod publisher;
+mod plan;
+pub mod recorded;
 mod rollback;
+mod runtime;
 pub mod seed;
 pub mod shards;
+mod start;
 mod target;
 mod trace;
 pub mod unpack;
 pub mod update;
-mod write_behind;
+pub mod version;
 
 pub use self::destination::{Destination, release_abandoned};
 pub use self::end::End;
 pub use self::error::Error;
 pub use self::handle::{Load, LoadEvent};
-pub use self::layout::{FetchOptions, Layout, PeerUse, count_unverified, lay_out, runtime, unverified_note};
-pub use self::listing::{Listing, connect};
+pub use self::layout::{count_unverified, unverified_note};
+pub use self::listing::Listing;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
-pub use self::prepared::Prepared;
+pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan};
+pub use self::runtime::runtime;
+pub use self::start::{Readers, start};
 pub use self::trace::LoadTrace;
 pub use ossc_spec::LoadSpec;
 

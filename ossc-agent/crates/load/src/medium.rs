@@ -1,12 +1,13 @@
 //! Decides whether a model goes to the disk or into memory.
 //!
-//! [`Facts::choose`] is the rule, and is pure. It holds for a program that starts during the load and that the preloaded library serves.
+//! [`MemoryFacts::choose`] is the rule, and is pure. It holds for a program that starts during the load and that the preloaded library serves.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::error::{Error, Result};
+use crate::recorded::missing_files;
 use ossc_base::Object;
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR};
 use ossc_spec::LoadSpec;
@@ -52,7 +53,7 @@ pub enum Medium {
 
 /// All that the choice depends on. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Facts {
+pub struct MemoryFacts {
     missing: u64,
     /// The space that the missing files need in the model directory.
     needed: u64,
@@ -60,7 +61,7 @@ pub struct Facts {
     on_disk: bool,
     /// Of the model directory, with the space of its incomplete files.
     free_space: u64,
-    /// That space.
+    /// Bytes that incomplete files already occupy.
     hidden: u64,
     /// `None` for a directory on a tmpfs.
     dirty_limit: Option<u64>,
@@ -68,13 +69,14 @@ pub struct Facts {
     free_memory: u64,
 }
 
-impl Facts {
+impl MemoryFacts {
     /// For a load of these objects into the model directory of `spec`.
     #[must_use]
     pub fn of_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
-        let objects: Vec<_> = objects.iter().filter(|object| !object.is_unpacked()).cloned().collect();
-        let missing =
-            crate::listing::missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
+        // Layers are unpacked into the model directory.
+        let objects: Vec<_> =
+            objects.iter().filter(|it| !it.is_layer() && !it.is_unpacked()).cloned().collect();
+        let missing = missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
         let needed = space_needed(missing.iter().map(|object| object.size));
         Self { needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
     }
@@ -163,7 +165,7 @@ mod tests {
             (30, "", 1, None, memory_only),
             (96, "memory", 500, None, None),
         ] {
-            let facts = Facts {
+            let facts = MemoryFacts {
                 missing: missing * GIB,
                 needed: space_needed([missing * GIB]),
                 in_memory: option == "memory",

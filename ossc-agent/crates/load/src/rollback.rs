@@ -6,13 +6,14 @@
 
 use std::collections::HashSet;
 
-use ossc_base::error_chain;
+use ossc_base::{Object, error_chain};
 use ossc_modeldir::{ModelFiles, NewFiles, all_files, loaded_files, roll_back_update, series_of};
 use ossc_spec::LoadSpec;
 
-use super::{Destination, Error, listing};
-use crate::error::Result;
+use crate::destination::Destination;
+use crate::error::{Error, Result};
 use crate::other_users::is_unfinished;
+use crate::{listing, recorded};
 
 impl Destination {
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -46,12 +47,23 @@ impl Destination {
         log_failure(model.roll_back_update());
     }
 
-    /// Rolls back the update of an earlier load, for a start that uses what is there. Only `--offline` does that while a program that has
-    /// read the update is alive.
-    pub fn roll_back_abandoned(&self, spec: &LoadSpec) {
+    /// The objects that a rollback would show, if an earlier load has abandoned an update of this URL. Only `--offline` returns to them
+    /// while a program that has read the update is alive. Writes nothing.
+    pub(crate) fn version_before_abandoned_update(&self, spec: &LoadSpec) -> Option<Vec<Object>> {
         if let Some(pid) = self.living_reader(&[]).filter(|_| !spec.offline) {
-            return log_reader(pid);
+            log_reader(pid);
+            return None;
         }
+        let loaded = loaded_files(self.model_dir(), &listing::locations(spec), &[]).ok()?;
+        let is_abandoned =
+            loaded.iter().any(|it| it.is_previous && it.object.key.starts_with(spec.key_prefix()))
+                && !loaded.iter().any(|file| file.is_superseded)
+                && !ossc_modeldir::is_locked(self.model_dir());
+        is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
+    }
+
+    /// Shows that version again, and discards the files of the update.
+    pub(crate) fn roll_back_abandoned(&self, spec: &LoadSpec) {
         log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Discard).map(drop));
     }
 
@@ -59,7 +71,7 @@ impl Destination {
     /// only some shards of a series.
     pub fn check_offline(&self, spec: &LoadSpec) -> Result<()> {
         let Self::Directory(model_dir) = self else { return Ok(()) };
-        let objects = listing::recorded_objects(spec, model_dir, None).unwrap_or_default();
+        let objects = recorded::objects(spec, model_dir, None).unwrap_or_default();
         let loaded = loaded_files(model_dir, &listing::locations(spec), &objects).unwrap_or_default();
         let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
         // Another program may have filled a directory that has no records.

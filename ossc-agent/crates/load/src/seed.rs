@@ -6,9 +6,11 @@
 use std::collections::HashMap;
 use std::fs::File;
 
+use crate::destination::Destination;
 use crate::error::Result;
-use crate::listing::{self, Listing};
-use crate::{Destination, peer_bridge};
+use crate::listing::Listing;
+use crate::plan::{Purpose, plan};
+use crate::{peer_bridge, recorded};
 use ossc_base::{BlockSize, Layout, Object, total_size};
 use ossc_modeldir::{Condition, FileRecord, UsageLock};
 use ossc_origin::Observers;
@@ -29,10 +31,13 @@ impl<'a> Seed<'a> {
         if spec.hub_cache.is_none() {
             return Ok(Self { spec, listing: None });
         }
-        let list =
-            async { listing::list_source(spec, &listing::connect(spec, Observers::default())?, 0..=0).await };
-        let listed = if spec.offline { None } else { list.await.ok() };
-        let listing = listed.map_or_else(|| listing::recorded_listing(spec, &Destination::of(spec)), Ok)?;
+        let planned = if spec.offline {
+            None
+        } else {
+            plan(spec, Purpose::Comparison, Observers::default()).await.ok()
+        };
+        let listing =
+            planned.map_or_else(|| recorded::listing(spec, &Destination::of(spec)), |it| Ok(it.listing))?;
         Ok(Self { spec, listing: Some(listing) })
     }
 
@@ -57,7 +62,7 @@ type Records<'a> = HashMap<&'a str, &'a FileRecord>;
 
 fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
     let (model_dir, mut files) = (&spec.files.model_dir, Vec::new());
-    for object in listing::recorded_objects(spec, model_dir, None).ok()? {
+    for object in recorded::objects(spec, model_dir, None).ok()? {
         let record = records.get(object.name.as_str())?;
         let file = ossc_sys::user_path::open(&model_dir.join(&object.name)).ok();
         if let Some(file) = file.filter(|file| is_unchanged(record, file)) {

@@ -9,8 +9,9 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{Destination, Listing};
+use crate::destination::Destination;
 use crate::error::{Error, Result};
+use crate::listing::Listing;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_modeldir::{FileRole, ModelFiles, is_weights, series_of, split_folder};
@@ -124,7 +125,7 @@ impl ShardCheck {
 pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
     let is_decided_by_client = has_commits && spec.hub_client().is_online();
-    !is_decided_by_client && !spec.is_volume && !listing.is_recorded
+    !is_decided_by_client && spec.volume.is_none() && !listing.is_recorded
 }
 
 /// Whether each source is a single object, so that the listing lacks the files beside it.

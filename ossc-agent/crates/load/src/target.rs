@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::Destination;
+use crate::destination::Destination;
 use ossc_base::Object;
 use ossc_spec::LoadSpec;
 

@@ -1,20 +1,21 @@
 //! Tests of downloads, updates and rollbacks from a directory, which need no privileges.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
 use crate::download::{Download, DownloadObserver, Target, download};
-use crate::{
-    Destination, End, Error, FetchOptions, Load, LoadEvent, LoadSpec, PeerUse, Prepared, connect, lay_out,
-    listing,
-};
+use crate::version::Basis;
+use crate::{Agent, Destination, End, Error, Load, LoadEvent, LoadSpec, Plan, Purpose, Readers, plan, start};
 use ossc_base::Object;
 use ossc_modeldir::StartOptions;
 use ossc_origin::{CredentialSource, Observers};
+use ossc_spec::{HubClient, WaitMode};
 
 /// Names of files with their contents.
 type Files<'a> = &'a [(&'a str, &'a str)];
@@ -88,20 +89,11 @@ impl Site {
 
     /// Starts a load as an agent does, but without a gate. It fetches only what it is asked for.
     async fn start(&self) -> Load {
-        let spec = &self.spec;
-        let client = connect(spec, Observers::default()).unwrap();
-        let mut listing = listing::list(spec, &client, 0..=0).await.unwrap();
-        let destination = Destination::of(spec);
-        let prepared = Prepared::new(&destination, &mut listing, |_| false).unwrap();
-        let layout = lay_out(spec, prepared, listing, StartOptions::default(), Instant::now()).await.unwrap();
-        let options = FetchOptions {
-            has_room: true,
-            settings: spec.fetch.clone(),
-            peers: PeerUse::Off,
-            observers: Observers::default(),
-            is_takeover: false,
-        };
-        let load = layout.start(spec, client, options, Ok::<_, Error>).unwrap();
+        let destination = Destination::of(&self.spec);
+        let agent =
+            Agent { destination: &destination, is_takeover: false, is_service: false, is_one_shot: true };
+        let plan = plan(&self.spec, Purpose::Agent(agent), Observers::default()).await.unwrap();
+        let ControlFlow::Continue(load) = start(plan, &NoReaders, &mut |_| ()).await.unwrap();
         load.model.publish_all().unwrap();
         load
     }
@@ -110,6 +102,16 @@ impl Site {
     fn assert_shows(&self, files: Files<'_>) {
         let expected = files.iter().map(|&(name, text)| (name.to_owned(), text.to_owned())).collect();
         assert_eq!(visible_files(&self.spec.files.model_dir), expected);
+    }
+}
+
+struct NoReaders;
+
+impl Readers for NoReaders {
+    type Complete = Infallible;
+
+    async fn prepare(&self, _: &mut Plan<'_>) -> Result<ControlFlow<Infallible, StartOptions>, Error> {
+        Ok(ControlFlow::Continue(StartOptions::default()))
     }
 }
 
@@ -231,4 +233,23 @@ async fn a_living_reader_of_an_update_gets_no_file_of_the_old_version() {
     fetch(&mut load, "config.json").await;
     stop(load, &[std::process::id()]);
     site.assert_shows(&NEW[..1]);
+}
+
+#[tokio::test]
+async fn the_plan_for_an_abandoned_update_leaves_its_rollback_to_the_start() {
+    let mut site = Site::before_update(NEW).await;
+    let mut load = site.start().await;
+    fetch(&mut load, "config.json").await;
+    // This is what a keeper leaves after a kill.
+    load.model.hide_incomplete().unwrap();
+    load.fetcher.drain(Duration::from_secs(10));
+    load.model.flush_records().unwrap();
+    drop(load);
+    site.upload(&[]);
+    site.spec.wait_mode = WaitMode::Launcher(HubClient::None);
+    let plan = plan(&site.spec, Purpose::Download(Target::ModelDir), Observers::default()).await.unwrap();
+    assert_eq!((plan.basis, plan.listing.objects.len()), (Basis::Outage, OLD.len()));
+    site.assert_shows(&NEW[..1]);
+    assert!(site.download(&mut Recorder::default()).await.unwrap().is_complete);
+    site.assert_shows(OLD);
 }

@@ -8,7 +8,7 @@ mod archive;
 mod stream;
 
 use std::collections::{BTreeMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,34 +19,20 @@ use tokio::sync::watch;
 use self::archive::Fault;
 use self::stream::{Streams, connections_for};
 use crate::error::{Error, Result};
-use crate::layout::{TICK, on_thread};
-use crate::listing::{self, Listing};
+use crate::listing::{Listing, Preconnect, list_source};
+use crate::recorded;
+use crate::runtime::{TICK, on_thread};
 use ossc_base::text::escape_control;
-use ossc_base::{ByteSize, Object, total_size, version_of};
+use ossc_base::{ByteSize, Object, total_size};
 use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_modeldir::{Gating, UnpackedFiles, compare_read_only, listed_version};
-use ossc_origin::{Client, LayerEntry, LayerIndexes, PackedLayer};
+use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
 /// Most layers at a time. Their decoders together are faster than the ranges that fit into memory.
 const MAX_PARALLEL_LAYERS: usize = 8;
 /// Tries of a layer whose bytes are wrong in another way each time.
 const TRIES: u32 = 3;
-
-/// The indexes that a model directory has stored.
-#[derive(Debug)]
-struct StoredIndexes(PathBuf);
-
-impl LayerIndexes for StoredIndexes {
-    fn entries(&self, id: &str) -> Option<Vec<LayerEntry>> {
-        serde_json::from_slice(&ossc_modeldir::layer_index(&self.0, id)?).ok()
-    }
-}
-
-/// Lets the listings of this client have the files of the layers that were unpacked into this directory.
-pub(crate) fn use_indexes(client: &Client, model_dir: &Path) {
-    client.set_layer_indexes(&(Arc::new(StoredIndexes(model_dir.to_owned())) as _));
-}
 
 /// A layer to unpack.
 #[derive(Debug)]
@@ -58,45 +44,29 @@ struct Job {
 
 /// The place into which a load unpacks.
 #[derive(Debug, Clone, Copy)]
-pub struct Unpacker<'a> {
+pub(crate) struct Unpacker<'a> {
     /// The load.
-    pub spec: &'a LoadSpec,
+    pub(crate) spec: &'a LoadSpec,
     /// The client that has made the listing.
-    pub client: &'a Client,
+    pub(crate) client: &'a Client,
     /// Gets the files.
-    pub model_dir: &'a Path,
+    pub(crate) model_dir: &'a Path,
     /// That of the layout.
-    pub gating: Gating,
+    pub(crate) gating: Gating,
 }
 
 impl Unpacker<'_> {
-    /// Replaces the layers in a listing by their files, and unpacks those that the directory lacks. `rename` gives the objects of a new
-    /// listing their names.
+    /// Replaces the layers in a listing by their files, and unpacks those that the directory lacks.
     ///
     /// # Errors
     /// If a layer cannot be fetched, is no valid archive, or does not fit. Verified layers are kept for the next load.
-    pub async fn expand(
+    pub(crate) async fn expand(
         self,
-        listing: &mut Listing,
-        rename: impl Fn(&mut Listing),
+        mut listing: Listing,
         show: &mut dyn FnMut(&LoadProgress),
-    ) -> Result<()> {
-        if listing.is_recorded || !listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
-            return Ok(());
-        }
-        let (version, has_layers) = (version_of(&listing.objects), listing.has_layers());
-        let list = async || {
-            let listed = Box::pin(listing::list_source(self.spec, self.client, 0..=0)).await;
-            listed.map(|mut listing| {
-                rename(&mut listing);
-                listing
-            })
-        };
-        let (mut files, mut fetched) = (None, 0);
-        if has_layers {
-            use_indexes(self.client, self.model_dir);
-            *listing = list().await?;
-        }
+    ) -> Result<Listing> {
+        let list = || Box::pin(list_source(self.spec, self.client, Preconnect::None));
+        let (layered_version, mut files, mut fetched) = (listing.layered_version.take(), None, 0);
         // A known layer can show that an image needs its other layers as streams, too.
         for _ in 0..2 {
             let layers =
@@ -105,10 +75,10 @@ impl Unpacker<'_> {
                 layers.map(|layer| (layer.id.clone(), Job { layer, wanted: None })).collect();
             if !jobs.is_empty() {
                 fetched += self.unpack(self.lock(&mut files).await?, jobs, show).await?;
-                *listing = list().await?;
+                listing = list().await?;
             }
         }
-        let missing = self.missing_files(listing).await?;
+        let missing = self.missing_files(&listing).await?;
         if !missing.is_empty() {
             let (files, mut jobs) = (self.lock(&mut files).await?, BTreeMap::new());
             for object in missing.iter().filter(|object| !files.has(&object.etag)) {
@@ -118,12 +88,12 @@ impl Unpacker<'_> {
             }
             fetched += self.unpack(files, jobs, show).await?;
         }
-        let is_pinned = self.spec.version.is_some() || self.spec.is_volume;
-        if has_layers && is_pinned && listed_version(self.model_dir, &listing.objects) != version {
+        if let Some(version) = layered_version.filter(|_| self.spec.version.is_some())
+            && listed_version(self.model_dir, &listing.objects) != version
+        {
             self.lock(&mut files).await?.record_version(&listing.objects, &version)?;
         }
-        listing.layer_bytes = fetched;
-        Ok(())
+        Ok(Listing { layer_bytes: fetched, ..listing })
     }
 
     /// Locks the directory, unless that is done. A complete model needs no lock, and may be read-only.
@@ -142,7 +112,7 @@ impl Unpacker<'_> {
             listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
         let model_dir = self.model_dir.to_owned();
         on_thread(move || {
-            let missing = listing::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
+            let missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
             if compare_read_only(&model_dir, &missing).is_some() { Vec::new() } else { missing }
         })
         .await

@@ -6,14 +6,17 @@
 mod rules;
 mod truncated;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use self::rules::{PIPELINE_INDEX, Update};
-use super::{Destination, Listing, listing, shards};
+use crate::destination::Destination;
 use crate::error::{Error, Result};
+use crate::listing::{self, Listing};
+use crate::other_users::has_earlier_weights;
+use crate::{recorded, shards};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of};
@@ -29,7 +32,7 @@ const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of load, which decides what it may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loader {
+pub(crate) enum Loader {
     /// Keeps the files of other URLs.
     Download,
     /// Removes all loaded files that it does not list.
@@ -52,7 +55,7 @@ pub(super) struct Comparison {
 
 /// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A truncated file of a
 /// share also ends a first load.
-pub async fn check(
+pub(crate) async fn check(
     spec: &LoadSpec,
     destination: &Destination,
     client: &Client,
@@ -74,7 +77,7 @@ pub async fn check(
     if !shards::applies(spec, listing) || listing.hub.is_some() && !replaces_commit(spec, listing) {
         return Ok(());
     }
-    let directories = [Some(destination.model_dir()), listing::copy_dir(spec, destination)];
+    let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
     let mut found = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
     let Some(Comparison { mut update, directory, intact, outdated, .. }) =
         found.find(|it| it.update.has_weights())
@@ -142,7 +145,7 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     let is_changed =
         |it: &&Object| is_essential(&it.name, it.size) && current.get(&it.key) != Some(&&it.etag);
     // A version in a directory of its own stays as it is, unless a file that it has taken from the one before was outdated.
-    let files = model.files().iter().filter(|file| spec.version.is_none() || file.has_other_name());
+    let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
     files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
         Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
     })
@@ -164,7 +167,7 @@ pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -
 
 /// Whether the version of a program has files of an earlier one, which an upload may not have reached at the time of the listing.
 pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
-    spec.version.is_some() && model.files().iter().any(|file| file.has_other_name())
+    spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
 
 fn refusal(spec: &LoadSpec, cause: &str, directory: &Path) -> Error {
@@ -245,15 +248,12 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     Comparison { update, directory: model_dir.to_owned(), intact, outdated, mixed }
 }
 
-/// The complete copy of the same URL, for a program that starts although [`check`] has failed with `refusal`.
-pub fn keep_loaded_version(spec: &LoadSpec, destination: &Destination, refusal: Error) -> Result<Listing> {
-    destination.roll_back_abandoned(spec);
-    let Some(complete) = listing::complete_listing(spec, destination)? else { return Err(refusal) };
-    tracing::warn!(
-        event = "incomplete_update_skipped",
-        "using the complete model of an earlier load: {refusal}"
-    );
-    Ok(complete)
+/// Whether a load of these objects replaces no version that programs could use.
+pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
+    let listed: HashSet<_> = objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+    let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+    !has_earlier_weights(model_dir)
+        && recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
 }
 
 /// What a download would change.
@@ -274,6 +274,11 @@ pub(super) async fn preview(
     client: &Client,
     listing: &Listing,
 ) -> Preview {
+    if listing.has_layers() {
+        let layers = listing.objects.iter().filter(|object| object.is_layer());
+        let fetched = layers.map(|layer| (layer.name.clone(), layer.size)).collect();
+        return Preview { fetched, removed: None, refusal: None };
+    }
     let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
     let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
     let removes = listing.hub.is_none() || replaces_commit(spec, listing);

@@ -29,10 +29,10 @@ pub struct LoadSpec {
     pub state_dir: PathBuf,
     /// Start from the files on disk without requests to the store.
     pub offline: bool,
-    /// The version that the program of `run` reads (`ossc_base::version_of`). The load lays out no other.
+    /// The version that programs have been given (`ossc_base::version_of`), by `run` or by the CSI driver. The load lays out no other.
     pub version: Option<String>,
-    /// The CSI driver has chosen the objects, so the load does not check that they are a whole model.
-    pub is_volume: bool,
+    /// Set if the CSI driver has chosen the objects. The load does not check then that they are a whole model.
+    pub volume: Option<VolumeLayout>,
     /// Model directories in which the CSI driver has other versions from the same source.
     pub other_copies: Vec<PathBuf>,
     /// For a model directory: the model's folder in the cache of its hub's clients, whose equal files are copied.
@@ -60,7 +60,20 @@ pub struct LoadSpec {
     pub caller: Option<ossc_modeldir::Owner>,
 }
 
+/// The layout of the copy behind volumes of the CSI driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeLayout {
+    /// Folder of the model directory that has the files, so that volumes do not show `.ossc`; None = the directory itself.
+    pub folder: Option<String>,
+}
+
 impl LoadSpec {
+    /// Whether `run` has given the version a model directory of its own, which may share files with that of an earlier version.
+    #[must_use]
+    pub fn has_own_version_dir(&self) -> bool {
+        self.version.is_some() && self.volume.is_none()
+    }
+
     /// URL of the first source, for the fields of logs and reports that have only one.
     #[must_use]
     pub fn url(&self) -> String {

@@ -25,7 +25,7 @@ use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_load::medium::Medium;
 use ossc_load::other_users::is_unfinished;
-use ossc_load::{Listing, Load, LoadSpec};
+use ossc_load::{Load, LoadSpec, Plan};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
 use ossc_sys::unix_socket;
@@ -56,17 +56,19 @@ impl Report {
 }
 
 /// Downloads until the model is complete, or no process of `program` needs it.
-pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
+pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
     block_on(async {
         let mut program = Program { pid: program, stop: StopSignals::listen()?, standby_lock: None };
+        // A later attempt serves a program that runs, so it is bound to what that program has found.
+        let mut spec = LoadSpec::clone(config);
         let result = loop {
-            let mut monitor = Monitor::start(&config)?;
-            let mut downloader = Downloader::new(&config, &mut program, monitor.readers.clone());
+            let mut monitor = Monitor::start(config)?;
+            let mut downloader = PreloadDownloader::new(config, &mut program, monitor.readers.clone());
             let result =
-                ossc_load::download::download(&config, Target::ModelDir, &mut downloader, &mut monitor);
+                ossc_load::download::download(&spec, Target::ModelDir, &mut downloader, &mut monitor);
             let result = result.await.map_err(Error::from);
             drop(monitor);
-            let Downloader { version, serving, obstacle, .. } = downloader;
+            let PreloadDownloader { version, serving, obstacle, .. } = downloader;
             if let Some((server, _)) = serving.filter(|_| config.agent.observe) {
                 server.record_opens();
                 server.learner.save();
@@ -77,7 +79,7 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
             if is_full
                 && program.has_started()
                 && !config.on_disk
-                && !std::mem::replace(&mut config.load.in_memory, true)
+                && !std::mem::replace(&mut spec.in_memory, true)
             {
                 continue;
             }
@@ -85,12 +87,12 @@ pub(crate) fn download(mut config: Config, program: u32) -> Result<(), Error> {
                 obstacle.inspect(|reason| Report::Declined(reason.clone()).send());
                 break result;
             }
-            if !program.stand_by(&config, &server::identity(&config, &version)).await {
+            if !program.stand_by(config, &server::identity(config, &version)).await {
                 Report::Declined(BUSY.to_owned()).send();
                 return Ok(());
             }
             if program.has_started() {
-                config.load.version = Some(version);
+                spec.version = Some(version);
             }
         };
         finish(result, program.has_started())
@@ -186,7 +188,7 @@ impl Program {
 }
 
 /// One attempt at the download.
-struct Downloader<'a> {
+struct PreloadDownloader<'a> {
     config: &'a Config,
     program: &'a mut Program,
     readers: GateMetrics,
@@ -199,7 +201,7 @@ struct Downloader<'a> {
     obstacle: Option<String>,
 }
 
-impl<'a> Downloader<'a> {
+impl<'a> PreloadDownloader<'a> {
     fn new(config: &'a Config, program: &'a mut Program, readers: GateMetrics) -> Self {
         Self {
             config,
@@ -231,15 +233,12 @@ impl<'a> Downloader<'a> {
     }
 }
 
-impl DownloadObserver for Downloader<'_> {
-    async fn listed(&mut self, client: &ossc_origin::Client, listing: &Listing) {
-        self.version = version_of(&listing.objects);
-        self.shared_order = shared_order::download(client, &listing.excluded).await;
-    }
-
-    /// The layout would wait for the lock of a load in another container, whose process it cannot see.
-    fn claim(&mut self, spec: &LoadSpec, _: &mut Vec<Object>) -> Result<(), LoadError> {
-        let path = spec.files.model_dir.clone();
+impl DownloadObserver for PreloadDownloader<'_> {
+    async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
+        self.version = version_of(&plan.listing.objects);
+        self.shared_order = shared_order::download(plan.client(), &plan.listing.excluded).await;
+        // The layout would wait for the lock of a load in another container, whose process it cannot see.
+        let path = self.config.files.model_dir.clone();
         if UsageLock::is_held(&path) { Err(Busy { path, pid: None }.into()) } else { Ok(()) }
     }
 

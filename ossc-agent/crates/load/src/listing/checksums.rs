@@ -16,7 +16,7 @@ use ossc_sys::crc64::Crc64;
 pub(crate) const MAX_PARALLEL_REQUESTS: usize = 32;
 
 /// Adds the checksums of the objects whose file exists already. An object that has changed since the listing gets none.
-pub async fn add_checksums(
+pub(crate) async fn add_checksums(
     client: &ossc_origin::Client,
     model_dir: &Path,
     objects: &mut [Object],

@@ -14,8 +14,8 @@ use ring::digest::{Context, SHA256};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::download::IDLE_TIMEOUT;
 use crate::error::{Error, Result};
+use crate::runtime::{IDLE_TIMEOUT, runtime};
 use ossc_base::{Backoff, ByteRange, Nic, Object, error_chain, lock};
 use ossc_origin::{Client, Connection, Error as OriginError};
 use ossc_spec::LoadSpec;
@@ -174,7 +174,7 @@ impl Streams {
         let (sender, pieces) = unbounded_channel();
         let fetch = move || {
             let (mut stopped, closed) = (self.stopped.clone(), sender.clone());
-            crate::runtime()?.block_on(async {
+            runtime()?.block_on(async {
                 tokio::select! {
                     biased;
                     _ = stopped.changed() => Err(ossc_sys::Error::context("unpack a layer")(io::Error::from(io::ErrorKind::Interrupted)).into()),

@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
-use super::medium::Medium;
-use super::{Destination, Load, update};
+use crate::destination::Destination;
 use crate::error::Result;
+use crate::handle::Load;
+use crate::medium::Medium;
+use crate::update;
 use ossc_modeldir::{File, FileRole, is_weights};
-use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
 /// The complete files that wait for their names.
@@ -59,21 +60,16 @@ impl Publisher {
     }
 
     /// Switches to the new version, whose files are all complete. Returns the files for which a program may be waiting.
-    pub(super) async fn finish(
-        &mut self,
-        load: &Load,
-        spec: &LoadSpec,
-        client: &Client,
-    ) -> Result<Vec<Arc<File>>> {
+    pub(super) async fn finish(&mut self, load: &Load, spec: &LoadSpec) -> Result<Vec<Arc<File>>> {
         let mut awaited = Vec::new();
         if self.missing_weights.is_some() && !self.is_update {
-            update::check_shown(spec, client, &load.model).await?;
+            update::check_shown(spec, &load.client, &load.model).await?;
             awaited = self.show_waiting(load)?;
         }
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
-            update::check_unchanged(spec, client, &load.model).await?;
+            update::check_unchanged(spec, &load.client, &load.model).await?;
             if let Some(hub) = &load.placement.hub {
                 load.model.sync_update()?;
                 hub.remove_outdated(&load.model)?;

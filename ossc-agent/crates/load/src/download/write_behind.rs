@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::download::DownloadObserver;
+use super::observer::DownloadObserver;
 use crate::error::{Error, Result};
-use crate::layout::on_thread;
-use crate::{Load, LoadEvent};
+use crate::handle::{Load, LoadEvent};
+use crate::runtime::on_thread;
 use ossc_base::{ByteSize, error_chain};
 use ossc_modeldir::EvictOutcome;
 use ossc_sys::io_priority::IoPriority;
 
 /// Returns whether the model directory has all files.
-pub(crate) async fn run(
+pub(super) async fn run(
     load: &mut Load,
     has_room: bool,
     idle_timeout: Option<Duration>,

@@ -1,0 +1,54 @@
+//! The callbacks of a download: for programs that wait for it, and for its operator.
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::handle::Load;
+use crate::plan::Plan;
+use ossc_base::Object;
+use ossc_fetch::LoadProgress;
+use ossc_origin::Observers;
+
+/// Takes part in a download, for programs that wait for its files.
+#[expect(async_fn_in_trait, reason = "a download stays on one thread")]
+pub trait DownloadObserver {
+    /// After the plan and before anything is written: may remove objects that this download must not fetch. In the cache of
+    /// a hub's clients, the plan has the objects that the cache lacks, one for each blob.
+    async fn planned(&mut self, _plan: &mut Plan<'_>) -> Result<()> {
+        Ok(())
+    }
+    /// The files are laid out. An update shows none of them before all are complete.
+    fn started(&mut self, _load: &Load, _is_update: bool) {}
+    /// The file is complete, and clients find it.
+    fn completed(&mut self, _object: &Object) {}
+    /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
+    async fn next_demand(&mut self) -> Option<Vec<String>>;
+    /// Returns when the download has to end although it needs no program: it copies a model from memory to the disk. Cancel safe.
+    async fn stopped(&mut self) {
+        while self.next_demand().await.is_some() {}
+    }
+    /// Whether an agent serves this model directory. An agent may stay for ever, so a download does not wait for it.
+    async fn is_served(_model_dir: &Path) -> bool {
+        false
+    }
+}
+
+/// Reports a download to its operator. The monitor `()` reports nothing.
+pub trait DownloadMonitor {
+    /// The audit log and the trace.
+    fn observers(&self) -> Observers {
+        Observers::default()
+    }
+    /// Called several times a second while layers of a registry are unpacked, which precedes the layout.
+    fn unpacking(&mut self, _progress: &LoadProgress) {}
+    /// The files are laid out. A download may begin again after [`Self::ended`].
+    fn started(&mut self, _load: &Load) {}
+    /// Called several times a second while files are fetched.
+    fn progressed(&mut self, _load: &Load) {}
+    /// No further byte is fetched.
+    fn fetched(&mut self) {}
+    /// The load is over. The model directory stays locked until the monitor drops its parts of the load.
+    fn ended(&mut self) {}
+}
+
+impl DownloadMonitor for () {}

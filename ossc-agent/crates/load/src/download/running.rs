@@ -1,0 +1,182 @@
+//! The event loop of a download, from its layout to its end.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::observer::{DownloadMonitor, DownloadObserver};
+use super::publisher::Publisher;
+use super::result::Download;
+use super::ungated::Totals;
+use super::write_behind;
+use crate::end::End;
+use crate::error::{Error, Result};
+use crate::handle::{Load, LoadEvent};
+use crate::layout::{count_unverified, has_blocks_on_disk};
+use crate::medium::Medium;
+use crate::pending_files::IdleTimeouts;
+use crate::runtime::IDLE_TIMEOUT;
+use ossc_base::{ByteSize, millis};
+use ossc_fetch::LoadProgress;
+use ossc_modeldir::File;
+use ossc_peer::Peers;
+use ossc_spec::LoadSpec;
+
+/// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Passes a complete file on, and tells the observer which files programs find.
+fn publish(
+    publisher: &mut Publisher,
+    load: &Load,
+    file: &Arc<File>,
+    observer: &mut impl DownloadObserver,
+) -> Result<()> {
+    for file in publisher.add(load, file)? {
+        observer.completed(file.object());
+    }
+    Ok(())
+}
+
+/// A download whose files are laid out.
+pub(super) struct RunningDownload {
+    load: Load,
+    /// The progress of the complete model. The cache of a hub's clients may have files that the load lacks.
+    whole: LoadProgress,
+    /// End when the disk has stored all files.
+    sync: bool,
+    timeouts: IdleTimeouts,
+}
+
+impl RunningDownload {
+    pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
+        // Files that a cache had are otherwise compared again after each boot.
+        let sync = spec.sync_at_exit || is_cached || matches!(load.medium, Medium::Memory { .. });
+        let timeouts = match spec.hub_client().is_online() {
+            true => IdleTimeouts::for_client(spec),
+            false => IdleTimeouts::all(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)),
+        };
+        Self { load, whole, sync, timeouts }
+    }
+
+    /// Fetches until every file is complete, the rest cannot be fetched, or the observer ends it.
+    pub(super) async fn run(
+        mut self,
+        observer: &mut impl DownloadObserver,
+        monitor: &mut dyn DownloadMonitor,
+        demanded: &[String],
+        spec: &LoadSpec,
+    ) -> Result<Download> {
+        self.load.prioritize(demanded);
+        let mut publisher = Publisher::new(&self.load, spec);
+        // The observer may start a program, which finds the status from then on.
+        monitor.started(&self.load);
+        observer.started(&self.load, publisher.is_update);
+        let result = self.fetch(&mut publisher, observer, monitor, spec).await.map_err(|error| {
+            match self.load.placement.model.is_overtaken() {
+                true => {
+                    Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
+                }
+                false => error,
+            }
+        });
+        monitor.fetched();
+        self.load.drain_peers();
+        self.load.fetcher.drain(DRAIN_TIMEOUT);
+        // The last blocks may have completed a file. After an error, the next load publishes it.
+        while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
+            self.load
+                .pending
+                .on_event(event)
+                .map(|file| publish(&mut publisher, &self.load, &file, observer));
+        }
+        if let (Ok(true), Some(peers)) = (&result, &self.load.peers) {
+            peers.serve_last_blocks().await;
+        }
+        self.load.stop_peers().await;
+        self.load.end_trace();
+        let peers = self.load.peers.as_ref().map(Peers::stats);
+        let (mut progress, started) = (self.load.progress(), self.load.started);
+        if !self.sync || !matches!(result, Ok(true)) {
+            self.load.placement.model.cancel_sync();
+        }
+        let end = match result {
+            Ok(true) => End::Complete,
+            Ok(false) => End::Stopped,
+            Err(_) => End::Fallback,
+        };
+        let Load { placement, shards, .. } = &mut self.load;
+        let model = Arc::clone(&placement.model);
+        let shards = std::mem::take(shards);
+        let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
+        let moves_files = placement.destination.moves_files();
+        let finished = self.load.finish(end, &[]);
+        let is_complete = result?;
+        finished?;
+        if is_complete {
+            shards.run(Some(&model))?;
+        }
+        if is_complete && moves_files {
+            progress = LoadProgress { fetched: progress.fetched, ..self.whole };
+        }
+        let unverified = count_unverified(&model);
+        tracing::info!(
+            event = if is_complete { "load_completed" } else { "download_interrupted" },
+            files = progress.files.complete,
+            fetched = %ByteSize(progress.fetched),
+            ms = millis(started.elapsed()),
+            unverified,
+            "download ended"
+        );
+        peers.inspect(|stats| stats.log());
+        Ok(Download { is_complete, model_dir, progress, unverified })
+    }
+
+    /// Returns whether every file is complete.
+    async fn fetch(
+        &mut self,
+        publisher: &mut Publisher,
+        observer: &mut impl DownloadObserver,
+        monitor: &mut dyn DownloadMonitor,
+        spec: &LoadSpec,
+    ) -> Result<bool> {
+        for file in self.load.pending.others() {
+            publish(publisher, &self.load, file, observer)?;
+        }
+        self.load.fetcher.start_background();
+        if has_blocks_on_disk(&self.load.model, &self.load.placement.model) {
+            self.load.fetcher.fill_from(&self.load.placement.model)?;
+        }
+        while self.load.pending.count() > 0 {
+            if let Some(error) = self.load.pending.completion_error() {
+                return Err(error);
+            }
+            tokio::select! {
+                biased;
+                names = observer.next_demand() => match names {
+                    Some(names) => self.load.prioritize(&names),
+                    None => return Ok(false),
+                },
+                event = self.load.next_event() => match event {
+                    LoadEvent::Cancelled => return Ok(false),
+                    LoadEvent::Fetch(event) => {
+                        if let Some(file) = self.load.pending.on_event(event) {
+                            self.load.trace.record_file(&file);
+                            publish(publisher, &self.load, &file, observer)?;
+                        }
+                    }
+                    LoadEvent::Tick => {
+                        self.load.pending.check(&self.load.fetcher, self.timeouts)?;
+                        monitor.progressed(&self.load);
+                    }
+                },
+            }
+        }
+        for file in publisher.finish(&self.load, spec).await? {
+            observer.completed(file.object());
+        }
+        self.load.trace.record_completion();
+        let Medium::Memory { has_room } = self.load.medium else { return Ok(true) };
+        monitor.fetched();
+        write_behind::run(&mut self.load, has_room, spec.idle_timeout, observer).await
+    }
+}

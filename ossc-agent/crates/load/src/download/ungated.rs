@@ -1,0 +1,129 @@
+//! The part of a start for programs that find only complete files.
+//!
+//! A complete model needs no load, no lock and no write, so it may be read-only or another user's.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use super::result::Download;
+use crate::destination::Destination;
+use crate::error::Result;
+use crate::listing::{self, Listing};
+use crate::other_users;
+use crate::plan::Plan;
+use crate::runtime::on_thread;
+use crate::shards::ShardCheck;
+use crate::start::Readers;
+use ossc_base::Object;
+use ossc_fetch::{FileCounts, LoadProgress};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{Completeness, Condition, InspectedFile, LoadedFile, StartOptions};
+use ossc_origin::Client;
+use ossc_spec::LoadSpec;
+
+/// The readers of a download.
+#[derive(Debug, Default)]
+pub(super) struct Ungated {
+    /// What the start has found.
+    pub(super) totals: Cell<Totals>,
+}
+
+/// The size of a model. The cache of a hub's clients may have files that the load lacks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Totals {
+    /// The progress of the complete model.
+    pub(super) whole: LoadProgress,
+    /// The cache has all files already.
+    pub(super) is_cached: bool,
+}
+
+impl Readers for Ungated {
+    /// The files of these objects are in the model directory.
+    type Complete = (Download, Vec<Object>);
+
+    async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>> {
+        let (spec, (files, bytes)) = (plan.planner.spec, plan.listing.totals());
+        let files = FileCounts { total: files, complete: files, evicted: 0 };
+        let fetched = plan.listing.layer_bytes;
+        let whole = LoadProgress { ready: bytes, total: bytes, fetched, files, ..LoadProgress::default() };
+        let is_cached = plan.destination.moves_files() && plan.listing.objects.is_empty();
+        self.totals.set(Totals { whole, is_cached });
+        let needs_load = |condition| match condition {
+            Condition::Complete { durable, .. } => spec.sync_at_exit && !durable,
+            condition => condition == Condition::Unsynced,
+        };
+        let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
+        let is_changed = match plan.prepare_destination(needs_load) {
+            // The cache may be read-only, or an agent may have it.
+            Err(_) if is_cached && !plan.listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => false,
+            is_changed => is_changed?,
+        };
+        let Plan { listing, destination, planner, .. } = plan;
+        let unverified = match destination {
+            Destination::Directory(model_dir) => {
+                unverified_if_complete(spec, &planner.client, model_dir, listing).await?
+            }
+            Destination::HubCache { .. } | Destination::CompleteCache { .. } => {
+                listing.objects.is_empty().then_some(0)
+            }
+        };
+        let Some(unverified) = unverified else { return Ok(ControlFlow::Continue(StartOptions::default())) };
+        if is_changed {
+            destination.release(None);
+        }
+        if let Some(hub) = &listing.hub {
+            hub.show(&[])?;
+        }
+        shard_check.run(None)?;
+        let model_dir = destination.visible_dir(listing.hub.as_ref());
+        let download = Download { is_complete: true, model_dir, progress: whole, unverified };
+        Ok(ControlFlow::Break((download, std::mem::take(&mut listing.objects))))
+    }
+}
+
+/// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
+async fn unverified_if_complete(
+    spec: &LoadSpec,
+    client: &Client,
+    model_dir: &Path,
+    listing: &Listing,
+) -> Result<Option<usize>> {
+    let listed: HashSet<&str> =
+        listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
+    let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
+    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
+    else {
+        return Ok(None);
+    };
+    // Equal files of another URL need ready files that name this one.
+    let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
+    if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
+        return Ok(None);
+    }
+    let recorded = unverified_if_recorded(spec, model_dir, listing);
+    if recorded.is_some() || other_users::is_writable(model_dir) {
+        return Ok(recorded);
+    }
+    let (model_dir, mut objects) = (model_dir.to_owned(), listing.objects.clone());
+    listing::add_checksums(client, &model_dir, &mut objects).await?;
+    tracing::info!(
+        event = "read_only_comparison_started",
+        "the directory is read-only; comparing its files by checksum"
+    );
+    on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
+}
+
+/// The number of unverified files, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.
+fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
+    let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
+    let count = |(object, file): (Object, Result<InspectedFile, _>)| {
+        let file = file.ok()?;
+        let Completeness::Complete { verified, durable } = file.state else { return None };
+        let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
+        ((durable || !spec.sync_at_exit) && is_current && file.is_visible())
+            .then_some(usize::from(!verified && object.size > 0))
+    };
+    found.files.into_iter().map(count).sum()
+}

@@ -1,0 +1,406 @@
+//! Plans a start: which objects, on what basis, in which place and medium.
+//!
+//! [`plan`] asks the source, reads the records of earlier loads, and writes nothing. `version` decides among what it finds, and `start`
+//! carries the plan out. Further processes of a start get the version of its first plan ([`LoadSpec::version`]), and load no other.
+
+use std::cell::{Cell, RefCell};
+use std::future::pending;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use crate::destination::Destination;
+use crate::error::{Error, Result};
+use crate::listing::{self, Listing, Preconnect};
+use crate::medium::{Medium, MemoryFacts};
+use crate::recorded;
+use crate::target::{self, Target};
+use crate::update::{self, Loader, Preview};
+use crate::version::{self, Basis, Choice, Rules};
+use ossc_base::{Object, error_chain, version_of};
+use ossc_origin::{Client, Observers};
+use ossc_spec::{HubClient, LoadSpec, WaitMode};
+
+/// What a plan is made for.
+#[derive(Debug, Clone, Copy)]
+pub enum Purpose<'a> {
+    /// A load that shows only complete files.
+    Download(Target),
+    /// The preview of such a load.
+    DryRun(Target),
+    /// A load behind a gate.
+    Agent(Agent<'a>),
+    /// A program reads the files of another process's agent, if those are the version of the source.
+    Join,
+    /// The version of a URL, before it has a model directory in the user's cache.
+    Cache(&'a dyn CachedVersions),
+    /// A comparison of local files with the source.
+    Comparison,
+}
+
+/// What an agent knows before its plan.
+#[derive(Debug, Clone, Copy)]
+pub struct Agent<'a> {
+    /// Where programs find the files.
+    pub destination: &'a Destination,
+    /// A keeper holds the readers of an unfinished load.
+    pub is_takeover: bool,
+    /// A service manager runs the agent, so no user would see its error.
+    pub is_service: bool,
+    /// The agent ends with its load, so its status tells whether the source's version is loaded.
+    pub is_one_shot: bool,
+}
+
+/// The model directories that a cache has for one URL.
+pub trait CachedVersions: std::fmt::Debug {
+    /// The newest directory whose files are all complete, and its objects.
+    fn newest_complete(&self) -> Option<(PathBuf, Vec<Object>)>;
+    /// The directories whose place a new version would take.
+    fn replaced(&self) -> Vec<PathBuf>;
+}
+
+/// What a start will load, and where.
+#[derive(Debug)]
+pub struct Plan<'a> {
+    /// The objects.
+    pub listing: Listing,
+    /// The reason for their version.
+    pub basis: Basis,
+    /// Where programs find their files.
+    pub destination: Destination,
+    /// The rest of the plan is that of the version before an abandoned update, which is still hidden.
+    pub(crate) rollback: Option<Rollback>,
+    pub(crate) planner: Planner<'a>,
+}
+
+/// The rollback that a plan needs.
+#[derive(Debug)]
+pub(crate) struct Rollback {
+    /// The failure of the source. It ends the start if the rollback gives no complete model.
+    cause: Option<Error>,
+}
+
+/// What all steps of a plan and its start share.
+#[derive(Debug, Clone)]
+pub(crate) struct Planner<'a> {
+    pub(crate) spec: &'a LoadSpec,
+    pub(crate) purpose: Purpose<'a>,
+    pub(crate) client: Client,
+    pub(crate) observers: Observers,
+    pub(crate) started: Instant,
+}
+
+/// A version that a start could get.
+#[derive(Debug)]
+struct Candidate {
+    listing: Listing,
+    destination: Destination,
+    needs_rollback: bool,
+}
+
+/// Plans a start. The `observers` get its requests, and those of its load.
+///
+/// # Errors
+/// If the source gives no version that the purpose accepts, and no copy can take its place.
+pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Observers) -> Result<Plan<'a>> {
+    let (started, client) = (Instant::now(), listing::connect(spec, observers.clone())?);
+    let planner = Planner { spec, purpose, client, observers, started };
+    let (excluded, is_listed) = (RefCell::default(), Cell::new(false));
+    // On the heap, because the futures of a download would nest deeper than the compiler allows.
+    let ask = Box::pin(async {
+        let listing = listing::list_source(spec, &planner.client, planner.preconnect()).await?;
+        is_listed.set(true);
+        excluded.replace(listing.excluded.clone());
+        planner.check_pinned(&listing)?;
+        planner.check_update(planner.place(listing).await?).await
+    });
+    let silence = async {
+        let time = version::silence(spec, &planner.client).await;
+        // The check of an update reads indexes, whose bytes may take longer.
+        if is_listed.get() { pending().await } else { time }
+    };
+    let find_copy = |basis| planner.find_copy(basis, &excluded.borrow());
+    let choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
+    let plan = planner.adopt(choice);
+    if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
+        plan.listing.log(&plan.destination, started);
+    }
+    Ok(plan)
+}
+
+impl<'a> Plan<'a> {
+    /// The settings of the load.
+    #[must_use]
+    pub fn spec(&self) -> &'a LoadSpec {
+        self.planner.spec
+    }
+
+    /// The client that has listed the source.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.planner.client
+    }
+
+    /// Where the missing files go if the preloaded library serves the program.
+    ///
+    /// # Errors
+    /// If the settings ask for memory, and the model does not fit there.
+    pub fn medium(&self) -> Result<Medium> {
+        MemoryFacts::of_objects(self.planner.spec, &self.listing.objects).choose()
+    }
+
+    /// Whether the load replaces no version that programs could use.
+    #[must_use]
+    pub fn is_first_load(&self) -> bool {
+        !self.listing.is_recorded
+            && update::is_first_load(self.destination.model_dir(), &self.listing.objects)
+    }
+
+    /// What a download would change.
+    pub async fn preview(self) -> Preview {
+        update::preview(self.planner.spec, &self.destination, self.client(), &self.listing).await
+    }
+
+    /// Whether the start may send requests for these objects.
+    pub(crate) fn uses_source(&self) -> bool {
+        matches!(self.basis, Basis::Current | Basis::Pinned) && !self.listing.is_recorded
+    }
+
+    /// Carries out the rollback of the plan, if it has one. Returns the plan for the files that are visible then.
+    pub(crate) fn roll_back(mut self) -> Result<Self> {
+        let Some(Rollback { cause }) = self.rollback.take() else { return Ok(self) };
+        let (spec, destination) = (self.planner.spec, &self.destination);
+        destination.roll_back_abandoned(spec);
+        let listing = match cause {
+            None => recorded::listing(spec, destination)?,
+            Some(cause) => {
+                let Ok(Some(listing)) = recorded::complete_listing(spec, destination) else {
+                    return Err(cause);
+                };
+                self.planner.log_copy(self.basis, &cause);
+                listing
+            }
+        };
+        Ok(Self { listing, ..self })
+    }
+
+    /// The plan for the files that `unpack` finds in the layers of this one. Only these tell whether the source has a whole model.
+    pub(crate) async fn with_files(
+        self,
+        unpack: impl AsyncFnOnce(Listing) -> Result<Listing>,
+    ) -> Result<Self> {
+        let Self { listing, destination, basis, planner, .. } = self;
+        let ask = Box::pin(async {
+            let listing = unpack(listing).await?;
+            planner.check_update(Candidate { listing, destination, needs_rollback: false }).await
+        });
+        // The pinned version is the one that cannot be unpacked.
+        let rules = Rules { is_in_use: false, ..planner.rules() };
+        let find_copy = |basis| planner.find_copy(basis, &[]);
+        let mut choice = version::choose(planner.spec, rules, ask, pending(), find_copy).await?;
+        if choice.basis == Basis::Current {
+            choice.basis = basis;
+        }
+        Ok(planner.adopt(choice))
+    }
+}
+
+impl<'a> Planner<'a> {
+    /// The table of the copies that each entrance accepts.
+    fn rules(&self) -> Rules {
+        let (spec, policy, strict) = (self.spec, self.spec.wait_mode.policy(), Rules::default());
+        let lenient = Rules {
+            accepts_outage: true,
+            accepts_empty_source: true,
+            accepts_incomplete_source: true,
+            ..strict
+        };
+        let rules = match self.purpose {
+            Purpose::DryRun(_) | Purpose::Comparison => return strict,
+            Purpose::Join => return Rules { is_in_use: true, ..strict },
+            Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
+            Purpose::Cache(_) => lenient,
+            _ if policy.accepts_earlier_version => lenient,
+            // During an outage, the client of a hub finds its copy without ossc.
+            Purpose::Download(_) => {
+                Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
+            }
+            Purpose::Agent(agent) => Rules {
+                accepts_outage: agent.is_service || spec.copy_dir.is_some() || spec.hub_cache.is_some(),
+                accepts_incomplete_source: !agent.is_one_shot,
+                ..strict
+            },
+        };
+        // The configuration file of the node's agent may be offline, and `download` has no such mode.
+        Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
+    }
+
+    fn preconnect(&self) -> Preconnect {
+        match self.purpose {
+            Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
+            Purpose::DryRun(_) | Purpose::Join | Purpose::Cache(_) | Purpose::Comparison => Preconnect::None,
+        }
+    }
+
+    /// The destination, unless a target or a cache gives the objects another one.
+    fn destination(&self) -> Destination {
+        match self.purpose {
+            Purpose::Agent(agent) => agent.destination.clone(),
+            _ => Destination::of(self.spec),
+        }
+    }
+
+    /// Fails if the start is bound to another version than the listed one.
+    fn check_pinned(&self, listing: &Listing) -> Result<()> {
+        let (spec, Listing { objects, excluded, hub, .. }) = (self.spec, listing);
+        // Without ossc, an offline program reads the version that the cache has.
+        let keeps_cache = spec.hub_client() == HubClient::Offline
+            && hub
+                .as_ref()
+                .is_some_and(|hub| hub.replaces_version(objects, excluded) && hub.has_whole_version())
+            && recorded::complete_listing(spec, &Destination::of(spec))?.is_some();
+        match spec.volume {
+            _ if recorded::is_pinned_version(spec, objects) && !keeps_cache => Ok(()),
+            Some(_) => Err(Error::VolumeChanged { url: spec.urls() }),
+            None => Err(Error::VersionChanged { url: spec.urls() }),
+        }
+    }
+
+    /// Finds the destination of a listing. Layers that were unpacked there before give way to their files.
+    async fn place(&self, mut listing: Listing) -> Result<Candidate> {
+        let (spec, client) = (self.spec, &self.client);
+        let destination = match self.purpose {
+            Purpose::Download(target) | Purpose::DryRun(target) => {
+                // A program fetches what it needs of these files.
+                if let Some(hub) = listing.hub.as_mut().filter(|_| spec.wait_mode == WaitMode::User) {
+                    hub.add_tool_files(spec, &mut listing.objects, &mut listing.excluded);
+                }
+                target::resolve(spec, target, &mut listing.objects)
+            }
+            _ => self.destination(),
+        };
+        // A cache names a version by its layers.
+        if listing.has_layers() && !matches!(self.purpose, Purpose::Cache(_)) {
+            let layered_version = Some(version_of(&listing.objects));
+            listing::use_layer_indexes(client, destination.model_dir());
+            listing =
+                Listing { layered_version, ..listing::list_source(spec, client, Preconnect::None).await? };
+        }
+        Ok(Candidate { listing, destination, needs_rollback: false })
+    }
+
+    /// Fails if the listing would replace a model, and is provably not a whole one.
+    async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
+        let Candidate { listing, destination, .. } = &mut candidate;
+        let loader = match self.purpose {
+            Purpose::DryRun(_) | Purpose::Comparison => return Ok(candidate),
+            Purpose::Download(_) => Loader::Download,
+            Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
+            Purpose::Agent(_) | Purpose::Join | Purpose::Cache(_) => Loader::Agent,
+        };
+        let Purpose::Cache(cache) = self.purpose else {
+            update::check(self.spec, destination, &self.client, listing, loader).await?;
+            return Ok(candidate);
+        };
+        // The weights of a side folder, such as `original`, are no model for the engine.
+        let side_files: Vec<_> = listing.excluded.extract_if(.., |it| it.name.contains('/')).collect();
+        for earlier in cache.replaced() {
+            update::check(self.spec, &Destination::Directory(earlier), &self.client, listing, loader).await?;
+        }
+        listing.excluded.extend(side_files);
+        Ok(candidate)
+    }
+
+    /// The version that this machine can give on a basis. `excluded` has what patterns leave out of the source.
+    fn find_copy(&self, basis: Basis, excluded: &[Object]) -> Result<Option<Candidate>> {
+        let (spec, destination) = (self.spec, self.destination());
+        let is_takeover = matches!(self.purpose, Purpose::Agent(Agent { is_takeover: true, .. }));
+        let listing = match (self.purpose, basis) {
+            // A download lists even a commit, because its patterns may differ from those of the earlier load.
+            (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
+            (_, Basis::Immutable | Basis::Current) => None,
+            (Purpose::Cache(cache), _) => {
+                return Ok(cache.newest_complete().map(|(model_dir, objects)| Candidate {
+                    listing: Listing::recorded(objects),
+                    destination: Destination::Directory(model_dir),
+                    needs_rollback: false,
+                }));
+            }
+            // The other agent has the objects, and its records may be closed to this user.
+            (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
+            (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
+                recorded::complete_listing(spec, &destination)?
+            }
+            (_, Basis::Pinned) => recorded::pinned_listing(spec)
+                .map(|listing| Listing { excluded: excluded.to_vec(), ..listing }),
+            _ if !is_takeover && let Some(objects) = destination.version_before_abandoned_update(spec) => {
+                return Ok(Some(Candidate {
+                    listing: Listing::recorded(objects),
+                    destination,
+                    needs_rollback: true,
+                }));
+            }
+            // The layout finds out which files are complete.
+            (_, Basis::Offline) => Some(recorded::listing(spec, &destination)?),
+            (_, Basis::Outage | Basis::IncompleteSource) => recorded::complete_listing(spec, &destination)?,
+        };
+        Ok(listing.map(|listing| Candidate { listing, destination, needs_rollback: false }))
+    }
+
+    /// Makes a plan of a choice.
+    fn adopt(self, Choice { version, basis, cause }: Choice<Candidate, Error>) -> Plan<'a> {
+        let Candidate { listing, destination, needs_rollback } = version;
+        if let Some(cause) = cause.as_ref().filter(|_| !needs_rollback) {
+            self.log_copy(basis, cause);
+        }
+        Plan {
+            listing,
+            basis,
+            destination,
+            rollback: needs_rollback.then_some(Rollback { cause }),
+            planner: self,
+        }
+    }
+
+    /// Says why the start gets another version than that of the source.
+    fn log_copy(&self, basis: Basis, cause: &Error) {
+        let (spec, error) = (self.spec, error_chain(cause));
+        match basis {
+            // That agent may have keys or a route that this process lacks.
+            Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
+                event = "recorded_model_used",
+                "using the model that the other ossc-agent serves, without a comparison with its source: {error}"
+            ),
+            Basis::Pinned if spec.volume.is_some() => tracing::warn!(
+                event = "recorded_version_kept",
+                reason = error,
+                "continuing with the version that the pods have"
+            ),
+            Basis::Pinned if spec.hub_client() == HubClient::Offline => tracing::warn!(
+                event = "cached_version_kept",
+                "the program reads the cache without asking the hub, which has a newer version; `ossc-agent download {}` loads it",
+                spec.url()
+            ),
+            Basis::Outage
+                if matches!(self.purpose, Purpose::Agent(_))
+                    && !spec.wait_mode.policy().accepts_earlier_version =>
+            {
+                tracing::warn!(
+                    event = "recorded_model_used",
+                    error,
+                    "the source cannot be reached; using the complete model of an earlier load. Start again to load a newer one"
+                );
+            }
+            Basis::Outage => {
+                tracing::warn!(
+                    event = "recorded_model_used",
+                    "using the complete model of an earlier load: {error}"
+                );
+            }
+            Basis::IncompleteSource => tracing::warn!(
+                event = "incomplete_update_skipped",
+                "using the complete model of an earlier load: {error}"
+            ),
+            Basis::Current | Basis::Offline | Basis::Immutable | Basis::Pinned => {}
+        }
+    }
+}

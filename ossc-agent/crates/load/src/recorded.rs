@@ -1,0 +1,136 @@
+//! Finds the versions of a model that earlier loads have recorded.
+//!
+//! A start without its source needs one of them, in the model directory or in its copy on a disk. `plan` asks for them. Nothing is written.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::Path;
+
+use crate::destination::Destination;
+use crate::error::{Error, Result};
+use crate::listing::{Listing, locations};
+use ossc_base::{Object, version_of};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{Completeness, InspectedFile, listed_version};
+use ossc_spec::{LoadSpec, is_commit};
+use ossc_sys::file::FileSystem;
+
+/// Whether these objects are the version to which the load is bound. True for a load that may get any version.
+pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
+    spec.version.as_ref().is_none_or(|pinned| {
+        version_of(objects) == *pinned || listed_version(&spec.files.model_dir, objects) == *pinned
+    })
+}
+
+/// The version to which the load is bound, if an earlier load has laid it out. Its missing bytes still come from the source.
+pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
+    let model_dir = &spec.files.model_dir;
+    let objects = match spec.volume {
+        // The driver may have given the first agent another URL of these objects.
+        Some(_) => ossc_modeldir::recorded_objects(model_dir).ok()?,
+        None => objects(spec, model_dir, None).ok()?,
+    };
+    (spec.version.is_some() && is_pinned_version(spec, &objects))
+        .then(|| Listing { objects, ..Listing::default() })
+}
+
+/// The complete model of an earlier load, if the load names a version that cannot change: that of a volume, or a commit of a hub.
+pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
+    if spec.volume.is_some() {
+        let is_complete = |it: &Listing| {
+            missing_files(&spec.files.model_dir, it.objects.clone()).is_ok_and(|all| all.is_empty())
+        };
+        Ok(pinned_listing(spec).filter(is_complete))
+    } else if destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
+        Ok(complete_listing(spec, destination)?.filter(|listing| listing.hub.is_some()))
+    } else {
+        Ok(None)
+    }
+}
+
+/// The model of an earlier load of the same URL, if it is complete.
+pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
+    let Ok(listing) = listing(spec, destination) else { return Ok(None) };
+    if listing.objects.is_empty() {
+        return Ok(Some(listing));
+    }
+    if destination.cache().is_none() {
+        // An unfinished update has recorded files of this URL, while programs still find the version of another one.
+        let loaded = ossc_modeldir::loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
+        let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
+        if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
+            return Ok(None);
+        }
+    }
+    let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
+    // After a reboot, only their checksums prove files that were not flushed.
+    let are_intact = || {
+        destination.cache().is_none()
+            && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
+    };
+    Ok((is_copied(spec, destination, missing.clone())? || are_intact()).then_some(listing))
+}
+
+/// The model as an earlier load has recorded it.
+pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<Listing> {
+    let copy_dir = copy_dir(spec, destination);
+    let Some(cache) = destination.cache() else {
+        return objects(spec, destination.model_dir(), copy_dir).map(Listing::recorded);
+    };
+    let (model_dir, mut excluded) = (cache.model_dir(), Vec::new());
+    let mut objects = match model_dir.is_dir().then(|| objects(spec, &model_dir, copy_dir)) {
+        None | Some(Err(Error::NothingRecorded { .. })) => Vec::new(),
+        Some(objects) => objects?,
+    };
+    if spec.sources.iter().all(|source| source.include.is_empty()) {
+        // Only a download has them, and the learned order belongs to the model without them.
+        objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
+    }
+    match HubFiles::select_recorded(cache, &mut objects, &mut excluded) {
+        Some((hub, true)) => Ok(Listing { excluded, hub: Some(hub), ..Listing::recorded(objects) }),
+        Some((_, false)) => Ok(Listing::recorded(Vec::new())),
+        None => Err(Error::NothingRecorded { model_dir }),
+    }
+}
+
+/// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
+pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
+    for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
+        let mut objects = match spec.hub_cache {
+            // All revisions of a repository share its files, and the cache tells which ones a revision has.
+            Some(_) => ossc_modeldir::recorded_objects(directory)?,
+            None => ossc_modeldir::objects_loaded_from(directory, &locations(spec))?,
+        };
+        objects.retain(|object| object.key.starts_with(spec.key_prefix()));
+        if !objects.is_empty() {
+            return Ok(objects);
+        }
+    }
+    Err(Error::NothingRecorded { model_dir: model_dir.to_owned() })
+}
+
+/// The objects of which a model directory has no complete file.
+pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>> {
+    let is_complete = |object: &Object, file: &InspectedFile| {
+        matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
+    };
+    let files = ossc_modeldir::inspect(model_dir, "", objects)?.files.into_iter();
+    let missing = files.filter(|(object, file)| !file.as_ref().is_ok_and(|file| is_complete(object, file)));
+    Ok(missing.map(|(object, _)| object).collect())
+}
+
+/// Whether the copy on a disk has a complete file for each of these objects.
+pub(crate) fn is_copied(spec: &LoadSpec, destination: &Destination, objects: Vec<Object>) -> Result<bool> {
+    match copy_dir(spec, destination) {
+        _ if objects.is_empty() => Ok(true),
+        Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
+        None => Ok(false),
+    }
+}
+
+/// The copy on a disk, if there is one. A model that is on a disk itself has none.
+pub(crate) fn copy_dir<'a>(spec: &'a LoadSpec, destination: &Destination) -> Option<&'a Path> {
+    let is_on_disk =
+        || File::open(destination.model_dir()).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
+    spec.copy_dir.as_deref().filter(|copy_dir| copy_dir.exists() && !is_on_disk())
+}

@@ -1,0 +1,155 @@
+//! Carries out a plan, up to a load whose fetch threads run.
+//!
+//! The order is the same for every entrance: roll back, unpack, prepare the destination, lay out, fetch. What differs is who waits for
+//! the files, and [`Readers`] has that part.
+
+use std::ops::ControlFlow;
+
+use crate::destination::Destination;
+use crate::error::{Error, Result};
+use crate::handle::Load;
+use crate::layout::{FetchOptions, PeerUse, lay_out};
+use crate::listing::{self, Listing};
+use crate::medium::{self, Medium, MemoryFacts};
+use crate::pending_files::IdleTimeouts;
+use crate::plan::{Plan, Planner, Purpose};
+use crate::recorded;
+use crate::unpack::Unpacker;
+use ossc_fetch::LoadProgress;
+use ossc_modeldir::Error::NoSpace;
+use ossc_modeldir::{Condition, Gating, ModelFiles, StartOptions};
+use ossc_spec::{LoadSpec, WaitMode};
+
+/// The part of a start that depends on who waits for its files.
+#[expect(async_fn_in_trait, reason = "a start stays on one thread")]
+pub trait Readers {
+    /// What the start returns for a model that needs no load.
+    type Complete;
+
+    /// Calls [`Plan::prepare_destination`], and says how the layout treats existing files.
+    async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>>;
+}
+
+/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`]. `show` gets the progress
+/// of layers, which are unpacked first.
+///
+/// # Errors
+/// If layers cannot be unpacked, or the destination cannot take the files. The destination is then as before, except for verified layers.
+pub async fn start<R: Readers>(
+    plan: Plan<'_>,
+    readers: &R,
+    show: &mut dyn FnMut(&LoadProgress),
+) -> Result<ControlFlow<R::Complete, Load>> {
+    let mut plan = unpack(plan.roll_back()?, show).await?.roll_back()?;
+    let options = match readers.prepare(&mut plan).await? {
+        ControlFlow::Continue(options) => options,
+        ControlFlow::Break(complete) => return Ok(ControlFlow::Break(complete)),
+    };
+    let Planner { spec, purpose, client, observers, started } = plan.planner.clone();
+    plan.destination.create_for_caller(spec);
+    if plan.uses_source() {
+        listing::add_checksums(&client, plan.destination.model_dir(), &mut plan.listing.objects).await?;
+    }
+    let (gating, medium) = (gating_of(purpose), choose_medium(&plan)?);
+    let in_memory = matches!(medium, Medium::Memory { .. });
+    let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
+    let Plan { listing, destination, .. } = plan;
+    let is_recorded = listing.is_recorded;
+    let layout = lay_out(spec, &destination, listing, options, started).await.inspect_err(|error| {
+        if let (Error::ModelDir(NoSpace { .. }), Medium::Disk { suggests_memory: true }) = (error, medium) {
+            tracing::warn!(
+                event = "memory_suggested",
+                "the model takes more than half of the free memory; --in-memory loads it there, if the program needs no copy of it"
+            );
+        }
+    })?;
+    let policy = spec.wait_mode.policy();
+    let (peers, has_client, is_takeover) = match purpose {
+        // The store may not be reachable.
+        Purpose::Agent(agent) if is_recorded && needs_copy(spec, &destination, &layout.model)? => {
+            (PeerUse::Off, policy.holds_locks, agent.is_takeover)
+        }
+        Purpose::Agent(agent) => (PeerUse::Required, policy.holds_locks, agent.is_takeover),
+        _ => (PeerUse::Optional, policy.client.is_online(), false),
+    };
+    let of_client = has_client.then(|| IdleTimeouts::for_client(spec).within_file);
+    let settings = ossc_fetch::Config {
+        is_paused: peers == PeerUse::Off,
+        reader_timeout: of_client.or(spec.fetch.reader_timeout),
+        ..spec.fetch.clone()
+    };
+    let options = FetchOptions { settings, peers, observers, is_takeover, medium };
+    layout.start(spec, client, options).map(ControlFlow::Continue)
+}
+
+impl Plan<'_> {
+    /// Gives the model directory the files of earlier loads that the listing needs. Files that have left that directory join the load
+    /// again if their condition is `wanted`. Returns whether anything was written.
+    ///
+    /// # Errors
+    /// If the cache of a hub takes no load.
+    pub fn prepare_destination(&mut self, wanted: impl Fn(Condition) -> bool) -> Result<bool> {
+        let Listing { objects, excluded, is_recorded, hub, .. } = &mut self.listing;
+        Ok(match (&self.destination, hub) {
+            (Destination::HubCache { .. }, Some(hub)) => {
+                hub.prepare(objects, excluded, !*is_recorded, wanted)?
+            }
+            (Destination::CompleteCache { cache, .. }, _) if !objects.is_empty() => {
+                ossc_hub_cache::check_loadable(cache).map(|()| false)?
+            }
+            (
+                Destination::Directory(_) | Destination::HubCache { .. } | Destination::CompleteCache { .. },
+                _,
+            ) => false,
+        })
+    }
+}
+
+fn gating_of(purpose: Purpose<'_>) -> Gating {
+    if let Purpose::Agent(_) = purpose { Gating::Gated } else { Gating::Ungated }
+}
+
+/// Unpacks the layers whose files the destination lacks.
+async fn unpack<'a>(plan: Plan<'a>, show: &mut dyn FnMut(&LoadProgress)) -> Result<Plan<'a>> {
+    if !plan.uses_source() || !plan.listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
+        return Ok(plan);
+    }
+    let (Planner { spec, purpose, client, .. }, destination) =
+        (plan.planner.clone(), plan.destination.clone());
+    destination.create_for_caller(spec);
+    let unpacker =
+        Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(purpose) };
+    plan.with_files(async |listing| unpacker.expand(listing, show).await).await
+}
+
+/// Only the preloaded library can give a program anonymous files.
+fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
+    let Planner { spec, purpose, .. } = plan.planner;
+    if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
+        MemoryFacts::of_objects(spec, &plan.listing.objects).check_tmpfs()?;
+    }
+    if spec.wait_mode == WaitMode::Preload {
+        plan.medium()
+    } else {
+        Ok(Medium::Disk { suggests_memory: false })
+    }
+}
+
+/// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.
+fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
+    let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
+    let objects = incomplete.iter().map(|file| file.object().clone()).collect();
+    if recorded::is_copied(spec, destination, objects).unwrap_or(false) {
+        return Ok(!incomplete.is_empty());
+    }
+    for file in &incomplete {
+        tracing::error!(
+            event = "offline_file_incomplete",
+            file = %file.name(),
+            "file is incomplete, so the load cannot start offline; start without --offline"
+        );
+    }
+    let (incomplete, files) = (incomplete.len(), model.files().len());
+    model.roll_back(|| ())?;
+    Err(Error::IncompleteOffline { incomplete, files, model_dir: destination.model_dir().to_owned() })
+}

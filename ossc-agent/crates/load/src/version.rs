@@ -1,0 +1,238 @@
+//! Chooses the version of a model that a start gets.
+//!
+//! A start gets the version that its source has. [`choose`] knows every exception, and each entrance calls it: `plan` for directories and
+//! caches, and the CSI driver for its copies. The caller asks the source, finds its copies, and logs the result.
+//!
+//! A refusal is no outage: keys that the store rejects get no model, unless programs have been given its version before.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::error::Error;
+use ossc_origin::Client;
+use ossc_spec::LoadSpec;
+
+/// How long a source may give no answer while a copy is there. The program starts within 10 s, and a resolver has had its second try,
+/// which comes after 5 s (resolv.conf(5)).
+const SILENCE: Duration = Duration::from_secs(7);
+
+/// The reason for the version that a start gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Basis {
+    /// The source has this version.
+    Current,
+    /// The settings forbid a request, so the start gets what an earlier load has recorded.
+    Offline,
+    /// The start names a version that cannot change, and that version is complete here. The source is not asked.
+    Immutable,
+    /// Programs have been given this version, and the source has another one or has not confirmed it.
+    Pinned,
+    /// The source is down or empty, and this version is complete here.
+    Outage,
+    /// The source provably has no whole model, and this version is complete here.
+    IncompleteSource,
+}
+
+/// Why a source has not given a start its version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// The source has another version than the pinned one.
+    OtherVersion,
+    /// The source is down, silent, or limits requests.
+    Outage,
+    /// The source has no object.
+    EmptySource,
+    /// The source provably has no whole model.
+    IncompleteSource,
+    /// Any other error, such as rejected keys.
+    Refusal,
+}
+
+/// An error of a request to the source.
+pub trait SourceError: From<Error> {
+    /// What the error says about the source.
+    fn failure(&self) -> Failure;
+}
+
+impl SourceError for Error {
+    fn failure(&self) -> Failure {
+        match self {
+            Self::VersionChanged { .. } | Self::VolumeChanged { .. } => Failure::OtherVersion,
+            Self::Origin(error) if error.is_outage() => Failure::Outage,
+            Self::Origin(ossc_origin::Error::NoObject { .. }) => Failure::EmptySource,
+            Self::IncompleteUpdate { .. } => Failure::IncompleteSource,
+            _ => Failure::Refusal,
+        }
+    }
+}
+
+/// When a start accepts a version that its source has not confirmed. By default, only a pinned version that the source has replaced.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rules {
+    /// The source must not be asked.
+    pub is_offline: bool,
+    /// Programs read the pinned version already, so it stays after any failure.
+    pub is_in_use: bool,
+    /// A complete copy serves during an outage.
+    pub accepts_outage: bool,
+    /// A complete copy serves while the source is empty.
+    pub accepts_empty_source: bool,
+    /// A complete copy serves while the source has no whole model.
+    pub accepts_incomplete_source: bool,
+}
+
+impl Rules {
+    /// The basis on which a copy serves after this failure. `None`: the start fails.
+    fn basis_after(self, failure: Failure) -> Option<Basis> {
+        match failure {
+            _ if self.is_in_use => Some(Basis::Pinned),
+            Failure::OtherVersion => Some(Basis::Pinned),
+            Failure::Outage => self.accepts_outage.then_some(Basis::Outage),
+            Failure::EmptySource => self.accepts_empty_source.then_some(Basis::Outage),
+            Failure::IncompleteSource => self.accepts_incomplete_source.then_some(Basis::IncompleteSource),
+            Failure::Refusal => None,
+        }
+    }
+}
+
+/// The result of [`choose`].
+#[derive(Debug)]
+pub struct Choice<V, E> {
+    /// What the start gets.
+    pub version: V,
+    /// The reason for it.
+    pub basis: Basis,
+    /// The failure of the source, if that is why the start gets a copy.
+    pub cause: Option<E>,
+}
+
+/// Chooses the version. `ask` gets that of the source, and `silence` returns the time after which a silent source counts as down. `find_copy` returns the
+/// version that this machine can give on a basis.
+///
+/// # Errors
+/// That of `ask`, if the rules accept no copy or none exists. Before the source is asked, also those of `find_copy`.
+pub async fn choose<V, E: SourceError>(
+    spec: &LoadSpec,
+    rules: Rules,
+    ask: impl Future<Output = Result<V, E>>,
+    silence: impl Future<Output = Duration>,
+    find_copy: impl Fn(Basis) -> Result<Option<V>, E>,
+) -> Result<Choice<V, E>, E> {
+    let basis = if rules.is_offline { Basis::Offline } else { Basis::Immutable };
+    if let Some(version) = find_copy(basis)? {
+        return Ok(Choice { version, basis, cause: None });
+    } else if rules.is_offline {
+        return Err(Error::NothingRecorded { model_dir: spec.folder().to_owned() }.into());
+    }
+    let fall_back = |failure, cause| {
+        let copy = rules.basis_after(failure).and_then(|basis| Some((find_copy(basis).ok()??, basis)));
+        let Some((version, basis)) = copy else { return Err(cause) };
+        Ok(Choice { version, basis, cause: Some(cause) })
+    };
+    let copy_during_silence = async {
+        let cause = Error::ListingTimeout { url: spec.urls(), seconds: silence.await.as_secs() };
+        let Ok(choice) = fall_back(Failure::Outage, cause.into()) else { return pending().await };
+        choice
+    };
+    tokio::select! {
+        biased;
+        answer = ask => match answer {
+            Ok(version) => Ok(Choice { version, basis: Basis::Current, cause: None }),
+            Err(error) => fall_back(error.failure(), error),
+        },
+        choice = copy_during_silence => Ok(choice),
+    }
+}
+
+/// Returns when the sources have been silent for so long that a copy takes their place. A directory has its own timeout.
+pub(crate) async fn silence(spec: &LoadSpec, client: &Client) -> Duration {
+    if spec.sources.iter().any(|source| source.path().is_some()) {
+        return pending().await;
+    }
+    silence_for(client, SILENCE).await
+}
+
+/// Returns `time` when the sources of the client have given no answer for so long. The responses of an outage count as none.
+pub async fn silence_for(client: &Client, time: Duration) -> Duration {
+    let (mut answers, mut since) = (client.answers(), Instant::now());
+    while since.elapsed() < time {
+        sleep(time / 10).await;
+        if std::mem::replace(&mut answers, client.answers()) != answers {
+            since = Instant::now();
+        }
+    }
+    time
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::{Basis as B, Failure as F, *};
+
+    /// What the source does.
+    #[derive(Debug, Clone, Copy)]
+    enum Source {
+        Lists,
+        Fails(Failure),
+        IsSilent,
+    }
+
+    impl From<Error> for Failure {
+        fn from(error: Error) -> Self {
+            error.failure()
+        }
+    }
+
+    impl SourceError for Failure {
+        fn failure(&self) -> Failure {
+            *self
+        }
+    }
+
+    /// The basis of a start on a machine that has a copy for each of `copies`. A silent source lists after the timeout.
+    async fn basis(rules: Rules, source: Source, copies: &[Basis]) -> Option<Basis> {
+        let ask = async {
+            match source {
+                Source::Lists => {}
+                Source::Fails(failure) => return Err(failure),
+                Source::IsSilent => tokio::task::yield_now().await,
+            }
+            Ok(B::Current)
+        };
+        let find_copy = |basis| Ok(copies.contains(&basis).then_some(basis));
+        let choice = choose(&LoadSpec::default(), rules, ask, ready(SILENCE), find_copy).await.ok()?;
+        assert_eq!(choice.version, choice.basis);
+        Some(choice.basis)
+    }
+
+    #[tokio::test]
+    async fn each_answer_of_the_source_has_its_basis() {
+        let strict = Rules::default();
+        let outage = Rules { accepts_outage: true, ..strict };
+        let lenient = Rules { accepts_empty_source: true, accepts_incomplete_source: true, ..outage };
+        let (in_use, offline) = (Rules { is_in_use: true, ..strict }, Rules { is_offline: true, ..strict });
+        let [current, pinned, old] = [B::Current, B::Pinned, B::Outage].map(Some);
+        let copies = [B::Offline, B::Pinned, B::Outage, B::IncompleteSource];
+        // With the rules `strict`, `outage`, `lenient` and `in_use`, and then without a copy.
+        for (source, expected, without_copy) in [
+            (Source::Lists, [current; 4], current),
+            (Source::IsSilent, [current, old, old, pinned], current),
+            (Source::Fails(F::OtherVersion), [pinned; 4], None),
+            (Source::Fails(F::Outage), [None, old, old, pinned], None),
+            (Source::Fails(F::EmptySource), [None, None, old, pinned], None),
+            (Source::Fails(F::IncompleteSource), [None, None, Some(B::IncompleteSource), pinned], None),
+            (Source::Fails(F::Refusal), [None, None, None, pinned], None),
+        ] {
+            for (rules, expected) in [strict, outage, lenient, in_use].into_iter().zip(expected) {
+                assert_eq!(basis(rules, source, &copies).await, expected, "{source:?} {rules:?}");
+                assert_eq!(basis(rules, source, &[]).await, without_copy, "{source:?} {rules:?}");
+                assert_eq!(basis(rules, source, &[B::Immutable]).await, Some(B::Immutable));
+            }
+            assert_eq!(basis(offline, source, &copies).await, Some(B::Offline));
+            assert_eq!(basis(offline, source, &[]).await, None);
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Lets a service wait for a network that comes after it.
+
+use std::time::{Duration, Instant};
+
+use ossc_base::error_chain;
+use ossc_sys::systemd;
+
+/// Pause of a service between two attempts to reach the store.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of the log lines of a service that waits.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pauses of a service that waits for the network.
+#[derive(Debug, Default)]
+pub(super) struct NetworkWait {
+    last_logged: Option<Instant>,
+}
+
+impl NetworkWait {
+    /// Waits before the next attempt, and reports what the agent waits for.
+    pub(super) async fn pause(&mut self, error: &(dyn std::error::Error + 'static)) {
+        let error = error_chain(error);
+        if self.last_logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
+            self.last_logged = Some(Instant::now());
+            tracing::warn!(
+                event = "network_awaited",
+                error,
+                "waiting for the network; trying again until it works"
+            );
+        }
+        systemd::status(&format!("waiting for the network: {error}"));
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
