@@ -38,6 +38,13 @@ impl StartMode {
         Self::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
     }
 
+    /// Logs that the program starts on files that no source has confirmed.
+    pub fn announce_local_files(spec: &LoadSpec) {
+        let folder = spec.folder().display();
+        Self::Present
+            .announce(format_args!("starting the program on the files in {folder}, without a download"));
+    }
+
     /// Logs how many bytes of the model go where, and `when`.
     pub fn announce_load(self, spec: &LoadSpec, bytes: u64, when: impl Display) {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());

@@ -185,10 +185,7 @@ impl Launch<'_> {
         match way {
             Unprivileged::Offline => {
                 Destination::of(config).check_offline(config)?;
-                let folder = config.folder().display();
-                StartMode::Present.announce(format_args!(
-                    "starting the program on the files in {folder}, without a download"
-                ));
+                StartMode::announce_local_files(config);
             }
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),
             Unprivileged::Locks => {}

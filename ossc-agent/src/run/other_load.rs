@@ -198,7 +198,9 @@ impl DownloadObserver for Listed<'_> {
         if is_loaded_by_other_user(model_dir) {
             return Ok(());
         }
-        if plan.listing.is_recorded || objects.is_empty() || self.is_visible(model_dir) {
+        if plan.listing.is_recorded {
+            StartMode::announce_local_files(spec);
+        } else if objects.is_empty() || self.is_visible(model_dir) {
             StartMode::Present.announce(format_args!(
                 "this machine has a copy of {url}; the program starts after ossc has checked it"
             ));

@@ -347,10 +347,10 @@ fn a_refused_update_is_called_neither_a_download_nor_offline() -> anyhow::Result
     starts.iter().try_for_each(|start| load(&machine, start, "v1").map(drop))?;
     put(&machine, SHARDS[0], "the first shard of v2");
     machine.site.origin().server().delete(&format!("{PREFIX}{}", SHARDS[1]));
-    for (start, words) in starts.iter().zip(["without a download", "comparing"]) {
+    for start in &starts {
         let ended = start.run()?;
         expect_version(&ended, "v1")?;
-        ended.expect_event(WAY_CHOSEN, &[words])?;
+        ended.expect_event(WAY_CHOSEN, &["without a download"])?;
         let log = ended.log_text();
         ensure!(log.matches("is not a whole model").count() == 1, "{log}");
         ensure!(!log.contains("downloading") && !log.contains("offline"), "{log}");
