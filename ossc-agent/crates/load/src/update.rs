@@ -250,10 +250,12 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
 
 /// Whether a load of these objects replaces no version that programs could use.
 pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
-    let listed: HashSet<_> = objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
-    let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    !has_earlier_weights(model_dir)
-        && recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
+    let continues_records = || {
+        let listed: HashSet<_> = objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+        let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+        recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
+    };
+    !has_earlier_weights(model_dir) && (continues_records() || ossc_modeldir::has_placeholders(model_dir))
 }
 
 /// What a download would change.

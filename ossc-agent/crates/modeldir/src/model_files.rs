@@ -285,6 +285,23 @@ impl ModelFiles {
         Ok(())
     }
 
+    /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited files are renamed.
+    pub(super) fn discard_replaced(&self) -> Result<()> {
+        let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());
+        let (directories, state) = (&self.directories, &self.directories.state);
+        self.files.iter().try_for_each(|file| file.withdraw_former(&mut withdrawn))?;
+        pending
+            .unlisted
+            .iter()
+            .try_for_each(|it| directories.withdraw(&it.name, it.former, &mut withdrawn))?;
+        withdrawn.disarm();
+        // A model that stays in memory is never published as a whole, so nothing else would remove these.
+        let unlisted: Vec<_> = pending.unlisted.drain(..).map(|file| file.name.hash()).collect();
+        unlisted.iter().chain(&pending.stale_records).try_for_each(|hash| state.remove_record(hash))?;
+        pending.unused.iter().try_for_each(|name| state.remove_data(name))?;
+        state.remove_all_earlier(&self.kept_earlier).map(drop)
+    }
+
     /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.
     #[must_use]
     pub fn is_update(&self) -> bool {

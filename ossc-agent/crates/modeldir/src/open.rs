@@ -29,7 +29,7 @@ use super::reuse::LocalFiles;
 use super::rollback::Rollback;
 use super::start_options::{DirectoryRole, Gating, StartOptions};
 use super::state_dir::{self, Records, StateDir};
-use super::{model_link, previous_version, reclaim};
+use super::{model_link, placeholder, previous_version, reclaim};
 use ossc_base::{BlockSize, Object};
 use ossc_sys::file;
 
@@ -117,6 +117,15 @@ pub(super) fn open(
     }
     if let Some(local_files) = local_files {
         local_files.fill(&start.directories.model, &model_files.files);
+    }
+    // The files of an unfinished first load, such as the small ones of a model in memory, are no version that an update has to protect.
+    if may_update
+        && start.options.gating == Gating::Ungated
+        && model_files.is_update()
+        && !model_files.has_previous_version()
+        && placeholder::has_placeholders(model_files.model_dir())
+    {
+        model_files.discard_replaced()?;
     }
     Ok(model_files)
 }

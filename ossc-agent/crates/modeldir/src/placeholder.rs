@@ -77,6 +77,12 @@ pub(super) fn remove_all(model: &ModelDir) {
     }
 }
 
+/// Whether a name of this directory has a placeholder, so that programs find no whole model there.
+#[must_use]
+pub fn has_placeholders(model_dir: &Path) -> bool {
+    File::open(model_dir).is_ok_and(|root| all_files(model_dir).any(|name| is_placeholder(&root, &name)))
+}
+
 /// Removes the placeholders of all other names.
 pub(super) fn retain(model: &ModelDir, is_kept: impl Fn(&str) -> bool) {
     let names = all_files(model.path()).filter(|name| !is_kept(name) && is_placeholder(model.root(), name));

@@ -8,13 +8,13 @@ use anyhow::{Context, ensure};
 use e2e::agent::{Agent, AgentCommand, Build, TIMEOUT, exit};
 use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
-use e2e::origin::shards;
+use e2e::origin::{PREFIX, shards};
 use e2e::process::kill_together;
 use e2e::python;
 use e2e::reader::{KINDS, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, run, unmount};
 use nix::sys::signal::Signal;
-use oss_server::Config;
+use oss_server::{Config, Object};
 
 use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
 use super::preload::{wait_for_readers, with_library};
@@ -136,6 +136,41 @@ print(real(sys.argv[1].encode(), None).decode() == os.readlink(sys.argv[1]))' ~/
     ensure!(ended.output.trim() == expected, "{}\n{}", ended.output, ended.log_text());
     machine.site.origin().targets(&copy).iter().try_for_each(|target| target.verify_file(SHARD_BYTES))?;
     machine.wait_until_idle()
+}
+
+#[test]
+fn a_model_that_has_run_from_memory_gives_way_to_any_other() -> anyhow::Result<()> {
+    for is_root in [false, true] {
+        let machine = machine()?;
+        fill_disk(&machine)?;
+        let start =
+            if is_root { machine.run_as_root().arg("--ld-preload=on") } else { with_library(&machine) };
+        let server = machine.site.origin().server();
+        // The second version has an edited file before it, and the third one is another model.
+        for (folder, version, small, edit) in [
+            ("a", "v1", "old.txt", "chmod u+w config.json; echo edited >>config.json"),
+            ("a", "v2", "old.txt", ""),
+            ("b", "v3", "new.txt", ""),
+        ] {
+            let weights = format!("{version}\n{}", "w".repeat(SHARD_BYTES as usize));
+            server.put(&format!("{folder}/{folder}.bin"), Object::bytes(weights));
+            for name in ["config.json", small] {
+                server.put(&format!("{folder}/{name}"), Object::bytes(format!("{version}\n")));
+            }
+            let script =
+                format!(r#"cd "$MODEL_DIR"; echo *.bin *.txt; head -qn 1 *.bin *.json *.txt; {edit}"#);
+            let url = machine.site.origin().path().replace(PREFIX, &format!("{folder}/"));
+            let ended = start.clone().option("--from", url).command(["sh", "-ec", &script]).run()?;
+            ended.expect_event(WAY_CHOSEN, &["into memory"])?;
+            let expected = format!("{folder}.bin {small}\n{version}\n{version}\n{version}");
+            ensure!(ended.output.trim() == expected, "{}\n{}", ended.output, ended.log_text());
+            machine.wait_until_idle()?;
+        }
+        let names = fs::read_dir(machine.site.model_dir())?.flatten().map(|entry| entry.file_name());
+        let edited = names.filter(|name| name.to_string_lossy().starts_with("config.json.edited-"));
+        ensure!(edited.count() == 1, "the edit is lost");
+    }
+    Ok(())
 }
 
 #[test]

@@ -136,6 +136,14 @@ impl File {
         self.lock().former
     }
 
+    /// Takes the visible name from the [`Self::former`] file, long before this one is published.
+    pub(crate) fn withdraw_former(&self, rollback: &mut Rollback) -> Result<()> {
+        let mut disk = self.lock();
+        disk.former.map_or(Ok(()), |former| self.directories.withdraw(&self.name, former, rollback))?;
+        disk.former = None;
+        Ok(())
+    }
+
     /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
     pub(crate) fn is_overtaken(&self) -> bool {
         let (former, directories) = (self.former().map(|former| former.identity), &self.directories);
