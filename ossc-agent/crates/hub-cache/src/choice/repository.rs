@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::gguf::{self, without_part};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object};
-use ossc_modeldir::split_folder;
+use ossc_modeldir::{extension_of, split_folder};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
@@ -121,9 +121,11 @@ impl<'a, R: Reader> Repository<'a, R> {
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
     }
 
-    /// A JSON file. None if it is missing, too large, or not of this form.
+    /// A JSON file. None if it is missing, too large, not of this form, or inside of a compressed layer.
     async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
-        let Some(object) = self.files.get(path) else { return Ok(None) };
+        let Some(object) = self.files.get(path).filter(|object| !object.is_unpacked()) else {
+            return Ok(None);
+        };
         let parsed = if object.size <= MAX_DOCUMENT_BYTES {
             serde_json::from_slice(&self.reader.read(object).await?).ok()
         } else {
@@ -165,8 +167,14 @@ impl<'a, R: Reader> Repository<'a, R> {
         if !self.has(&path) {
             return Ok(None);
         }
-        let Some(Index { weight_map }) = self.document(&path).await? else { return Ok(Some(Names::new())) };
         let (folder, _) = split_folder(weights);
+        // The choice decides which files of a layer are kept, so it cannot depend on their bytes. Any file of the format may be a shard.
+        if self.files.get(path.as_str()).is_some_and(|index| index.is_unpacked()) {
+            let shards =
+                self.in_folder(folder).filter(|(_, name)| extension_of(name) == extension_of(weights));
+            return Ok(Some(shards.map(|(shard, _)| shard.to_owned()).chain([path]).collect()));
+        }
+        let Some(Index { weight_map }) = self.document(&path).await? else { return Ok(Some(Names::new())) };
         Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
     }
 
