@@ -29,7 +29,8 @@ pub(crate) fn download(
         progress.files.total = version.objects.len();
         return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
     }
-    let spec = LoadSpec { version: Some(version.name()), ..in_dir(spec, model_dir) };
+    let other_copies = version.other_copies(cache, &model_dir);
+    let spec = LoadSpec { version: Some(version.name()), other_copies, ..in_dir(spec, model_dir) };
     let result = agent::download::download(config, &spec, Target::ModelDir, show);
     VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
     result

@@ -47,6 +47,17 @@ impl Version {
         self.copy.is_some()
     }
 
+    /// Whether compressed layers stand for files, whose names only a load finds out.
+    fn has_layers(&self) -> bool {
+        self.objects.iter().any(Object::is_layer)
+    }
+
+    /// The other directories from which a load into `model_dir` takes the files of equal layers. All other files are linked before.
+    pub(super) fn other_copies(&self, cache: &UrlCache, model_dir: &Path) -> Vec<PathBuf> {
+        let paths = self.has_layers().then(|| all_dirs(cache)).into_iter().flatten().map(|dir| dir.path);
+        paths.filter(|path| path != model_dir).collect()
+    }
+
     /// The name that its directory has for it.
     pub(super) fn name(&self) -> String {
         self.copy.as_ref().map_or_else(|| version_of(&self.objects), |dir| listed_version(dir, &self.objects))
@@ -64,7 +75,8 @@ pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<In
     }
     // No load may change the directory of another choice.
     let is_offline = version.is_offline() || is_superset(cache, &dir);
-    let chosen = ChosenVersion { model_dir: dir.path, version: version.name(), is_offline };
+    let other_copies = version.other_copies(cache, &dir.path);
+    let chosen = ChosenVersion { model_dir: dir.path, version: version.name(), is_offline, other_copies };
     let text = serde_json::to_string(&chosen).map_err(|error| failed(error.into()))?;
     Ok(role::execute_again(std::env::args_os(), ChosenVersion::VARIABLE, &text)
         .map_err(ossc_sys::Error::context("start ossc-agent again"))?)
@@ -90,15 +102,22 @@ pub(super) fn choose_dir(config: &Config, cache: &UrlCache, version: &Version) -
             let _lock = dir.lock_url();
             reserve_copy(dir, version)
         };
-        all_dirs(cache).into_iter().find(has_version).ok_or(error)
+        // Layers do not tell whether the directory of another choice has all files of this one.
+        let dirs = if version.has_layers() { candidates(cache).collect() } else { all_dirs(cache) };
+        dirs.into_iter().find(has_version).ok_or(error)
     })
 }
 
 /// Reserves a directory if it has all files of the version, and none that the source has dropped. The caller has the lock of its URL.
 fn reserve_copy(dir: &VersionDir, version: &Version) -> bool {
     let listed: HashSet<_> = version.objects.iter().chain(&version.excluded).map(|it| &it.name).collect();
-    let fits = recorded_objects(&dir.path).is_ok_and(|all| all.iter().all(|it| listed.contains(&it.name)))
-        && compare_read_only(&dir.path, &version.objects).is_some();
+    let fits = if version.has_layers() {
+        let files = dir.objects().filter(|_| dir.has_version(&version.name()));
+        files.is_some_and(|files| compare_read_only(&dir.path, &files).is_some())
+    } else {
+        recorded_objects(&dir.path).is_ok_and(|all| all.iter().all(|it| listed.contains(&it.name)))
+            && compare_read_only(&dir.path, &version.objects).is_some()
+    };
     if fits {
         // The place may be read-only.
         dir.reserve_for_program().ok();

@@ -201,6 +201,7 @@ fn load_spec(
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
+        other_copies: chosen.as_ref().map(|it| it.other_copies.clone()).unwrap_or_default(),
         // `--on-change restart` asks for later versions.
         version: volume_version
             .or(chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart))),

@@ -126,6 +126,8 @@ pub struct ChosenVersion {
     pub version: String,
     /// The files are complete, and the source is not asked.
     pub is_offline: bool,
+    /// See [`crate::LoadSpec::other_copies`].
+    pub other_copies: Vec<PathBuf>,
 }
 
 impl ChosenVersion {

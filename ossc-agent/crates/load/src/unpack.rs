@@ -25,7 +25,7 @@ use crate::runtime::{TICK, on_thread};
 use ossc_base::text::escape_control;
 use ossc_base::{ByteSize, Object, total_size};
 use ossc_fetch::{FileCounts, LoadProgress};
-use ossc_modeldir::{Gating, UnpackedFiles, compare_read_only, listed_version};
+use ossc_modeldir::{Gating, UnpackedFiles, compare_read_only, layer_index, listed_version};
 use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
@@ -67,6 +67,18 @@ impl Unpacker<'_> {
     ) -> Result<Listing> {
         let list = || Box::pin(list_source(self.spec, self.client, Preconnect::None));
         let (layered_version, mut files, mut fetched) = (listing.layered_version.take(), None, 0);
+        // An earlier version in another directory may have some of the layers. The layout copies their files.
+        for layer in
+            listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it))
+        {
+            if let Some(index) = self.spec.other_copies.iter().find_map(|other| layer_index(other, &layer.id))
+            {
+                self.lock(&mut files).await?.keep_layer(&layer.id, &index, Vec::new())?;
+            }
+        }
+        if files.is_some() {
+            listing = list().await?;
+        }
         // A known layer can show that an image needs its other layers as streams, too.
         for _ in 0..2 {
             let layers =
@@ -106,13 +118,21 @@ impl Unpacker<'_> {
         Ok(Arc::clone(files.insert(Arc::new(opened))))
     }
 
-    /// The files of layers that the directory lacks. After a reboot, this reads those that were not flushed.
+    /// The files of layers that neither the directory nor another copy has. After a reboot, this reads those that were not flushed.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> =
             listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
-        let model_dir = self.model_dir.to_owned();
+        let (model_dir, others) = (self.model_dir.to_owned(), self.spec.other_copies.clone());
         on_thread(move || {
-            let missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
+            let mut missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
+            for other in &others {
+                let recorded = ossc_modeldir::complete_etags(other).unwrap_or_default();
+                let (there, rest): (Vec<_>, _) =
+                    missing.iter().cloned().partition(|it| recorded.contains(it.etag.as_str()));
+                if compare_read_only(other, &there).is_some() {
+                    missing = rest;
+                }
+            }
             if compare_read_only(&model_dir, &missing).is_some() { Vec::new() } else { missing }
         })
         .await

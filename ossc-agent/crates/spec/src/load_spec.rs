@@ -33,7 +33,7 @@ pub struct LoadSpec {
     pub version: Option<String>,
     /// Set if the CSI driver has chosen the objects. The load does not check then that they are a whole model.
     pub volume: Option<VolumeLayout>,
-    /// Model directories in which the CSI driver has other versions from the same source.
+    /// Model directories with other versions from the same source, whose equal files are copied.
     pub other_copies: Vec<PathBuf>,
     /// For a model directory: the model's folder in the cache of its hub's clients, whose equal files are copied.
     pub cached_copy: Option<HubCache>,
