@@ -1,5 +1,6 @@
 //! Tests of what a store sends: listings, checksums, changed objects and faults.
 
+mod archives;
 mod azure;
 mod checksums;
 pub(crate) mod faults;

@@ -78,6 +78,7 @@ fn oci_documents(bytes: &[u8]) {
 
 /// A tar layer, which is read in ranges of the size that its last byte chooses.
 fn tar(bytes: &[u8]) {
+    sparse_files(bytes);
     let (mut index, size) = (oci::tar::TarIndex::default(), bytes.len() as u64);
     let most = 1024 + 64 * usize::from(bytes.last().copied().unwrap_or_default());
     let mut last = None;
@@ -94,6 +95,20 @@ fn tar(bytes: &[u8]) {
     let kept = index.unread.iter().map(|(before, _)| before.len()).sum::<usize>() + index.tail.len();
     let is_partial = index.needs_stream || index.unread.iter().any(|(_, name)| name.is_none());
     assert!(is_partial || unread.sum::<u64>() + kept as u64 == size);
+}
+
+/// The sparse files of a tar layer, of which none gives more bytes than its size.
+fn sparse_files(bytes: &[u8]) {
+    use std::io::{self, Read as _};
+
+    let mut archive = ::tar::Archive::new(bytes);
+    for mut entry in archive.entries().into_iter().flatten().map_while(Result::ok) {
+        let Ok(Some(sparse)) = super::SparseFile::of(&mut entry) else { continue };
+        let (size, stored) = (sparse.size, entry.size());
+        let read =
+            sparse.expand(entry, stored).and_then(|file| io::copy(&mut file.take(1 << 16), &mut io::sink()));
+        assert!(read.unwrap_or_default() <= size);
+    }
 }
 
 /// An error document, in a body and, as base64, in `x-oss-err`.

@@ -34,6 +34,7 @@ mod settings;
 mod sign;
 mod source;
 mod sources;
+mod sparse;
 
 #[cfg(test)]
 mod tests;
@@ -57,6 +58,7 @@ pub use self::list::patterns::{is_default_excluded, is_excluded, matches_any};
 pub use self::location::Location;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
+pub use self::sparse::SparseFile;
 pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;
 pub use ossc_http::request_observer::Observers;

@@ -11,7 +11,7 @@ use tar::EntryType;
 
 use ossc_base::{ByteSize, validate_object_name};
 use ossc_modeldir::{UnpackedFile, UnpackedFiles};
-use ossc_origin::{LayerEntry, PackedLayer};
+use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
 /// A layer may unpack to a fixed amount, and this many times its size. Weights shrink to a half at most, and gzip packs zeros 1032 to 1.
 const FREE_BYTES: u64 = 1 << 30;
@@ -97,24 +97,29 @@ pub(super) fn unpack<'a>(
     let (mut total, mut name_bytes) = (0u64, 0);
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let size = entry.size();
+        let (stored, sparse) = (entry.size(), SparseFile::of(&mut entry)?);
+        let size = sparse.as_ref().map_or(stored, |sparse| sparse.size);
         // The size of a sparse file includes its holes.
-        total = total.max(entry.raw_file_position()).saturating_add(size);
+        total = total.max(entry.raw_file_position()).saturating_add(size.max(stored));
         if total > limit {
             let (size, limit) = (ByteSize(layer.object.size), ByteSize(limit));
             return Err(Fault::Invalid(format!(
                 "its {size} unpack to more than the limit of {limit}; push its files uncompressed"
             )));
         }
-        allowed.set(size.saturating_add(MAX_HEADER_BYTES));
-        let (path, link) =
-            (entry.path_bytes().into_owned(), entry.link_name_bytes().unwrap_or_default().into_owned());
-        let change = match classify(entry.header().entry_type(), &path, &link, folder)
-            .map_err(Fault::Invalid)?
-        {
-            Some(LayerEntry::File { name, .. }) => Some(write_file(entries.len(), name, size, &mut entry)?),
-            change => change,
-        };
+        allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
+        let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
+        let link = entry.link_name_bytes().unwrap_or_default().into_owned();
+        let change =
+            match classify(entry.header().entry_type(), &path, &link, folder).map_err(Fault::Invalid)? {
+                Some(LayerEntry::File { name, .. }) => Some(match sparse {
+                    Some(sparse) => {
+                        write_file(entries.len(), name, size, &mut sparse.expand(&mut entry, stored)?)?
+                    }
+                    None => write_file(entries.len(), name, size, &mut entry)?,
+                }),
+                change => change,
+            };
         io::copy(&mut entry, &mut io::sink())?;
         allowed.set(MAX_HEADER_BYTES);
         name_bytes += if change.is_some() { path.len() + link.len() } else { 0 };
@@ -171,6 +176,10 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         return Ok(None);
     } else if str::from_utf8(path).is_err() {
         return Err(format!("the name {written} is not UTF-8"));
+    } else if SparseFile::is_stand_in(name) {
+        return Err(format!(
+            "{written} is a sparse file that has lost its map: pack the original file again"
+        ));
     }
     validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
     let in_model = |target: &str| {
@@ -226,6 +235,7 @@ mod tests {
             (T::Symlink, "a", "../b", "", "leaves the folder"),
             (T::Link, "models/a", "etc/passwd", "models/", "leaves the folder"),
             (T::Regular, "models/../a", "", "models/", "'..'"),
+            (T::Regular, "models/GNUSparseFile.0/a", "", "models/", "lost its map"),
             (T::Fifo, "models/a", "", "models/", "special file"),
         ] {
             let found = format!("{:?}", classify(kind, path.as_bytes(), link.as_bytes(), folder));

@@ -34,6 +34,7 @@ use crate::route::Route;
 use crate::session::{RetryState, Session};
 use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file};
+use crate::sparse::SparseFile;
 use ossc_base::{Digest, Object, Polynomial, lock, validate_object_name};
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::RequestObserver;
@@ -194,6 +195,13 @@ impl Registry {
     /// The changes of a layer that has been unpacked before.
     fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
         let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
+        // Release 0.5 has stored a sparse file as the archive has it, so its layer is unpacked again.
+        if entries
+            .iter()
+            .any(|it| matches!(it, LayerEntry::File { name, .. } if SparseFile::is_stand_in(name)))
+        {
+            return None;
+        }
         let change = |(index, entry)| {
             Ok(match entry {
                 LayerEntry::File { name, size, crc64 } => {

@@ -7,6 +7,7 @@ use std::io::Cursor;
 use sha2::{Digest as _, Sha256};
 use tar::EntryType;
 
+use crate::sparse::SparseFile;
 use ossc_base::{Algorithm, ByteRange, Digest};
 
 /// Bytes of a range. The headers of a file must fit into it, and so must the end of the archive.
@@ -39,7 +40,8 @@ pub(crate) struct TarIndex {
     pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
     /// The bytes after the last of these files.
     pub(crate) tail: Vec<u8>,
-    /// The layer has links, whiteouts or many small files, so it has to be read as a stream, and this index is incomplete.
+    /// The layer has links, whiteouts, sparse files or many small files, so it has to be read as a stream, and this
+    /// index is incomplete.
     pub(crate) needs_stream: bool,
     short_steps: u32,
     /// Offset of the first byte that is not accounted for.
@@ -74,26 +76,33 @@ impl TarIndex {
         let mut archive = tar::Archive::new(Cursor::new(part(first, end)));
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
-            let entry = match entry {
+            let mut entry = match entry {
                 Ok(entry) => entry,
                 // The range may end within the headers of this entry.
                 Err(_) if self.position > start => return Ok(()),
                 Err(error) => return Err(format!("it is no tar archive at byte {first}: {error}")),
             };
+            // The size of such an entry includes its holes, so it does not tell where the next one begins.
+            if entry.header().entry_type() == EntryType::GNUSparse {
+                self.needs_stream = true;
+                return Ok(());
+            }
+            let sparse = SparseFile::of(&mut entry).map_err(|error| error.to_string())?;
             let at = first + entry.raw_file_position();
             let stop = at
                 .checked_add(entry.size())
                 .filter(|stop| *stop <= size)
                 .ok_or("a file ends after the layer")?;
-            let path =
-                String::from_utf8(entry.path_bytes().into_owned()).map_err(|_| "a name is not UTF-8")?;
+            let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
+            let path = String::from_utf8(path).map_err(|_| "a name is not UTF-8")?;
+            let is_sparse = sparse.is_some() || SparseFile::is_stand_in(&path);
             let name =
                 path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder).map(str::to_owned);
             // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
             let is_whiteout = path.starts_with(".wh.") || path.contains("/.wh.");
             let name = match (entry.header().entry_type(), name) {
                 (EntryType::Directory | EntryType::XGlobalHeader, _) | (_, None) if !is_whiteout => None,
-                (EntryType::Regular, name) if !is_whiteout => name,
+                (EntryType::Regular, name) if !is_whiteout && !is_sparse => name,
                 _ => {
                     self.needs_stream = true;
                     return Ok(());

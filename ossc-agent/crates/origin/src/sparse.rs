@@ -1,0 +1,203 @@
+//! Reads the sparse files of tar archives in PAX form. Pure.
+//!
+//! Such an entry looks like a regular file, but has only the data between the holes, and often another name. The tar
+//! library expands only GNU's older form. Formats: the manual of GNU tar, "Storing Sparse Files", versions 0.0, 0.1 and
+//! 1.0. bsdtar writes 1.0 for each file with a hole.
+
+use std::io::{self, Read};
+use std::ops::Range;
+
+use tar::{Entry, EntryType};
+
+/// The map of version 1.0 is padded to a multiple of this size.
+const RECORD_BYTES: u64 = 512;
+/// Most regions of data in one file. Their map stays in memory, where it takes 16 MiB.
+const MAX_REGIONS: u64 = 1 << 20;
+/// Longest line of that map: the digits of `u64::MAX`, and the line break.
+const MAX_LINE_BYTES: usize = 21;
+
+/// What the PAX records of an entry say about its sparse file.
+#[derive(Debug)]
+pub struct SparseFile {
+    /// The path of the file, which replaces that of the entry.
+    pub path: Vec<u8>,
+    /// The size of the file with its holes.
+    pub size: u64,
+    /// Offset and length of each region of data, in turn. `None`: the map is at the beginning of the entry's data.
+    map: Option<Vec<u64>>,
+}
+
+impl SparseFile {
+    /// The sparse file that an entry stands for, if any. Reads none of its data.
+    ///
+    /// # Errors
+    /// If its records are damaged, or of an unknown version.
+    pub fn of(entry: &mut Entry<'_, impl Read>) -> io::Result<Option<Self>> {
+        if !matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Continuous) {
+            return Ok(None);
+        }
+        let (mut path, mut size, mut map) = (entry.path_bytes().into_owned(), None, Vec::new());
+        let (mut is_sparse, mut version) = (false, (0, 0));
+        // The library fails on a record with a line break, such as that of an extended attribute.
+        for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
+            let Some(key) = record.key_bytes().strip_prefix(b"GNU.sparse.") else { continue };
+            let value = record.value_bytes();
+            is_sparse = true;
+            match key {
+                b"name" => path = value.to_vec(),
+                b"size" | b"realsize" => size = Some(number(value)?),
+                b"major" => version.0 = number(value)?,
+                b"minor" => version.1 = number(value)?,
+                b"offset" | b"numbytes" | b"map" if !value.is_empty() => {
+                    for digits in value.split(|byte| *byte == b',') {
+                        map.push(number(digits)?);
+                    }
+                }
+                _ => {}
+            }
+        }
+        let map = match version {
+            _ if !is_sparse => return Ok(None),
+            (0, 0 | 1) => Some(map),
+            (1, 0) => None,
+            (major, minor) => return Err(invalid(&format!("has the unknown format {major}.{minor}"))),
+        };
+        Ok(Some(Self { path, size: size.ok_or_else(|| invalid("has no size"))?, map }))
+    }
+
+    /// Whether this is a path that an archive has in place of that of a sparse file: `FOLDER/GNUSparseFile.N/NAME`.
+    #[must_use]
+    pub fn is_stand_in(path: &str) -> bool {
+        let number = path.rsplit('/').nth(1).and_then(|folder| folder.strip_prefix("GNUSparseFile."));
+        number.is_some_and(|digits| digits.parse::<u64>().is_ok())
+    }
+
+    /// The bytes of the file, with zeros for its holes. `data` are the `stored` bytes of the entry.
+    ///
+    /// # Errors
+    /// If the map does not fit the size of the file, or that of the entry.
+    pub fn expand(self, data: impl Read, stored: u64) -> io::Result<impl Read> {
+        let mut data = data.take(stored);
+        let map = self.map.map_or_else(|| read_map(&mut data), Ok)?;
+        let (pairs, rest) = map.as_chunks();
+        let (mut regions, mut end) = (Vec::new(), 0);
+        for &[offset, length] in pairs {
+            let stop = offset.checked_add(length).filter(|stop| offset >= end && *stop <= self.size);
+            end = stop.ok_or_else(|| invalid("has regions that overlap, or end after the file"))?;
+            regions.push(offset..end);
+        }
+        if !rest.is_empty() || regions.iter().map(|it| it.end - it.start).sum::<u64>() != data.limit() {
+            return Err(invalid("has a map that does not fit its data"));
+        }
+        regions.reverse();
+        Ok(Expanded { data, regions, position: 0, size: self.size })
+    }
+}
+
+/// The bytes of a sparse file.
+struct Expanded<R> {
+    data: R,
+    /// The regions of data that are not read to their end, the next one last.
+    regions: Vec<Range<u64>>,
+    position: u64,
+    size: u64,
+}
+
+impl<R: Read> Read for Expanded<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.regions.pop_if(|region| region.end <= self.position).is_some() {}
+        let count = match self.regions.last() {
+            Some(region) if region.start <= self.position => {
+                self.data.by_ref().take(region.end - self.position).read(buffer)?
+            }
+            next => io::repeat(0).take(next.map_or(self.size, |it| it.start) - self.position).read(buffer)?,
+        };
+        self.position += count as u64;
+        Ok(count)
+    }
+}
+
+/// Reads the map of version 1.0: lines with the number of regions, and with the offset and the length of each.
+fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
+    let stored = data.limit();
+    let mut next = || {
+        let (mut line, mut byte) = (Vec::new(), [0]);
+        while line.len() < MAX_LINE_BYTES {
+            data.read_exact(&mut byte)?;
+            if byte == *b"\n" {
+                return number(&line);
+            }
+            line.extend(byte);
+        }
+        Err(invalid("has a damaged map"))
+    };
+    let count = next()?;
+    if count > MAX_REGIONS {
+        return Err(invalid(&format!("has more than {MAX_REGIONS} regions")));
+    }
+    let map = (0..2 * count).map(|_| next()).collect::<io::Result<_>>()?;
+    let read = stored - data.limit();
+    io::copy(&mut data.take(read.next_multiple_of(RECORD_BYTES) - read), &mut io::sink())?;
+    Ok(map)
+}
+
+fn number(digits: &[u8]) -> io::Result<u64> {
+    str::from_utf8(digits)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(|| invalid("has a damaged number"))
+}
+
+fn invalid(fault: &str) -> io::Error {
+    io::Error::other(format!(
+        "a sparse file {fault}; pack it again, with `bsdtar --no-read-sparse` or GNU tar"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The file of an entry with these records, each `KEY=VALUE` without `GNU.sparse.`, and this data.
+    fn expanded(records: &str, data: &[u8]) -> io::Result<Vec<u8>> {
+        let records = records.split(' ').filter_map(|record| record.split_once('='));
+        let records: Vec<_> = records.map(|(key, value)| (format!("GNU.sparse.{key}"), value)).collect();
+        let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+        builder.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_bytes())))?;
+        header.set_size(data.len() as u64);
+        builder.append_data(&mut header, "a", data)?;
+        let mut archive = tar::Archive::new(io::Cursor::new(builder.into_inner()?));
+        let (mut entry, mut bytes) = (archive.entries()?.next().unwrap()?, Vec::new());
+        SparseFile::of(&mut entry)?.unwrap().expand(entry, data.len() as u64)?.read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    #[test]
+    fn holes_become_zeros_and_a_map_that_does_not_fit_is_refused() {
+        let with_map = |map: &str| format!("{map:\0<512}abc");
+        let (newest, plain) = ("major=1 minor=0 realsize=7", || "abc".to_owned());
+        for (records, data) in [
+            ("size=7 numblocks=2 offset=1 numbytes=2 offset=5 numbytes=1", plain()),
+            ("size=7 map=0,0,1,2,4,0,5,1,7,0", plain()),
+            (newest, with_map("2\n1\n2\n5\n1\n")),
+        ] {
+            assert_eq!(expanded(records, data.as_bytes()).unwrap(), b"\0ab\0\0c\0", "{records}");
+        }
+        assert_eq!(expanded("size=2 map=", b"").unwrap(), [0, 0]);
+        for (records, data, words) in [
+            ("map=0,3", plain(), "no size"),
+            ("size=7 map=0,2", plain(), "does not fit"),
+            ("size=7 map=0,3,5", plain(), "does not fit"),
+            ("size=7 map=0,2,1,1", plain(), "overlap"),
+            ("size=7 map=5,3", plain(), "after the file"),
+            ("size=7 map=18446744073709551615,3", plain(), "after the file"),
+            ("size=7 map=0,x", plain(), "damaged number"),
+            ("major=2 minor=0 realsize=7", plain(), "unknown format 2.0"),
+            (newest, with_map("2\n1\n3\n"), "damaged map"),
+            (newest, with_map("9999999\n"), "more than"),
+        ] {
+            let error = expanded(records, data.as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(words), "{records}: {error}");
+        }
+    }
+}

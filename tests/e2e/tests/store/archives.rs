@@ -1,0 +1,84 @@
+//! Tests of what real packers put into a registry: sparse files, links, and references to a base.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, exit};
+use e2e::scratch::run;
+use oss_server::{Config, Dialect, Object, Operation};
+
+use crate::download::small::{FILE, SmallDownload};
+
+const WEIGHTS: &str = "weights.bin";
+
+/// A registry without layers, and a folder `packed` with a small file and weights that have holes.
+fn site() -> anyhow::Result<SmallDownload> {
+    let site = SmallDownload::new(Dialect::Registry, Config { public: true, ..Config::default() })?;
+    site.server.delete(FILE);
+    site.write("packed/config.json", "{}")?;
+    let weights = File::create(site.path("packed").join(WEIGHTS))?;
+    weights.write_all_at(&[1; 5000], 8192)?;
+    weights.write_all_at(&[2; 300_000], 1 << 20)?;
+    weights.set_len((2 << 20) + 1)?;
+    Ok(site)
+}
+
+/// Makes these files of the folder `packed` the only layer. `packer` is a command of tar without its operation.
+fn publish(site: &SmallDownload, packer: &str, names: &[&str], is_compressed: bool) -> anyhow::Result<()> {
+    let (mut words, archive) = (packer.split(' '), site.path("layer"));
+    let mut pack = Command::new(words.next().context("no program")?);
+    run(pack.args(words).arg("-cf").arg(&archive).args(names).current_dir(site.path("packed")))?;
+    let (mut bytes, keys) = (fs::read(archive)?, ["a.tar", "a.tar+gzip"]);
+    if is_compressed {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&bytes)?;
+        bytes = encoder.finish()?;
+    }
+    site.server.delete(keys[usize::from(!is_compressed)]);
+    site.server.put(keys[usize::from(is_compressed)], Object::bytes(bytes));
+    Ok(())
+}
+
+fn url(site: &SmallDownload) -> String {
+    format!("oci://{}/org/name", site.server.address())
+}
+
+/// Runs a load of the folder `model`, and compares that with `packed`. Returns whether it has fetched from a layer.
+fn load(site: &SmallDownload, start: &AgentCommand) -> anyhow::Result<bool> {
+    site.server.log().clear();
+    start.run()?.expect_status(exit::OK)?;
+    run(Command::new("diff").args(["-rq", "-x", ".ossc", "packed", "model"]).current_dir(site.path("")))?;
+    Ok(site.server.log().count(|entry| entry.operation == Operation::Get && !entry.key.is_empty()) > 0)
+}
+
+#[test]
+fn a_sparse_file_gets_its_name_and_its_holes_in_each_format() -> anyhow::Result<()> {
+    let site = site()?;
+    let versions = ["0.0", "0.1", "1.0"].map(|it| format!("tar -S --format=posix --sparse-version={it}"));
+    for packer in versions.iter().map(String::as_str).chain(["bsdtar", "tar -S --format=gnu"]) {
+        for is_compressed in [false, true] {
+            publish(&site, packer, &[WEIGHTS, "config.json"], is_compressed)?;
+            ensure!(site.path("layer").metadata()?.len() < 1 << 20, "{packer} has found no holes");
+            load(&site, &site.of(&url(&site))).with_context(|| format!("{packer}, {is_compressed}"))?;
+            fs::remove_dir_all(site.path("model"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_stored_index_with_the_stand_in_of_a_sparse_file_is_not_used() -> anyhow::Result<()> {
+    let site = site()?;
+    publish(&site, "bsdtar", &[WEIGHTS, "config.json"], true)?;
+    load(&site, &site.of(&url(&site)))?;
+    let mut notes = fs::read_dir(site.path("model/.ossc/ready"))?.flatten().map(|entry| entry.path());
+    let index = notes.find(|path| path.extension().is_some_and(|it| it == "layer")).context("no index")?;
+    let right = fs::read_to_string(&index)?;
+    fs::write(&index, right.replace(WEIGHTS, "GNUSparseFile.0/weights.bin"))?;
+    load(&site, &site.of(&url(&site)))?;
+    ensure!(fs::read_to_string(&index)? == right && !load(&site, &site.of(&url(&site)))?, "the index stays");
+    Ok(())
+}
