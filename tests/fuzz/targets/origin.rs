@@ -58,7 +58,12 @@ fn listing(bytes: &[u8]) {
 fn oci_documents(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(manifest) = oci::manifest::Manifest::parse(bytes) {
-        _ = (manifest.in_index(), manifest.created());
+        _ = (
+            manifest.in_index(),
+            manifest.created(),
+            manifest.base_kit(None),
+            manifest.base_kit(Some(bytes)),
+        );
         assert!(manifest.layers().unwrap_or_default().iter().all(|layer| layer.size <= Object::MAX_SIZE));
     }
     if let Ok(oci::keys::Entry { helper: Some(helper), .. }) = oci::keys::parse(&text, "r.io/org/m") {

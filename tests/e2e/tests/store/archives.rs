@@ -8,9 +8,11 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, exit};
 use e2e::scratch::run;
-use oss_server::{Config, Dialect, Object, Operation};
+use oss_server::{Config, Dialect, Object, Operation, Rule};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
-use crate::download::small::{FILE, SmallDownload};
+use crate::download::small::{FILE, SmallDownload, document, expect_failure};
 
 const WEIGHTS: &str = "weights.bin";
 
@@ -80,5 +82,43 @@ fn a_stored_index_with_the_stand_in_of_a_sparse_file_is_not_used() -> anyhow::Re
     fs::write(&index, right.replace(WEIGHTS, "GNUSparseFile.0/weights.bin"))?;
     load(&site, &site.of(&url(&site)))?;
     ensure!(fs::read_to_string(&index)? == right && !load(&site, &site.of(&url(&site)))?, "the index stays");
+    Ok(())
+}
+
+#[test]
+fn a_modelkit_that_refers_to_its_base_is_no_whole_model() -> anyhow::Result<()> {
+    let site = site()?;
+    publish(&site, "tar", &[WEIGHTS, "config.json"], false)?;
+    let describe = |kind: &str, bytes: &[u8]| {
+        let digest = Vec::from_iter(Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}"))).concat();
+        json!({"mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{digest}"), "size": bytes.len()})
+    };
+    let (layer, download) = (fs::read(site.path("layer"))?, site.of(&url(&site)));
+    for path in ["r.io/org/base:v1", WEIGHTS] {
+        let kitfile = json!({"model": {"path": path}}).to_string();
+        site.server.put("kitfile", Object::bytes(kitfile.clone()));
+        let of_kitops = json!({
+            "config": describe("kitops.modelkit.config.v1+json", kitfile.as_bytes()),
+            "layers": [describe("kitops.modelkit.modelpart.v1.tar", &layer)],
+        });
+        let of_modelpack = json!({
+            "config": describe("cncf.model.config.v1+json", b"{}"), "annotations": {"ml.kitops.modelkit.kitfile": kitfile},
+            "layers": [describe("cncf.model.weight.v1.tar", &layer)],
+        });
+        for manifest in [of_kitops, of_modelpack] {
+            let rule = site
+                .server
+                .faults()
+                .add(Rule::new(document(manifest.to_string())).operation(Operation::List));
+            if path == WEIGHTS {
+                load(&site, &download)?;
+            } else {
+                expect_failure(&download, exit::REFUSED, "load oci://r.io/org/base:v1")?;
+                load(&site, &download.clone().option("--include", "*"))?;
+            }
+            fs::remove_dir_all(site.path("model"))?;
+            rule.remove();
+        }
+    }
     Ok(())
 }

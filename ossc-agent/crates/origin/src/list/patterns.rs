@@ -70,7 +70,7 @@ pub(crate) struct ObjectFilter {
     include: GlobList,
     exclude: GlobList,
     /// Only names that match an include pattern are included.
-    is_allowlist: bool,
+    pub(crate) is_allowlist: bool,
 }
 
 /// Patterns of one setting.

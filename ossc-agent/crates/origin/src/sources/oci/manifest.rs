@@ -26,6 +26,8 @@ const COMPANION_EXTENSIONS: [&str; 12] =
 /// Annotations with the name of a layer's file.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
+/// The annotation in which KitOps keeps the Kitfile of a ModelPack (`pkg/lib/constants` of github.com/kitops-ml/kitops).
+const KITFILE_KEY: &str = "ml.kitops.modelkit.kitfile";
 /// Names for the layers of Ollama and Docker that have none, by the end of their media type.
 const ROLES: [(&str, &str, &str); 12] = [
     ("ollama.image.model", "model", ".gguf"),
@@ -122,6 +124,24 @@ impl Manifest {
     pub(crate) fn created(&self) -> SystemTime {
         let time = self.annotations["org.opencontainers.image.created"].as_str();
         time.and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+
+    /// The digest of the configuration, if that is the Kitfile of a ModelKit without a layer for its model.
+    pub(super) fn kitfile_without_model(&self) -> Option<Digest> {
+        let has_model = self.layers.iter().any(|layer| layer.media_type.contains(".modelkit.model."));
+        sha256(&self.config.digest)
+            .filter(|_| self.config.media_type.contains(".modelkit.config.") && !has_model)
+    }
+
+    /// The ModelKit that has the model of this one. `kitfile` is that of [`Self::kitfile_without_model`].
+    ///
+    /// KitOps takes a path with `:` or `@` for a reference (`IsModelKitReference`), and packs no layer for it.
+    pub(crate) fn base_kit(&self, kitfile: Option<&[u8]>) -> Option<String> {
+        let kitfile = kitfile.or(self.annotations[KITFILE_KEY].as_str().map(str::as_bytes))?;
+        let kitfile: Value = serde_json::from_slice(kitfile).ok()?;
+        let path = kitfile["model"]["path"].as_str()?;
+        let is_packed = self.layers.iter().any(|layer| layer.name() == Some(path));
+        (path.contains([':', '@']) && !is_packed).then(|| path.to_owned())
     }
 
     /// Whether it is a container image. Ollama's configuration has the type of one, too.

@@ -65,6 +65,8 @@ struct Image {
     version: String,
     manifest: Manifest,
     layers: Vec<ImageLayer>,
+    /// The reference of another ModelKit, which has the model for the files of this one.
+    base_kit: Option<String>,
 }
 
 #[derive(Debug)]
@@ -275,6 +277,19 @@ impl Registry {
         Ok(index)
     }
 
+    /// See [`Manifest::base_kit`]. Only a ModelKit without a layer for its model takes a request.
+    async fn base_kit(&self, manifest: &Manifest) -> Result<Option<String>> {
+        let Some(digest) = manifest.kitfile_without_model() else { return Ok(manifest.base_kit(None)) };
+        let response = self.repository.get(&format!("{}/blobs/sha256:{digest}", self.path), &[]).await?;
+        if *Sha256::digest(&*response.body) != *digest.value() {
+            return Err(Error::protocol(
+                &self.session().object_url(""),
+                "the Kitfile does not have its digest",
+            ));
+        }
+        Ok(manifest.base_kit(Some(&response.body)))
+    }
+
     async fn read_image(&self) -> Result<Image> {
         let (mut manifest, version) = self.manifest(&self.reference).await?;
         if let Some(digest) = manifest.in_index() {
@@ -296,6 +311,7 @@ impl Registry {
         let layers = manifest.layers().and_then(|layers| layers.into_iter().map(with_stream).collect());
         Ok(Image {
             version,
+            base_kit: self.base_kit(&manifest).await?,
             layers: layers.map_err(|reason| self.repository.bad_listing(&reason))?,
             manifest,
         })
@@ -373,6 +389,15 @@ impl HttpSource for Registry {
 
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let files = self.files().await?;
+        // A path or an `--include` asks for a part.
+        let is_whole = self.session().prefix.is_empty() && !filter.is_allowlist;
+        if let Some(base) = self.image.get().and_then(|image| image.base_kit.as_deref()).filter(|_| is_whole)
+        {
+            return Err(self.repository.bad_listing(&format!(
+                "this ModelKit lacks its model: load oci://{} for that, and the files of this one with --include '*'",
+                sanitize_for_log(base)
+            )));
+        }
         if !files.iter().any(Object::is_layer) {
             return self.repository.select(files, filter);
         }
