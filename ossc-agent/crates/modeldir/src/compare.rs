@@ -14,6 +14,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use super::error::Result;
+use super::hard_links::count_names;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
 use super::ready_file::{Completion, Identity, LoadedFrom, ReadyRecord, combine_crcs};
@@ -82,16 +83,19 @@ pub(super) fn compare_files(
     compared: &HashMap<String, ReadyRecord>,
 ) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let mut outcomes = Vec::with_capacity(unidentified.len());
+    let names = count_names(unidentified.iter().map(|found| found.entry.stat.ino));
     while !unidentified.is_empty() {
         let batch = unidentified.drain(..unidentified.len().min(MAX_OPEN_FILES)).collect();
-        outcomes.extend(compare_batch(directories, batch, inherited, cache_epoch, compared)?);
+        outcomes.extend(compare_batch(directories, batch, &names, inherited, cache_epoch, compared)?);
     }
     Ok(outcomes)
 }
 
+/// `names` has the number of names that each inode has among the files of all batches.
 fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
+    names: &HashMap<u64, u64>,
     inherited: &InheritedFds,
     cache_epoch: &str,
     compared: &HashMap<String, ReadyRecord>,
@@ -124,8 +128,9 @@ fn compare_batch(
         opened.iter().zip(sums).filter_map(|((at, ..), sums)| Some((*at, sums.ok()?))).collect();
     let mut outcomes = Vec::with_capacity(unidentified.len());
     for ((at, found), known) in unidentified.into_iter().enumerate().zip(known) {
-        let links = found.links(directories);
-        let outcome = found.classify(known.or_else(|| read.remove(&at)), links, cache_epoch);
+        let is_linked_elsewhere =
+            found.links(directories) > names.get(&found.entry.stat.ino).copied().unwrap_or(1);
+        let outcome = found.classify(known.or_else(|| read.remove(&at)), is_linked_elsewhere, cache_epoch);
         outcomes.push((found, outcome));
     }
     Ok(outcomes)
@@ -288,14 +293,20 @@ impl UnidentifiedFile {
             self.object.as_ref().filter(|object| object.size == stat.size && stat.size >= LARGE_FILE)?;
         let loaded = self.known.complete_records(stat).next();
         let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
-            && (self.entry.is_ours || self.links(directories) == 1)
+            // The gate holds the readers of an inode for one file only, and the names of a layer's file share theirs.
+            && (self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1)
             && self.recorded_checksums(cache_epoch, compared).is_none();
         let crc64 =
             object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64)).filter(|_| is_plausible)?;
         Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64, loaded: loaded.cloned() })
     }
 
-    fn classify(&self, sums: Option<FileChecksums>, links: u64, cache_epoch: &str) -> CompareOutcome {
+    fn classify(
+        &self,
+        sums: Option<FileChecksums>,
+        is_linked_elsewhere: bool,
+        cache_epoch: &str,
+    ) -> CompareOutcome {
         let Self { object, known, entry, .. } = self;
         let loaded = || known.complete_records(&entry.stat);
         if let Some(sums) = sums {
@@ -307,7 +318,7 @@ impl UnidentifiedFile {
                 let has_digest = object.crc64() == Some(sums.file_crc64)
                     || object.digest.is_some() && object.digest == sums.digest;
                 if same.is_some() || has_digest || object.size == 0 {
-                    if !entry.is_ours && links > 1 {
+                    if !entry.is_ours && is_linked_elsewhere {
                         return CompareOutcome::Foreign("a file with several hard links");
                     }
                     let digest = object.digest.clone().or_else(|| same?.object.digest.clone());

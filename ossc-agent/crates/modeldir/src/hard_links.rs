@@ -40,3 +40,10 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
     }
     Ok(total_size(missing.into_values()))
 }
+
+/// How often each of these inode numbers occurs. A file with more links than that has a name outside of the model.
+pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
+    let mut names = HashMap::new();
+    inodes.for_each(|ino| *names.entry(ino).or_default() += 1);
+    names
+}

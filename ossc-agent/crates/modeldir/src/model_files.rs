@@ -15,6 +15,7 @@ use super::data_file::File;
 use super::dir::{find_foreign, open_path};
 use super::error::{Context, Result};
 use super::file_role::FileRole;
+use super::hard_links::count_names;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::rename::{Directories, VisibleFile};
@@ -347,18 +348,20 @@ impl ModelFiles {
         let Some(owner) = self.owner.filter(has_directory) else { return Ok(()) };
         let team = model.team();
         let (owner, is_team) = (Owner { group: team.unwrap_or(owner.group), ..owner }, team.is_some());
+        let names = count_names(self.files.iter().map(|file| file.inode().ino));
         for file in &self.files {
+            let names = names.get(&file.inode().ino).copied().unwrap_or(1);
             let give = || {
                 for directory in file.name.ancestors() {
                     // The user may have removed it.
                     if let Ok(entry) = open_path(model.root(), directory)
                         && entry.metadata()?.is_dir()
                     {
-                        owner.take(&entry, is_team)?;
+                        owner.take(&entry, 1, is_team)?;
                     }
                 }
                 // Programs may still have an incomplete file open.
-                if file.is_complete() { owner.take(&*file.open()?, is_team) } else { Ok(()) }
+                if file.is_complete() { owner.take(&*file.open()?, names, is_team) } else { Ok(()) }
             };
             give().context("change the owner of", file.path())?;
         }

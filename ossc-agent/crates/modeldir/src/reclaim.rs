@@ -67,15 +67,12 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
 /// The space and the inodes that a plan needs, with this number of listed folders.
 pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bool) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
-    // An unpacked file has its space, but each further name of it becomes a copy.
-    let mut unpacked = HashSet::new();
     for PlannedFile { object, plan, .. } in &start_plan.files {
         let is_anonymous = in_memory && object.size >= MIN_ANONYMOUS_BYTES && !object.is_unpacked();
         match plan {
             FilePlan::New { .. } | FilePlan::Resume { .. } if is_anonymous => needed.add_file(0),
-            FilePlan::New { .. } if object.is_unpacked() && unpacked.insert(object.etag.as_str()) => {
-                needed.add_file(0)
-            }
+            // An unpacked file has its space, and each further name of it is a hard link.
+            FilePlan::New { .. } if object.is_unpacked() => needed.add_file(0),
             FilePlan::New { .. } => needed.add_file(object.size),
             FilePlan::Resume { missing, .. } => needed.add_missing(*missing),
             FilePlan::Keep { .. } | FilePlan::Compare(_) | FilePlan::KeepEdited => {}

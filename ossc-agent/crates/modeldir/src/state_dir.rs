@@ -133,10 +133,10 @@ impl StateDir {
             for name in file_names(dir)? {
                 let entry = open_path(dir, &name)?;
                 if entry.metadata()?.is_file() {
-                    owner.take(&entry, is_team)?;
+                    owner.take(&entry, 1, is_team)?;
                 }
             }
-            owner.take(dir, is_team)
+            owner.take(dir, 1, is_team)
         };
         self.access
             .directories()

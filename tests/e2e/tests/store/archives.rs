@@ -2,12 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, chown, symlink};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, exit};
-use e2e::scratch::run;
+use e2e::scratch::{FileSystem, Scratch, run};
+use e2e::user;
 use oss_server::{Config, Dialect, Object, Operation, Rule};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -52,7 +53,7 @@ fn url(site: &SmallDownload) -> String {
 fn load(site: &SmallDownload, start: &AgentCommand) -> anyhow::Result<bool> {
     site.server.log().clear();
     start.run()?.expect_status(exit::OK)?;
-    run(Command::new("diff").args(["-rq", "-x", ".ossc", "packed", "model"]).current_dir(site.path("")))?;
+    run(Command::new("diff").args(["-rq", "-x", ".ossc", "packed", "model/"]).current_dir(site.path("")))?;
     Ok(site.server.log().count(|entry| entry.operation == Operation::Get && !entry.key.is_empty()) > 0)
 }
 
@@ -121,4 +122,46 @@ fn a_modelkit_that_refers_to_its_base_is_no_whole_model() -> anyhow::Result<()> 
         }
     }
     Ok(())
+}
+
+#[test]
+fn the_links_of_a_layer_share_one_file_also_after_a_copy_and_an_update() -> anyhow::Result<()> {
+    let (site, disk) = (site()?, Scratch::mounted(FileSystem::Ext4, 64 << 20)?);
+    let (packed, model, copy) = (site.path("packed"), disk.path().join("model"), disk.path().join("copy"));
+    fs::create_dir(packed.join("snapshot"))?;
+    symlink("../weights.bin", packed.join("snapshot/model.bin"))?;
+    fs::hard_link(packed.join(WEIGHTS), packed.join("model.file"))?;
+    symlink(&model, site.path("model"))?;
+    let expect_one_file = |links| {
+        let found = [WEIGHTS, "snapshot/model.bin"].map(|name| model.join(name).symlink_metadata());
+        let found = found.map(|about| about.map(|it| (it.ino(), it.nlink())).ok());
+        ensure!(found[0] == found[1] && found[0].is_some_and(|it| it.1 == links), "{found:?}");
+        Ok(())
+    };
+    let download = site.bare(&url(&site)).arg(&model);
+    let agent = AgentCommand::new(&site.path("")).option("--from", url(&site)).option("--model-dir", &model);
+    let agent = agent.arg("--exit-when-complete");
+    let names = [WEIGHTS, "snapshot", "config.json", "model.file"];
+    publish(&site, "tar", &names, true)?;
+    for start in [&download, &agent] {
+        load(&site, start)?;
+        expect_one_file(3)?;
+        ensure!(!load(&site, &agent)? && !load(&site, &download)?, "a second start has fetched");
+        // The files of an image keep their links, and get new inodes.
+        run(Command::new("cp").arg("-a").args([&model, &copy]))?;
+        fs::remove_dir_all(&model)?;
+        fs::rename(&copy, &model)?;
+        ensure!(!load(&site, start)?, "the copy is not used");
+        expect_one_file(3)?;
+        fs::remove_dir_all(&model)?;
+    }
+    fs::create_dir(&model)?;
+    chown(&model, Some(user::ID), Some(user::ID))?;
+    load(&site, &download.envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, user::ID.to_string()))))?;
+    ensure!(model.join(WEIGHTS).metadata()?.uid() == user::ID, "the caller of sudo has not got the file");
+    fs::remove_file(packed.join("model.file"))?;
+    fs::write(packed.join(WEIGHTS), "retrained")?;
+    publish(&site, "tar", &names[..3], true)?;
+    load(&site, &agent)?;
+    expect_one_file(2)
 }

@@ -8,7 +8,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
+use nix::fcntl::AtFlags;
 use nix::sys::stat::fchmod;
+use nix::unistd::linkat;
 
 use super::Start;
 use crate::data_file::{Descriptor, File, Parts};
@@ -18,7 +20,7 @@ use crate::file_role::is_weights;
 use crate::loaded::Location;
 use crate::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
 use crate::object_path::ObjectPath;
-use crate::ready_file::{LoadedFrom, ReadyRecord};
+use crate::ready_file::{Identity, LoadedFrom, ReadyRecord};
 use crate::reclaim;
 use crate::recover::{FileLocation, FilePlan, VersionRecords};
 use crate::rename::{Directories, VisibleFile};
@@ -283,6 +285,9 @@ impl Start {
     ) -> Result<Option<(std::fs::File, Vec<u64>)>> {
         let Directories { model, state } = &*self.directories;
         if let Some((first, crcs)) = adopted.get(object.etag.as_str()) {
+            if let Some(handle) = self.link_data_file(first, name, rollback)? {
+                return Ok(Some((handle, crcs.clone())));
+            }
             let mut handle = self.create_data_file(name, 0, rollback)?;
             std::io::copy(&mut state.open_data_read_only(first)?, &mut handle)
                 .context("write", &model.path_of(name))?;
@@ -295,6 +300,27 @@ impl Start {
         self.mark(&handle, name)?;
         adopted.insert(object.etag.as_str().to_owned(), (name.clone(), crcs.clone()));
         Ok(Some((handle, crcs)))
+    }
+
+    /// Makes the hidden file of `name` a hard link to that of `first`. `None` if it has to be a copy, as on exFAT.
+    fn link_data_file(
+        &self,
+        first: &ObjectPath,
+        name: &ObjectPath,
+        rollback: &mut Rollback,
+    ) -> Result<Option<std::fs::File>> {
+        let Directories { model, state } = &*self.directories;
+        let handle = state.open_data(first)?;
+        let identity = Identity::of(&FileStat::of(&handle).context("examine", &model.path_of(first))?);
+        // The owner mark has room for one name. An agent knows the others by their ready files, if these have a birth time.
+        let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
+        let ([from, to], incoming) = ([first, name].map(|name| state.data_name(name)), state.incoming());
+        if !is_provable || linkat(incoming, from.as_str(), incoming, to.as_str(), AtFlags::empty()).is_err() {
+            return Ok(None);
+        }
+        self.directories.add_undo(rollback, name, move |it, _| it.state.remove_data(&to));
+        model.own_files().insert(name, identity);
+        state.open_data(name).map(Some)
     }
 
     fn mark(&self, handle: &std::fs::File, name: &ObjectPath) -> Result<()> {

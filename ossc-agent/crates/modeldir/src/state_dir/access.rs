@@ -133,11 +133,11 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Becomes the owner of a directory of root, or of such a file with one name. An inherited group stays, and a team gets the
-    /// owner's rights. An `O_PATH` descriptor is enough.
-    pub(crate) fn take(self, entry: &File, is_team: bool) -> io::Result<()> {
+    /// Becomes the owner of a directory of root, or of such a file that has only the number of `names` which
+    /// the caller knows. An inherited group stays, and a team gets the owner's rights. An `O_PATH` descriptor is enough.
+    pub(crate) fn take(self, entry: &File, names: u64, is_team: bool) -> io::Result<()> {
         let about = entry.metadata()?;
-        if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == 1) {
+        if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == names) {
             if is_team {
                 let inherited = if about.is_dir() { Mode::S_ISGID.bits() } else { 0 };
                 let mode = about.mode() | (about.mode() & Mode::S_IRWXU.bits()) >> 3 | inherited;

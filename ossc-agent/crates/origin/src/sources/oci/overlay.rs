@@ -1,6 +1,7 @@
 //! Applies the layers of a model to each other, as a container runtime does. Pure.
 //!
-//! Source: the OCI Image Specification 1.1, layer.md, "Applying Changesets" and "Whiteouts". Links become copies of their files.
+//! Source: the OCI Image Specification 1.1, layer.md, "Applying Changesets" and "Whiteouts". A link becomes
+//! a further object with the ETag of its file.
 
 use std::collections::BTreeMap;
 
