@@ -58,6 +58,8 @@ fn keys_and_signatures_are_taken_from_each_variable() -> anyhow::Result<()> {
     for variable in [
         ("AZURE_STORAGE_SAS_TOKEN", format!("?{sas}")),
         ("AZURE_STORAGE_ACCESS_KEY", azure_key()),
+        ("AZURE_STORAGE_ACCESS_KEY", sas.clone()),
+        ("AZURE_STORAGE_KEY", format!("?{sas}")),
         (
             "AZURE_STORAGE_CONNECTION_STRING",
             format!("AccountName={AZURE_ACCOUNT};AccountKey={}", azure_key()),

@@ -138,11 +138,8 @@ fn keys(
     let in_url = settings.location.signature.as_ref().map(|sas| (sas.expose(), "the SAS in the URL"));
     let sas = in_url.or(variable(SAS)).or(in_connection("SharedAccessSignature"));
     if let Some((text, name)) = sas {
-        // The portal shows a SAS with its `?`, and as part of a URL.
-        let sas = text.rsplit('?').next().filter(|sas| is_sas(sas));
-        let sas =
-            sas.ok_or(SettingError::invalid(name, "***", "write the whole SAS, with its sig=, in quotes"))?;
-        return Ok(Some(CredentialSource::Token(Secret::new(sas), name)));
+        let wanted = "write the whole SAS, with its sig=, in quotes";
+        return as_sas(text, name).map(Some).ok_or(SettingError::invalid(name, "***", wanted));
     }
     let key = match in_connection("AccountKey") {
         None if !connection.0.is_empty() && connection.get("BlobEndpoint").is_none() => {
@@ -152,7 +149,17 @@ fn keys(
         key => key.or(KEY.into_iter().find_map(variable)),
     };
     let Some((key, name)) = key else { return Ok(None) };
+    // Azure's SDK for Python takes a SAS in place of a key, so KServe's secrets have one there.
+    if let Some(sas) = as_sas(key, name) {
+        return Ok(Some(sas));
+    }
     let account = account.ok_or(SettingError::IncompleteKeyPair { given: name, missing: ACCOUNT[0] })?;
     let keys = Credentials::new(account, key);
     Ok(Some(CredentialSource::Static(keys, ["the name of the account", name])))
+}
+
+/// The SAS in the value of the setting `name`. The portal shows one with its `?`, and as part of a URL.
+fn as_sas(text: &str, name: &'static str) -> Option<CredentialSource> {
+    let sas = text.rsplit('?').next().filter(|sas| is_sas(sas))?;
+    Some(CredentialSource::Token(Secret::new(sas), name))
 }
