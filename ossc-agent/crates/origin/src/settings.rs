@@ -171,14 +171,20 @@ impl<'a> Settings<'a> {
     }
 }
 
-/// Whether the firmware names this maker of the machine.
+/// Whether the firmware names this maker of the machine. Some machines show it only at the beginning of the product's
+/// name, which is all that Google's libraries read (`detect_gce_residency_linux` of google-auth).
 pub(crate) fn is_machine_of(vendor: &str) -> bool {
-    has_firmware_entry("sys_vendor", vendor)
+    has_firmware_entry("sys_vendor", vendor) || firmware_entry("product_name").starts_with(vendor)
 }
 
 /// Whether an entry of the firmware's DMI table has this value.
 pub(crate) fn has_firmware_entry(name: &str, value: &str) -> bool {
-    std::fs::read_to_string(format!("/sys/class/dmi/id/{name}")).is_ok_and(|found| found.trim() == value)
+    firmware_entry(name).trim() == value
+}
+
+/// An entry of the DMI table, which is empty if the machine lacks it.
+fn firmware_entry(name: &str) -> String {
+    std::fs::read_to_string(format!("/sys/class/dmi/id/{name}")).unwrap_or_default()
 }
 
 #[cfg(test)]

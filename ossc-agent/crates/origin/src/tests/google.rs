@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+
 use super::*;
 use crate::error::ErrorResponse;
 use crate::sources::s3::google::key::Key;
@@ -107,4 +110,24 @@ fn the_advice_after_a_refusal_is_that_of_google() {
         );
     }
     assert!(refusal(400, "UserProjectMissing").to_string().contains("--request-payer"));
+}
+
+#[test]
+fn a_machine_of_google_is_known_by_its_vendor_or_its_product() {
+    unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace needs root");
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+    mount(Some("none"), "/sys/class", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+    fs::create_dir_all("/sys/class/dmi/id").unwrap();
+    for (entry, value, source) in [
+        ("sys_vendor", "Google\n", "of this machine"),
+        ("product_name", "Google Compute Engine\n", "of this machine"),
+        ("product_name", "Google\n", "of this machine"),
+        ("product_name", "Standard PC\n", "anonymous"),
+    ] {
+        let path = Path::new("/sys/class/dmi/id").join(entry);
+        fs::write(&path, value).unwrap();
+        let name = configured(GOOGLE, "auto", &[("CLOUDSDK_CONFIG", "/none")]).unwrap().credentials.name();
+        assert!(name.ends_with(source), "{entry} {value}: {name}");
+        fs::remove_file(path).unwrap();
+    }
 }
