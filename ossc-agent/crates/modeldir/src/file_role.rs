@@ -70,9 +70,13 @@ pub fn extension_of(name: &str) -> &str {
 /// Whether a file of this name and size may have weights.
 #[must_use]
 pub fn is_weights(name: &str, size: u64) -> bool {
-    let leaf = split_folder(name).1;
-    (WEIGHTS.contains(&extension_of(name)) || size >= MIN_UNKNOWN_WEIGHT_BYTES)
-        && !TRAINING_STATE.iter().any(|part| leaf.contains(part))
+    (WEIGHTS.contains(&extension_of(name)) || size >= MIN_UNKNOWN_WEIGHT_BYTES) && !is_training_state(name)
+}
+
+/// Whether a trainer saves its own state under this name.
+#[must_use]
+pub fn is_training_state(name: &str) -> bool {
+    TRAINING_STATE.iter().any(|part| split_folder(name).1.contains(part))
 }
 
 /// Whether a file of this name and size makes up the model: weights, an index or a configuration.

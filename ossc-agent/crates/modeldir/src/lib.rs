@@ -61,7 +61,8 @@ pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutco
 pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use file_role::{
-    FileRole, extension_of, is_essential, is_weights, series_of, split_folder, unsharded_name,
+    FileRole, extension_of, is_essential, is_training_state, is_weights, series_of, split_folder,
+    unsharded_name,
 };
 pub use hard_links::link_equal_files;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};

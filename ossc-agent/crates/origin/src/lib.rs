@@ -57,6 +57,7 @@ pub use self::list::listed::Listing;
 pub use self::list::patterns::{is_default_excluded, is_excluded, matches_any};
 pub use self::location::Location;
 pub use self::settings::{SettingError, Settings, Variables};
+pub use self::sources::oci::manifest::may_be_weights;
 pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use self::sparse::SparseFile;
 pub use ossc_http::dial::DialStats;

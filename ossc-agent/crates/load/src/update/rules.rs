@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::shards::{Names, find_gap, find_numbering_gap, shards_of};
-use ossc_modeldir::{FileRole, extension_of, is_weights, split_folder};
+use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder};
+use ossc_origin::may_be_weights;
 
 /// The beginning of the text that git has in place of a large file (the specification of Git LFS).
 const POINTER: &[u8] = b"version https://git-lfs";
@@ -84,7 +85,12 @@ impl Update {
 
     /// Finds removed weights of a model, if the source has none. A folder that is no model has no such weights.
     fn find_last_weights(&self) -> Option<&String> {
-        if any_weights(&self.listed) || any_weights(&self.excluded) {
+        // A new file of an unknown kind may be the model in another format. Uploads hide their unfinished files.
+        let may_be_model = |(name, size): (&String, &u64)| {
+            let is_other = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
+            self.fetched.contains(name) && may_be_weights(name, *size) && !is_other
+        };
+        if any_weights(&self.listed) || any_weights(&self.excluded) || self.listed.iter().any(may_be_model) {
             return None;
         }
         let has_configuration = self.loaded.keys().any(|name| FileRole::of(name) == FileRole::Configuration);
@@ -168,6 +174,8 @@ mod tests {
         for (loaded, listed, words) in [
             (SINGLE, "README.md", "no weights at all"),
             (SINGLE, "*config.json rng_state.pth optimizer.pt:200", "no weights at all"),
+            (SINGLE, "config.json tokenizer.model LICENSE m.plan:0 .m.safetensors.x7Qz", "no weights at all"),
+            ("m.onnx vocab.spm", "vocab.spm", "no weights at all"),
             ("config.json m.engine", "*config.json", "no weights at all"),
             ("config.json m.unknown:100000000", "README.md", "no weights at all"),
             ("m.gguf +other.gguf", "README.md", "m.gguf would be removed"),
@@ -190,6 +198,11 @@ mod tests {
         for (loaded, listed) in [
             (SINGLE, "*config.json *m.safetensors:1"),
             (SINGLE, "q4.gguf:1"),
+            ("1/model.onnx config.pbtxt", "1/model.plan config.pbtxt"),
+            ("m.onnx", "m.keras"),
+            (SINGLE, "config.json m.nemo"),
+            ("m.onnx m.pkl", "*m.pkl"),
+            ("model.onnx", "model.json"),
             (SINGLE, "*config.json m.unknown:100000000"),
             (SINGLE, "*config.json -q4.gguf"),
             (SHARDS, "config.json m-1-of-2.bin m-2-of-2.bin"),

@@ -101,11 +101,12 @@ impl Descriptor {
 }
 
 /// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as `model.json`.
-pub(super) fn may_be_weights(file: &Object) -> bool {
-    let path = Path::new(&file.key);
+#[must_use]
+pub fn may_be_weights(name: &str, size: u64) -> bool {
+    let path = Path::new(name);
     let extension = path.extension().unwrap_or_default();
     let is_companion = COMPANION_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
-    !is_companion || path.file_stem().is_some_and(|stem| stem == "model") || file.size > MAX_BASE_BYTES
+    !is_companion || path.file_stem().is_some_and(|stem| stem == "model") || size > MAX_BASE_BYTES
 }
 
 impl Manifest {

@@ -345,7 +345,12 @@ impl Registry {
         let is_image = image.manifest.is_image();
         let mut contents = self.contents(image, is_image && has_compressed).await?;
         if is_image && !has_compressed {
-            let has_weights = || contents.overlay.files().is_ok_and(|files| files.iter().any(may_be_weights));
+            let has_weights = || {
+                contents
+                    .overlay
+                    .files()
+                    .is_ok_and(|files| files.iter().any(|it| may_be_weights(&it.key, it.size)))
+            };
             let needs_base = image.layers.iter().any(|it| it.layer.is_base) && !has_weights();
             if contents.has_streams || contents.overlay.replaced.is_some() || needs_base {
                 contents = self.contents(image, true).await?;
