@@ -37,6 +37,8 @@ pub(super) struct Program {
     pub(super) has_own_client: bool,
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
+    /// Set if the command has the URL of a source that the settings name. The load stays as they describe it.
+    pub(super) source_copy: Option<LocalCopy>,
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
 }
@@ -109,6 +111,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
             weights,
             has_own_client: start.engine.has_own_client,
             local_copy: None,
+            source_copy: None,
             preload,
             nodes,
         },

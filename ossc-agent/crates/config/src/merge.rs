@@ -92,6 +92,10 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         // Each has its own folder in the cache. In a model directory they would be the sources of one model.
         merged.model_count = urls.len();
         urls = vec![selected(urls, flags)?];
+    } else if let Some(model) = named.into_iter().flatten().next()
+        && urls.iter().any(|url| source_url::is_same(url, &model.url))
+    {
+        merged.program.source_copy = model.local_copy;
     }
     // An error about a missing URL comes later.
     urls.resize(urls.len().max(1), String::new());

@@ -132,9 +132,11 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         warnings,
     };
     paths::normalize_all(&mut config, env)?;
-    if let Some(copy) = &program.local_copy {
-        // A wrapper may change the working directory.
-        let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
+    // A wrapper may change the working directory.
+    let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
+    if let Some(copy) = &program.source_copy {
+        config.command = copy.command(&folder);
+    } else if let Some(copy) = &program.local_copy {
         config.run.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
         if config.sources.iter().all(|source| source.include.is_empty()) {
             config.load.weights = Some(program.weights.clone());

@@ -91,6 +91,12 @@ pub fn is_repository(name: &str) -> bool {
     parsed.is_some_and(|location| location.bucket == name)
 }
 
+/// Whether two URLs name the same model, however they are written.
+pub(super) fn is_same(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|url| parse(url.trim_end_matches('/')).ok());
+    one.is_some() && one == other
+}
+
 /// Whether the URL is that of a model of a hub.
 pub(super) fn is_of_hub(url: &str) -> bool {
     ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())

@@ -71,6 +71,27 @@ fn the_engine_gets_a_folder_of_its_user_and_keeps_its_name() -> anyhow::Result<(
 }
 
 #[test]
+fn the_engine_gets_the_model_directory_in_place_of_the_url_of_the_settings() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (url, folder) = (machine.site.origin().path(), machine.site.model_dir());
+    let name = url.trim_end_matches('/');
+    let with_flags = machine.run().option("--from", &url).option("--model-dir", &folder);
+    let local = format!("serve {} --served-model-name={name}\n{}", folder.display(), 2 * WEIGHT_BYTES);
+    for (start, named, wanted) in [
+        (with_flags.clone(), name, &*local),
+        (with_flags, "s3://test-bucket/other", "serve s3://test-bucket/other"),
+        (machine.run(), name, &local),
+        (machine.run_as_root(), name, &local),
+    ] {
+        let ended = start.command(["vllm", "serve", named]).run()?;
+        let output = ended.output.replace(" key", "");
+        ensure!(output.trim() == wanted, "{output}\n{}", ended.log_text());
+        machine.wait_until_idle()?;
+    }
+    machine.site.verify_files()
+}
+
+#[test]
 fn the_command_runs_unchanged_without_a_listing_or_without_room() -> anyhow::Result<()> {
     let machine = machine()?;
     let url = machine.site.origin().path();
