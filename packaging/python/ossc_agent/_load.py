@@ -27,6 +27,19 @@ _STOP_SECONDS = 10
 
 # The folders in the cache that this process has got, with the descriptors that mark them as in use.
 _reserved: dict[str, int] = {}
+# The pipes from the programs that this process follows.
+_pipes: set[IO[str]] = set()
+
+
+def _release_pipes() -> None:
+    """Runs in a forked process. A program that outlives its parent would block at a pipe that stays open unread."""
+    while _pipes:
+        # Closing the pipe would wait for the lock of a thread that the fork has left behind.
+        with open(os.devnull) as nothing, contextlib.suppress(ValueError):
+            os.dup2(nothing.fileno(), _pipes.pop().fileno(), inheritable=False)
+
+
+os.register_at_fork(after_in_child=_release_pipes)
 
 
 def _reserve(folder: str) -> None:
@@ -43,31 +56,49 @@ class Load:
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str], progress: bool | None) -> None:
         self._has_bar = progress
+        self._command, self._env = command, env
         self._progress = Progress(0, 0)
         self._folder: str | None = None
+        self._working_dir = os.getcwd()
+        # A lock for each process, because a fork copies a lock that is held.
+        self._locks: dict[int, threading.Lock] = {}
+        self._start()
+
+    def _start(self) -> None:
         self._messages: list[str] = []
         self._ended = threading.Event()
-        self._owner = os.getpid()
-        self._working_dir = os.getcwd()
         self._process = subprocess.Popen(
-            command,
-            env=env,
+            self._command,
+            env=self._env,
+            cwd=self._working_dir,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             encoding="utf-8",
             errors="replace",
         )
+        self._owner = os.getpid()
         atexit.register(self.cancel)
+        assert self._process.stdout is not None
+        _pipes.add(self._process.stdout)
         threading.Thread(target=self._follow, args=[self._process.stdout], name="ossc-agent", daemon=True).start()
+
+    def _join(self) -> None:
+        """Gives a forked process a program of its own, which waits for the parent's one or continues its load."""
+        process = os.getpid()
+        with self._locks.setdefault(process, threading.Lock()):
+            if process != self._owner and not self._ended.is_set():
+                self._start()
 
     @property
     def progress(self) -> Progress:
         """The bytes that are there, and those of the whole model."""
+        self._join()
         return self._progress
 
     def done(self) -> bool:
         """Whether the load has ended, so that `wait` returns or raises at once."""
+        self._join()
         return self._ended.is_set()
 
     def wait(self, timeout: float | None = None) -> str:
@@ -81,7 +112,7 @@ class Load:
         bar = Bar()
         try:
             while True:
-                has_ended = self._ended.wait(min(_REDRAW_SECONDS, deadline - time.monotonic()))
+                has_ended = self.done() or self._ended.wait(min(_REDRAW_SECONDS, deadline - time.monotonic()))
                 if has_bar:
                     bar.draw(self._progress)
                 if has_ended or time.monotonic() >= deadline:
@@ -119,6 +150,7 @@ class Load:
                 for line in output:
                     self._take(line.rstrip("\n"))
         finally:
+            _pipes.discard(output)
             self._process.wait()
             atexit.unregister(self.cancel)
             self._ended.set()

@@ -67,6 +67,19 @@ class Functions(unittest.TestCase):
         self.assertRaises(ossc_agent.Cancelled, load.wait)
         self.assertFalse(is_in_use(STALLED))
 
+    def test_a_forked_worker_gets_the_folder(self):
+        with ossc_agent.start(SMALL, "forked") as load:
+            worker = os.fork()
+            if worker == 0:
+                status = 1
+                try:
+                    os.chdir("/")
+                    status = int(pathlib.Path(load.wait(timeout=30), "config.json").read_text() != "small/config.json")
+                finally:
+                    os._exit(status)
+            self.assertEqual(os.waitpid(worker, 0)[1], 0)
+            self.assertEqual(load.wait(), os.path.abspath("forked"))
+
     def test_keyboard_interrupt_stops_the_load(self):
         screen = Terminal()
 
