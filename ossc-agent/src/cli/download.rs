@@ -56,6 +56,10 @@ pub(super) struct Download {
     #[arg(long, conflicts_with_all = ["dir", "model_dir", "from", "dry_run"])]
     cache: bool,
 
+    /// With --cache, also load the files of a store that engines do not read, such as checkpoints and other formats
+    #[arg(long = "all-files", requires = "cache")]
+    has_all_files: bool,
+
     /// Print the progress and the result as lines of JSON
     #[arg(long, conflicts_with = "dry_run")]
     json: bool,
@@ -109,6 +113,7 @@ impl Download {
             credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
             subcommand: Subcommand::Download,
             in_cache: self.cache,
+            all_files: self.has_all_files,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };

@@ -20,7 +20,7 @@ pub(crate) fn download(
     cache: &UrlCache,
     show: Option<fn(&LoadProgress)>,
 ) -> Result<(Outcome, Download), Error> {
-    let spec = with_weights(config, UrlCache::WEIGHTS);
+    let spec = with_weights(config, cache.weights.clone());
     let version = agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache).await?) })?;
     let model_dir = url_version::choose_dir(config, cache, &version)?.path;
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
@@ -47,6 +47,7 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
         objects.iter().any(|object| object.name.starts_with(start) && object.name.ends_with(".safetensors"))
     };
     let weights = match (has("consolidated"), has("model")) {
+        _ if newest.has_prefix(&cache.all_files_prefix) => Weights::All,
         (true, true) => Weights::AllSafetensors,
         (true, false) => Weights::Consolidated,
         (false, _) => Weights::Indexed,

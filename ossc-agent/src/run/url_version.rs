@@ -144,7 +144,7 @@ fn candidates(cache: &UrlCache) -> impl Iterator<Item = VersionDir> {
 
 /// Whether the directory is of another choice, which has all files of the program's one.
 fn is_superset(cache: &UrlCache, dir: &VersionDir) -> bool {
-    cache.superset_prefix.as_ref().is_some_and(|prefix| dir.has_prefix(prefix))
+    cache.superset_prefixes.iter().any(|prefix| dir.has_prefix(prefix))
 }
 
 /// Whether the directory is in another place of the cache, or in the folder of another user.

@@ -311,6 +311,11 @@ pub struct Flags {
     #[serde(skip)]
     pub in_cache: bool,
 
+    /// The model in that cache also has the files that no engine reads.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub all_files: bool,
+
     /// The process of `run` that has these flags.
     #[arg(skip)]
     #[serde(skip)]

@@ -179,7 +179,8 @@ fn load_spec(
     } else if let (true, [source], None) = (in_cache, &sources[..], &flags.model_dir) {
         // Many images set MODEL_DIR for a purpose of their own.
         chosen = ChosenVersion::of(env);
-        let weights = if flags.in_cache { &UrlCache::WEIGHTS } else { &program.weights };
+        let of_download = if flags.all_files { &Weights::All } else { &UrlCache::WEIGHTS };
+        let weights = if flags.in_cache { of_download } else { &program.weights };
         url_cache = chosen.is_none().then(|| UrlCache::of(source, weights, of_engine)).transpose()?;
         chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
     } else {

@@ -25,8 +25,12 @@ pub struct UrlCache {
     /// The names of the directories with this program's choice are this and a number. It has only ASCII letters, digits and `_`,
     /// and is the same for all users.
     pub dir_prefix: String,
-    /// The prefix of `download --cache`, if that is another choice which has all files of this one.
-    pub superset_prefix: Option<String>,
+    /// The prefixes of `download --cache`, with and without `--all-files`, whose copies may stand in for this choice.
+    pub superset_prefixes: Vec<String>,
+    /// The prefix of `download --cache --all-files`.
+    pub all_files_prefix: String,
+    /// The choice of files.
+    pub weights: Weights,
     /// The folders that the URL has in the other places of the cache, and those of root. No load writes into them.
     pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
@@ -85,8 +89,14 @@ impl UrlCache {
             let choice = xxh3_64(format!("{endpoint} {url} {weights:?} {include:?} {exclude:?}").as_bytes());
             format!("{name:.MAX_NAME_LETTERS$}_{choice:016x}_")
         };
-        let is_subset =
-            source.include.is_empty() && matches!(weights, Weights::Consolidated | Weights::Indexed);
+        let supersets: &[Weights] = match weights {
+            _ if !source.include.is_empty() => &[],
+            Weights::Consolidated | Weights::Indexed => &[Self::WEIGHTS, Weights::All],
+            Weights::AllSafetensors => &[Weights::All],
+            // Most models have no other files, and Python's functions of release 0.5 have made such copies.
+            Weights::All => &[Self::WEIGHTS],
+            _ => &[],
+        };
         let folder = roots[0].join(&names[0]);
         let all = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
         let other_folders = all.filter(|other| *other != folder && Self::is_trusted(other)).collect();
@@ -99,7 +109,9 @@ impl UrlCache {
         Ok(Self {
             folder,
             dir_prefix: prefix_of(weights),
-            superset_prefix: is_subset.then(|| prefix_of(&Self::WEIGHTS)),
+            superset_prefixes: supersets.iter().map(prefix_of).collect(),
+            all_files_prefix: prefix_of(&Weights::All),
+            weights: weights.clone(),
             other_folders,
             legacy_dirs: ["", "/"].into_iter().filter_map(legacy_dir).collect(),
         })

@@ -56,6 +56,11 @@ class Functions(unittest.TestCase):
         self.assertEqual(cache("rm", SMALL).returncode, 4)
         self.assertEqual(ossc_agent.download(SMALL, cache_dir="other"), str(folder))
 
+    def test_the_cache_has_the_files_that_no_engine_reads(self):
+        folder = pathlib.Path(ossc_agent.download(f"{BUCKET}/trained/"))
+        for name in ["onnx/model.onnx", "checkpoint-500/model.safetensors", "optimizer.pt", "model.safetensors"]:
+            self.assertEqual((folder / name).read_text(), f"trained/{name}")
+
     def test_a_handle_returns_at_once_and_can_be_cancelled(self):
         load = ossc_agent.start(STALLED)
         wait_until(lambda: load.progress.ready > 0)

@@ -54,6 +54,10 @@ fn pip_installs_the_program_and_the_functions_slow() -> anyhow::Result<()> {
     for name in ["small/config.json", "stalled/config.json", "stalled/never.bin", "failing/broken.bin"] {
         server.put(name, Object::bytes(name));
     }
+    for name in ["onnx/model.onnx", "checkpoint-500/model.safetensors", "optimizer.pt", "model.safetensors"] {
+        let key = format!("trained/{name}");
+        server.put(&key, Object::bytes(key.clone()));
+    }
     let on_get = |fault, key| server.faults().add(Rule::new(fault).operation(Operation::Get).key(key));
     on_get(Fault::Stall { after: None, time: None }, "*never.bin");
     on_get(Fault::Error { status: 403, code: "AccessDenied".into() }, "*broken.bin");

@@ -257,6 +257,37 @@ fn a_run_fetches_nothing_after_a_download_into_the_cache() -> anyhow::Result<()>
 }
 
 #[test]
+fn a_copy_with_all_files_fetches_only_the_further_ones_and_serves_an_engine() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let server = machine.site.origin().server();
+    let with_all_files = || fill(&mut agent(&machine, &["download", "--all-files", &url])?);
+    let of_engines = fill(&mut agent(&machine, &["download", &url])?)?;
+    server.set_refusing(true)?;
+    ensure!(with_all_files()? == of_engines, "the copy does not serve an outage");
+    server.set_refusing(false)?;
+    put(&machine, "optimizer.pt", "state");
+    server.log().clear();
+    let folder = with_all_files()?;
+    let fetched = server.log().select(|entry| entry.operation == Operation::Get);
+    ensure!(fetched.iter().all(|entry| entry.key.ends_with("optimizer.pt")), "{fetched:?}");
+    ensure!(folder.join("optimizer.pt").exists() && of_engines.exists());
+    let report = expect(&mut agent(&machine, &["verify", &url])?, exit::OK)?;
+    ensure!(report.contains("3 of 3 files"), "{report}");
+    expect(agent(&machine, &["cache", "rm"])?.arg(&of_engines), exit::OK)?;
+    server.log().clear();
+    ensure!(load(&machine, machine.run().arg("--offline"), &[&url])? == folder);
+    load(&machine, machine.run(), &[&url])?;
+    expect_no_fetch(&machine)?;
+
+    for name in ["exported/config.json", "exported/onnx/model.onnx"] {
+        server.put(name, Object::bytes(name));
+    }
+    let log = expect(&mut agent(&machine, &["download", "--cache", "s3://test-bucket/exported"])?, exit::OK)?;
+    ensure!(log.contains("folders that engines do not read"), "{log}");
+    Ok(())
+}
+
+#[test]
 fn the_cache_of_an_image_serves_any_user_also_if_it_is_read_only_slow() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     let built = machine.site.disk().path().join("built");
