@@ -143,6 +143,12 @@ pub fn run(
         ossc_sys::process::end_by_signal(signal as i32);
         return Ok(Some(Outcome::Interrupted(signal)));
     }
+    if let Err(Error::Load(ossc_load::Error::Cancelled)) = result {
+        tracing::info!(event = "load_cancelled", "load cancelled by an operator");
+        // A cancellation has the outcome of Ctrl-C.
+        let interrupted = Outcome::Interrupted(nix::sys::signal::Signal::SIGINT);
+        return Ok(Some(if config.agent.exit_when_complete { interrupted } else { Outcome::Stopped }));
+    }
     Ok(result?.map(|(outcome, _)| outcome))
 }
 

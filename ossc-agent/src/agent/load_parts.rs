@@ -10,6 +10,7 @@ use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
+use super::status_server::UnpackingServer;
 use ossc_sys::signals::Signals;
 
 /// The parts beside a load whose files are visible.
@@ -28,4 +29,6 @@ pub(super) struct LoadParts {
     pub(super) signals: Signals,
     /// The bound port of the status server.
     pub(super) status_listener: Option<TcpListener>,
+    /// Answers until the status server runs, if the start has unpacked layers.
+    pub(super) unpacking: UnpackingServer,
 }

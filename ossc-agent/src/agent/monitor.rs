@@ -1,24 +1,27 @@
 //! Reports a download: progress bar, status, metrics, audit log and trace.
 //!
-//! None of them needs privileges. The status server lasts as long as the load.
+//! None of them needs privileges. The status server lasts as long as the load. An agent has the same reports while it unpacks layers.
 
 use std::net::TcpListener;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::disk::DiskBottleneckDetector;
+use super::status_server::UnpackingServer;
 use super::telemetry::Telemetry;
 use super::{Error, status_server};
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_fetch::LoadProgress;
 use ossc_gate::GateMetrics;
-use ossc_load::Load;
 use ossc_load::download::DownloadMonitor;
 use ossc_load::medium::Medium;
+use ossc_load::{LayerStreams, Load, UnpackMonitor};
 use ossc_origin::Observers;
+use ossc_status::snapshot::LoaderKind;
 use ossc_status::{ProgressReporter, Server, StatusCollector};
 
-/// The reports of one download.
+/// The reports of one download, or of the start of an agent.
 pub(crate) struct Monitor<'a> {
     config: &'a Config,
     /// The programs that wait in the preloaded library.
@@ -28,6 +31,8 @@ pub(crate) struct Monitor<'a> {
     telemetry: Telemetry,
     port: Option<TcpListener>,
     reporter: Option<ProgressReporter>,
+    /// An agent keeps it until its own server runs.
+    pub(super) unpacking: UnpackingServer,
     running: Option<RunningLoad>,
 }
 
@@ -56,15 +61,30 @@ impl<'a> Monitor<'a> {
                 Ok(()) => {}
             }
         }
-        Ok(Self {
+        Ok(Self { telemetry, ..Self::new(config, LoaderKind::Download, port) })
+    }
+
+    /// The reports of an agent before its files are laid out. The agent has the audit log and the trace.
+    pub(super) fn of_agent(config: &'a Config, port: Option<&TcpListener>) -> Self {
+        Self::new(config, LoaderKind::Agent, port.and_then(|port| port.try_clone().ok()))
+    }
+
+    fn new(config: &'a Config, kind: LoaderKind, port: Option<TcpListener>) -> Self {
+        Self {
             config,
             readers: GateMetrics::default(),
             show: None,
-            telemetry,
+            telemetry: Telemetry::default(),
             port,
             reporter: None,
+            unpacking: UnpackingServer::new(kind),
             running: None,
-        })
+        }
+    }
+
+    /// The port for a further server.
+    fn port(&self) -> Option<TcpListener> {
+        self.port.as_ref()?.try_clone().ok()
     }
 
     fn report(&mut self, progress: &LoadProgress) {
@@ -75,18 +95,31 @@ impl<'a> Monitor<'a> {
     }
 }
 
+impl UnpackMonitor for Monitor<'_> {
+    fn unpacking_started(&mut self, layers: &LayerStreams) {
+        let port = self.port();
+        self.unpacking.serve(self.config, layers, port);
+    }
+
+    fn unpacking_progressed(&mut self, progress: &LoadProgress) -> ControlFlow<()> {
+        self.report(progress);
+        if self.unpacking.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn unpacking_ended(&mut self) {
+        self.fetched();
+    }
+}
+
 impl DownloadMonitor for Monitor<'_> {
     fn observers(&self) -> Observers {
         self.telemetry.observers.clone()
     }
 
-    fn unpacking(&mut self, progress: &LoadProgress) {
-        self.report(progress);
-    }
-
     fn started(&mut self, load: &Load) {
-        let port = self.port.as_ref().and_then(|port| port.try_clone().ok());
-        let (view, server) = status_server::serve_download(self.config, load, self.readers.clone(), port);
+        let (view, server) =
+            status_server::serve_download(self.config, load, self.readers.clone(), self.port());
+        self.unpacking.stop();
         self.report(&load.progress());
         self.running = Some(RunningLoad {
             disk: DiskBottleneckDetector::new(self.config, load.model.model_dir()),
@@ -117,6 +150,7 @@ impl DownloadMonitor for Monitor<'_> {
     }
 
     fn ended(&mut self) {
+        self.unpacking.stop();
         self.running = None;
     }
 }

@@ -16,6 +16,7 @@ use std::time::SystemTime;
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::load_parts::LoadParts;
+use super::monitor::Monitor;
 use super::network_wait::NetworkWait;
 use super::protection::{ReaderProtection, is_gate_disabled};
 use super::{Error, Launcher, header_prefetch, model_dirs, observe, service, shared_order};
@@ -26,7 +27,6 @@ use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
 use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers};
 use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
-use ossc_status::ProgressReporter;
 use ossc_sys::signals::Signals;
 
 /// Returns `None` if the launcher takes the plan.
@@ -56,6 +56,7 @@ pub(super) async fn prepare(
     let (trace, is_takeover) = (LoadTrace::start(&observers), inherited.is_some());
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
+    let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
     let (mut load, order, probes, is_recorded) = loop {
         let plan = trace.step("list", ossc_load::plan(config, Purpose::Agent(agent), observers.clone()));
         let started = match unless_stopped(&mut early_signals, plan).await? {
@@ -66,13 +67,14 @@ pub(super) async fn prepare(
                 let probes = observe::start(config);
                 let (gated, is_recorded) =
                     (Gated { config, inherited: inherited.as_ref() }, plan.listing.is_recorded);
-                let started = start(plan, &gated, &trace, &mut early_signals).await;
+                let started = start(plan, &gated, &trace, &mut monitor, &mut early_signals).await;
                 started.map(|(load, order)| (load, order, probes, is_recorded))
             }
             Err(error) => Err(error.into()),
         };
         match started {
             Err(Error::Load(LoadError::Origin(error))) if agent.is_service && error.is_retryable() => {
+                monitor.unpacking.stop();
                 unless_stopped(&mut early_signals, wait.pause(&error)).await?;
             }
             started => break started?,
@@ -105,6 +107,7 @@ pub(super) async fn prepare(
             comparison,
             signals,
             status_listener,
+            unpacking: monitor.unpacking,
         })
     };
     match show() {
@@ -118,16 +121,12 @@ async fn start(
     plan: Plan<'_>,
     gated: &Gated<'_>,
     trace: &LoadTrace,
+    monitor: &mut Monitor<'_>,
     signals: &mut Option<Signals>,
 ) -> Result<(Load, Option<Vec<u8>>), Error> {
-    let (client, excluded, mut reporter) = (plan.client().clone(), plan.listing.excluded.clone(), None);
-    let start = async {
-        let mut show =
-            |progress: &_| reporter.get_or_insert_with(|| ProgressReporter::start(progress)).update(progress);
-        let started = ossc_load::start(plan, gated, &mut show).await;
-        reporter.iter_mut().for_each(ProgressReporter::finish);
-        started.map(|ControlFlow::Continue(load)| load)
-    };
+    let (client, excluded) = (plan.client().clone(), plan.listing.excluded.clone());
+    let start =
+        async { ossc_load::start(plan, gated, monitor).await.map(|ControlFlow::Continue(load)| load) };
     let mut both = Box::pin(async {
         tokio::join!(trace.step("lay out", start), shared_order::download(&client, &excluded))
     });

@@ -1,17 +1,19 @@
 //! Starts the status server of a load. Passes it the parts whose state it shows, the host names that it answers to,
-//! and the port that it listens on. An agent and a download have the same server.
+//! and the port that it listens on. An agent and a download have the same server, and so has a load that unpacks layers.
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Instant;
 
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Error;
 use super::evictor::Evictor;
 use super::load_parts::LoadParts;
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
-use ossc_load::Load;
+use ossc_load::{LayerStreams, Load};
+use ossc_modeldir::ModelFiles;
 use ossc_status::snapshot::LoaderKind;
 use ossc_status::{
     EvictRequest, LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names,
@@ -38,7 +40,7 @@ pub(super) fn serve(
     let info = LoadInfo {
         expire: config.agent.eviction.idle_timeout,
         budget: config.agent.eviction.memory_budget,
-        ..info(config, load, LoaderKind::Agent)
+        ..info(config, &load.model, LoaderKind::Agent)
     };
     let components = LoadComponents {
         prefetch_hits: parts.learner.prefetch_metrics(),
@@ -52,7 +54,12 @@ pub(super) fn serve(
     }
     let cancel = config.command.is_empty().then(|| load.cancel_sender.clone());
     let state = ServerState { view: Arc::clone(&view), cancel, evict: Some(evict), hosts: hosts(config) };
-    (view, start(state, load, parts.status_listener.take()))
+    let server = start(state, &load.model, parts.status_listener.take());
+    parts.unpacking.stop();
+    if parts.unpacking.is_cancelled() {
+        load.cancel();
+    }
+    (view, server)
 }
 
 /// Starts the server of a download. `readers` wait in the preloaded library.
@@ -62,28 +69,60 @@ pub(super) fn serve_download(
     readers: GateMetrics,
     port: Option<TcpListener>,
 ) -> (Arc<StatusCollector>, Option<Server>) {
-    let info = info(config, load, LoaderKind::Download);
+    let info = info(config, &load.model, LoaderKind::Download);
     let view = Arc::new(StatusCollector::new(info, components(load), load.initial_bytes_ready, load.started));
     view.set_readers(readers);
     let state = ServerState { view: Arc::clone(&view), cancel: None, evict: None, hosts: hosts(config) };
-    (view, start(state, load, port))
+    (view, start(state, &load.model, port))
 }
 
-fn info(config: &Config, load: &Load, kind: LoaderKind) -> LoadInfo {
-    let model_dir = load.model.model_dir().display().to_string();
+/// The server of a load while it unpacks layers. It runs until that of the laid out files does, so that the load never seems to have ended.
+pub(super) struct UnpackingServer {
+    kind: LoaderKind,
+    started: Instant,
+    server: Option<Server>,
+    cancel: UnboundedSender<()>,
+    cancellations: UnboundedReceiver<()>,
+}
+
+impl UnpackingServer {
+    /// Runs nothing yet.
+    pub(super) fn new(kind: LoaderKind) -> Self {
+        let (cancel, cancellations) = unbounded_channel();
+        Self { kind, started: Instant::now(), server: None, cancel, cancellations }
+    }
+
+    /// Shows these layers, in place of earlier ones.
+    pub(super) fn serve(&mut self, config: &Config, layers: &LayerStreams, port: Option<TcpListener>) {
+        let LayerStreams { model, fetcher, requests, .. } = layers;
+        let components = LoadComponents::new(model, fetcher, requests);
+        let view =
+            Arc::new(StatusCollector::new(info(config, model, self.kind), components, 0, self.started));
+        let cancel =
+            (self.kind == LoaderKind::Agent && config.command.is_empty()).then(|| self.cancel.clone());
+        self.server = start(ServerState { view, cancel, evict: None, hosts: hosts(config) }, model, port);
+    }
+
+    /// Whether an operator has cancelled the agent since the last call. A download gets a signal instead.
+    pub(super) fn is_cancelled(&mut self) -> bool {
+        self.cancellations.try_recv().is_ok()
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.server = None;
+    }
+}
+
+fn info(config: &Config, model: &ModelFiles, kind: LoaderKind) -> LoadInfo {
+    let model_dir = model.model_dir().display().to_string();
     LoadInfo { kind, source: config.urls(), model_dir, expire: None, budget: None }
 }
 
 /// The parts that every load has.
 fn components(load: &Load) -> LoadComponents {
     LoadComponents {
-        model: Arc::clone(&load.model),
-        fetcher: load.fetcher.clone(),
-        requests: load.requests.clone(),
-        prefetch_hits: Default::default(),
-        evictions: Default::default(),
-        positions: Arc::default(),
         peers: load.peers.clone(),
+        ..LoadComponents::new(&load.model, &load.fetcher, &load.requests)
     }
 }
 
@@ -94,7 +133,7 @@ fn hosts(config: &Config) -> Vec<String> {
 }
 
 /// The load continues if this fails.
-fn start(state: ServerState, load: &Load, port: Option<TcpListener>) -> Option<Server> {
+fn start(state: ServerState, model: &ModelFiles, port: Option<TcpListener>) -> Option<Server> {
     let failed = |error: &std::io::Error| {
         tracing::error!(
             event = "status_server_failed",
@@ -102,5 +141,5 @@ fn start(state: ServerState, load: &Load, port: Option<TcpListener>) -> Option<S
             "cannot start the status server; the load continues without it"
         );
     };
-    Server::start(state, load.model.model_dir(), port).inspect_err(failed).ok()
+    Server::start(state, model.model_dir(), port).inspect_err(failed).ok()
 }

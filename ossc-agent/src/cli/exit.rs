@@ -169,7 +169,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,
         Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
-        Error::Fetch(_) | Error::System(_) => 1,
+        Error::Fetch(_) | Error::System(_) | Error::Cancelled => 1,
     }
 }
 

@@ -122,7 +122,10 @@ impl Status {
     /// Shows one load, once or until it ends.
     async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
         let (mut was_there, mut has_broken_off) = (false, false);
-        let kind = client.status().await.map(|snapshot| snapshot.agent.kind).ok();
+        let first = client.status().await.ok();
+        let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
+        // A download that ends before it has unpacked a layer leaves no state.
+        let was_unpacking = first.is_some_and(|snapshot| snapshot.unpacking);
         loop {
             match self.describe(client).await {
                 Ok(text) => {
@@ -136,7 +139,7 @@ impl Status {
                     (was_there, has_broken_off) = (false, true)
                 }
                 Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
-                    return if is_unfinished(model_dir) {
+                    return if is_unfinished(model_dir) || was_unpacking && !agent::is_loaded(model_dir) {
                         exit::with_message(INCOMPLETE, Exit::NOT_YET)
                     } else {
                         exit::with_message("the download has ended", Exit::SUCCESS)
@@ -289,6 +292,12 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         return Some(format!(
             "{} by another program: start the agent again to load it again",
             named.join(", ")
+        ));
+    }
+    if snapshot.unpacking {
+        let (fetched, total) = (ByteSize(bytes.ready), ByteSize(bytes.total));
+        return Some(format!(
+            "no file is visible yet: {fetched} of {total} of layers are fetched and being unpacked"
         ));
     }
     // A download may still have to give the files their names.

@@ -83,8 +83,8 @@ pub(super) struct FetchContext {
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// A copy on a disk writes a block before it is checked, so no reader may have a part of it.
-    has_copy: bool,
+    /// No block is fetched in parts. A copy on a disk writes a block before it is checked, and a streamed file gives only whole blocks.
+    has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,
 }
@@ -106,6 +106,9 @@ impl FetchContext {
         let mut full = VecDeque::new();
         for file in model.files() {
             scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
+            if file.is_streamed() {
+                scheduler.change(file.id(), |blocks| blocks.forbid_readahead());
+            }
             if file.ready().is_full() && !file.is_complete() {
                 full.push_back(file.id());
             }
@@ -124,7 +127,7 @@ impl FetchContext {
             checksums: Checksums::new(model.files().len()),
             write_slots,
             hashers: Hashers::new(threads as usize).map_err(|source| StartError { number: 0, source })?,
-            has_copy: config.has_copy,
+            has_whole_blocks: config.has_copy || model.is_streamed(),
             has_early_readers: config.has_early_readers,
             model,
             queue,
@@ -168,7 +171,7 @@ impl FetchContext {
             speed: path.speed(),
             is_presumed_distant: path.is_presumed_distant(),
         });
-        PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_copy)
+        PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_whole_blocks)
     }
 
     /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
@@ -180,7 +183,7 @@ impl FetchContext {
 
     /// Whether blocks may be fetched in parts that no reader waits for.
     pub(super) fn may_split(&self) -> bool {
-        !self.has_copy && self.queue.has_no_peers() && !self.nics.has_several()
+        !self.has_whole_blocks && self.queue.has_no_peers() && !self.nics.has_several()
     }
 
     /// Lets the readers of a file continue whose bytes have arrived before the rest of their blocks.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use nix::errno::Errno;
 
 use ossc_base::{ByteRange, Digest, FileId, error_chain};
+use ossc_origin::{Error as OriginError, ServiceError};
 
 /// A worker thread could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +95,7 @@ pub(super) enum Cause {
         "readers of '{key}' have waited {seconds} s (--reader-timeout) for bytes that do not arrive; a new read \
          tries again"
     )]
-    Timeout { key: String, seconds: u64, source: BoxError },
+    Timeout { key: String, seconds: u64, source: LastFailure },
     #[error(
         "cannot write bytes {range} of '{key}' to its file; free space on the disk or repair it, then read \
          again"
@@ -134,6 +135,24 @@ impl FetchError {
         matches!(*self.0, Cause::ShuttingDown)
     }
 
+    /// The failure as an error of the source at `target`, for a start that ends with it. An answer of the store keeps its status and code.
+    #[must_use]
+    pub fn to_origin_error(&self, target: &str) -> OriginError {
+        let (target, reason) = (target.to_owned(), self.error_chain());
+        match &*self.0 {
+            Cause::Changed(RequestError::Origin(OriginError::Service(answer)))
+            | Cause::Origin { source: RequestError::Origin(OriginError::Service(answer)), .. }
+            | Cause::Timeout { source: LastFailure { answer: Some(answer), .. }, .. } => {
+                OriginError::Service(answer.clone())
+            }
+            Cause::Origin { source: RequestError::Origin(OriginError::Transport { .. }), .. }
+            | Cause::Timeout { .. } => {
+                OriginError::Transport { target, step: "fetching", source: io::Error::other(reason) }
+            }
+            _ => OriginError::Listing { target, reason },
+        }
+    }
+
     /// The message followed by those of its causes, for a log line.
     #[must_use]
     pub fn error_chain(&self) -> String {
@@ -142,12 +161,15 @@ impl FetchError {
 }
 
 /// Why the latest request failed.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{cause}")]
 pub struct LastFailure {
     /// The error with its causes.
     pub cause: String,
     /// When it failed, if the host refused the connection.
     pub refused_at: Option<Instant>,
+    /// The error that the store has answered with, if any.
+    answer: Option<Box<ServiceError>>,
 }
 
 impl LastFailure {
@@ -156,13 +178,17 @@ impl LastFailure {
             error,
             RequestError::Origin(ossc_origin::Error::Transport { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused
         );
-        Self { cause: error_chain(error), refused_at: is_refused.then(Instant::now) }
+        let answer = match error {
+            RequestError::Origin(OriginError::Service(answer)) => Some(answer.clone()),
+            _ => None,
+        };
+        Self { cause: error_chain(error), refused_at: is_refused.then(Instant::now), answer }
     }
 }
 
 impl Default for LastFailure {
     fn default() -> Self {
-        Self { cause: "nothing arrives".to_owned(), refused_at: None }
+        Self { cause: "nothing arrives".to_owned(), refused_at: None, answer: None }
     }
 }
 

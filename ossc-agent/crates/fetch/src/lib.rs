@@ -273,6 +273,12 @@ impl Fetcher {
         self.threads.drain(self.file_counts().is_load_complete(), timeout);
         self.shared.hashers.stop();
     }
+
+    /// [`Self::drain`] without waiting for the blocks in flight.
+    pub fn abort(&self) {
+        self.threads.drain(true, Duration::MAX);
+        self.shared.hashers.stop();
+    }
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ pub(super) struct Queue {
     signal: Signal,
     /// Wakes inactive connections when a file is full.
     full_signal: Signal,
-    /// Wakes connections that wait before they send a failed request again, when a new reader waits.
+    /// Wakes connections that wait before they send a failed request again or receive a further block, when a new reader waits.
     reader_signal: Signal,
     /// Wakes spare connections when a reader waits for a part.
     part_signal: Signal,
@@ -174,6 +174,16 @@ impl Queue {
             let mut waiters = state.waiters.of_file(file);
             waiters.any(|(blocks, priority)| priority == Priority::Demand && blocks.contains(&block.0))
         })
+    }
+
+    /// Waits until a block has a waiter, or `is_needless` is true, which is checked after each request. Cancel safe.
+    pub(super) async fn requested(&self, file: FileId, block: BlockIndex, is_needless: impl Fn() -> bool) {
+        let has_waiter = || {
+            self.state.with(|state| state.waiters.of_file(file).any(|(blocks, _)| blocks.contains(&block.0)))
+        };
+        self.reader_signal
+            .wait_until(|| if has_waiter() || is_needless() { Ok(()) } else { Err(None) })
+            .await;
     }
 
     /// Appends a range to the planned ones.

@@ -8,6 +8,7 @@ mod parts;
 mod queue;
 mod reader_timeout;
 mod simulation;
+mod streamed;
 
 use std::num::NonZeroU32;
 use std::path::Path;

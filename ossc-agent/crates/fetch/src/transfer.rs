@@ -136,10 +136,10 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Chooses the size of the next chunks.
+    /// Chooses the size of the next chunks. A streamed file has no page cache that would gain by large ones.
     pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
         self.chunks = Chunks::UNBUFFERED;
-        self.chunks = self.shared.buffers.acquire(is_fast);
+        self.chunks = self.shared.buffers.acquire(is_fast && !self.file.is_streamed());
         self.chunks.size = self.chunks.size.min(self.layout.block_size().bytes());
     }
 
@@ -261,6 +261,7 @@ impl<'a> Transfer<'a> {
         body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
         while self.position < self.end {
+            self.wait_for_room().await;
             let start = self.position;
             let is_direct = matches!(sender, Sender::Origin(_) | Sender::Peer(PeerBlock { held: None, .. }));
             if is_direct && body.is_plain() && self.file.takes_from_sockets() {
@@ -290,6 +291,16 @@ impl<'a> Transfer<'a> {
             }
         }
         Ok(AfterBlock::Continue)
+    }
+
+    /// Keeps a server without ranges from sending more of a streamed file than its reader has requested, which would fill the memory.
+    async fn wait_for_room(&self) {
+        let (file, block) = (self.file, self.block());
+        if self.connection.is_none() && file.is_streamed() {
+            // The bytes of a ready block are discarded, and a transfer of an earlier generation ends with this block.
+            let is_needless = || file.ready().is_ready(block) || file.generation() != self.generation;
+            self.shared.queue.requested(file.id(), block, is_needless).await;
+        }
     }
 
     /// Records the slices that the bytes from `start` on have filled.

@@ -52,7 +52,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
             let failure = FetchError::new(Cause::Timeout {
                 key: file.object().key.clone(),
                 seconds: reader_timeout.as_secs(),
-                source: shared.last_failure.with(|last| last.cause.clone()).into(),
+                source: shared.last_failure.with(|last| last.clone()),
             });
             tracing::error!(
                 target: READERS_TARGET,

@@ -26,7 +26,6 @@ use crate::plan::{Plan, Purpose, plan};
 use crate::start::start;
 pub use crate::target::Target;
 use crate::trace::LoadTrace;
-use ossc_fetch::LoadProgress;
 use ossc_modeldir::Error::NoSpace;
 use ossc_spec::LoadSpec;
 
@@ -62,8 +61,7 @@ pub async fn download<O: DownloadObserver>(
         })?;
         offer(observer, &mut plan).await?;
         let (destination, readers) = (plan.destination.clone(), Ungated::default());
-        let mut show = |progress: &LoadProgress| monitor.unpacking(progress);
-        let started = trace.step("lay out", Box::pin(start(plan, &readers, &mut show)));
+        let started = trace.step("lay out", Box::pin(start(plan, &readers, monitor)));
         let started = unless_ended(observer, &mut demanded, started).await;
         monitor.fetched();
         let error = match started {
@@ -90,6 +88,7 @@ pub async fn download<O: DownloadObserver>(
             }
             ended => ended.and_then(Result::err),
         };
+        monitor.ended();
         destination.release(None);
         let Some(error) = error else { return Ok(Download::default()) };
         if let Some(cache) = destination.cache().filter(|_| policy.client.is_online())

@@ -17,6 +17,9 @@ pub enum Error {
     /// The source is too slow for a program that waits.
     #[error("the source has not listed {url} within {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
+    /// An operator has cancelled the load before its files were laid out.
+    #[error("the load was cancelled; start again to continue it")]
+    Cancelled,
     /// The model directory cannot be used.
     #[error(transparent)]
     ModelDir(#[from] ossc_modeldir::Error),

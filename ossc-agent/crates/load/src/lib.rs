@@ -29,7 +29,7 @@ pub mod shards;
 mod start;
 mod target;
 mod trace;
-pub mod unpack;
+mod unpack;
 pub mod update;
 pub mod version;
 
@@ -45,6 +45,7 @@ pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan};
 pub use self::runtime::runtime;
 pub use self::start::{Readers, start};
 pub use self::trace::LoadTrace;
+pub use self::unpack::{LayerStreams, UnpackMonitor};
 pub use ossc_spec::LoadSpec;
 
 #[cfg(test)]

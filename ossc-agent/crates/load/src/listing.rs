@@ -60,7 +60,7 @@ impl Listing {
         );
     }
 
-    /// Whether layers of a registry stand for files of the model ([`crate::unpack`]).
+    /// Whether layers of a registry stand for files of the model (`unpack`).
     pub fn has_layers(&self) -> bool {
         self.objects.iter().any(Object::is_layer)
     }

@@ -14,8 +14,7 @@ use crate::medium::{self, Medium, MemoryFacts};
 use crate::pending_files::IdleTimeouts;
 use crate::plan::{Plan, Planner, Purpose};
 use crate::recorded;
-use crate::unpack::Unpacker;
-use ossc_fetch::LoadProgress;
+use crate::unpack::{UnpackMonitor, Unpacker};
 use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{Condition, Gating, ModelFiles, StartOptions};
 use ossc_spec::{LoadSpec, WaitMode};
@@ -30,17 +29,17 @@ pub trait Readers {
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>>;
 }
 
-/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`]. `show` gets the progress
-/// of layers, which are unpacked first.
+/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`]. `monitor` reports the
+/// layers, which are unpacked first.
 ///
 /// # Errors
 /// If layers cannot be unpacked, or the destination cannot take the files. The destination is then as before, except for verified layers.
 pub async fn start<R: Readers>(
     plan: Plan<'_>,
     readers: &R,
-    show: &mut dyn FnMut(&LoadProgress),
+    monitor: &mut dyn UnpackMonitor,
 ) -> Result<ControlFlow<R::Complete, Load>> {
-    let mut plan = unpack(plan.roll_back()?, show).await?.roll_back()?;
+    let mut plan = unpack(plan.roll_back()?, monitor).await?.roll_back()?;
     let options = match readers.prepare(&mut plan).await? {
         ControlFlow::Continue(options) => options,
         ControlFlow::Break(complete) => return Ok(ControlFlow::Break(complete)),
@@ -110,7 +109,7 @@ fn gating_of(purpose: Purpose<'_>) -> Gating {
 }
 
 /// Unpacks the layers whose files the destination lacks.
-async fn unpack<'a>(plan: Plan<'a>, show: &mut dyn FnMut(&LoadProgress)) -> Result<Plan<'a>> {
+async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<Plan<'a>> {
     if !plan.uses_source() || !plan.listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
         return Ok(plan);
     }
@@ -119,7 +118,7 @@ async fn unpack<'a>(plan: Plan<'a>, show: &mut dyn FnMut(&LoadProgress)) -> Resu
     destination.create_for_caller(spec);
     let unpacker =
         Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(purpose) };
-    plan.with_files(async |listing| unpacker.expand(listing, show).await).await
+    plan.with_files(async |listing| unpacker.expand(listing, monitor).await).await
 }
 
 /// Only the preloaded library can give a program anonymous files.

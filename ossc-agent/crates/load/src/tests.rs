@@ -93,7 +93,7 @@ impl Site {
         let agent =
             Agent { destination: &destination, is_takeover: false, is_service: false, is_one_shot: true };
         let plan = plan(&self.spec, Purpose::Agent(agent), Observers::default()).await.unwrap();
-        let ControlFlow::Continue(load) = start(plan, &NoReaders, &mut |_| ()).await.unwrap();
+        let ControlFlow::Continue(load) = start(plan, &NoReaders, &mut ()).await.unwrap();
         load.model.publish_all().unwrap();
         load
     }

@@ -1,38 +1,50 @@
 //! Turns the layers of a listing into their files, before the layout.
 //!
-//! Each layer has two threads: `stream` fetches its ranges in parallel and hashes them, and `archive` decodes them in order and writes
-//! the files. No layer is stored. The files of a layer count only when it has its digest, and the layout adopts them
-//! (`ossc_modeldir::UnpackedFiles`).
+//! The fetcher of any load brings the blocks of the layers (`stream`). Each layer has two threads: one hashes its blocks, and the other
+//! decodes them and writes the files (`archive`). No layer is stored. The files of a layer count only when it has its digest, and the layout
+//! adopts them (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt as _, stream as streams};
-use tokio::sync::watch;
 
 use self::archive::Fault;
-use self::stream::{Streams, connections_for};
+pub use self::stream::LayerStreams;
+use self::stream::MAX_PARALLEL_LAYERS;
 use crate::error::{Error, Result};
 use crate::listing::{Listing, Preconnect, list_source};
 use crate::recorded;
 use crate::runtime::{TICK, on_thread};
 use ossc_base::text::escape_control;
 use ossc_base::{ByteSize, Object, total_size};
-use ossc_fetch::{FileCounts, LoadProgress};
-use ossc_modeldir::{Gating, UnpackedFiles, compare_read_only, layer_index, listed_version};
+use ossc_fetch::{Fetcher, LoadProgress};
+use ossc_modeldir::{File, Gating, UnpackedFiles, compare_read_only, layer_index, listed_version};
 use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// Most layers at a time. Their decoders together are faster than the ranges that fit into memory.
-const MAX_PARALLEL_LAYERS: usize = 8;
 /// Tries of a layer whose bytes are wrong in another way each time.
 const TRIES: u32 = 3;
+
+/// Reports the unpacking of layers to an operator. The monitor `()` reports nothing.
+pub trait UnpackMonitor {
+    /// The fetch threads run. A load may unpack several times, each time other layers.
+    fn unpacking_started(&mut self, _layers: &LayerStreams) {}
+    /// Called several times a second. `Break` ends the load with [`Error::Cancelled`].
+    fn unpacking_progressed(&mut self, _progress: &LoadProgress) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+    /// No further byte of these layers is fetched. The monitor may keep their parts until the files are laid out.
+    fn unpacking_ended(&mut self) {}
+}
+
+impl UnpackMonitor for () {}
 
 /// A layer to unpack.
 #[derive(Debug)]
@@ -51,7 +63,7 @@ pub(crate) struct Unpacker<'a> {
     pub(crate) client: &'a Client,
     /// Gets the files.
     pub(crate) model_dir: &'a Path,
-    /// That of the layout.
+    /// Whether incomplete files will be visible.
     pub(crate) gating: Gating,
 }
 
@@ -63,7 +75,7 @@ impl Unpacker<'_> {
     pub(crate) async fn expand(
         self,
         mut listing: Listing,
-        show: &mut dyn FnMut(&LoadProgress),
+        monitor: &mut dyn UnpackMonitor,
     ) -> Result<Listing> {
         let list = || Box::pin(list_source(self.spec, self.client, Preconnect::None));
         let (layered_version, mut files, mut fetched) = (listing.layered_version.take(), None, 0);
@@ -86,7 +98,7 @@ impl Unpacker<'_> {
             let jobs: BTreeMap<_, _> =
                 layers.map(|layer| (layer.id.clone(), Job { layer, wanted: None })).collect();
             if !jobs.is_empty() {
-                fetched += self.unpack(self.lock(&mut files).await?, jobs, show).await?;
+                fetched += self.unpack(self.lock(&mut files).await?, jobs, monitor).await?;
                 listing = list().await?;
             }
         }
@@ -98,7 +110,7 @@ impl Unpacker<'_> {
                 let job = jobs.entry(layer.id.clone()).or_insert(Job { layer, wanted: None });
                 job.wanted.get_or_insert_default().insert(object.etag.as_str().to_owned());
             }
-            fetched += self.unpack(files, jobs, show).await?;
+            fetched += self.unpack(files, jobs, monitor).await?;
         }
         if let Some(version) = layered_version.filter(|_| self.spec.version.is_some())
             && listed_version(self.model_dir, &listing.objects) != version
@@ -143,51 +155,46 @@ impl Unpacker<'_> {
         self,
         files: Arc<UnpackedFiles>,
         jobs: BTreeMap<String, Job>,
-        show: &mut dyn FnMut(&LoadProgress),
+        monitor: &mut dyn UnpackMonitor,
     ) -> Result<u64> {
         let mut jobs: Vec<_> = jobs.into_values().collect();
         if jobs.is_empty() {
             return Ok(0);
         }
         jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.object.size));
-        let total = total_size(jobs.iter().map(|job| &job.layer.object));
-        self.announce(total);
-        let mut counts = FileCounts { total: jobs.len(), ..FileCounts::default() };
-        let (running, stopped) = watch::channel(());
-        let (mut running, shared) = (Some(running), Arc::new(Streams::new(self.spec, self.client, stopped)));
-        let share = |group: &[Job]| {
-            let total = total_size(group.iter().map(|job| &job.layer.object));
-            group.iter().map(|job| connections_for(job.layer.object.size, total)).collect::<Vec<_>>()
+        let objects: Vec<_> = jobs.iter().map(|job| job.layer.object.clone()).collect();
+        self.announce(total_size(&objects));
+        let layers = Arc::new(LayerStreams::start(self.spec, self.client, &files, objects)?);
+        let fetcher = AbortOnDrop(&layers.fetcher);
+        monitor.unpacking_started(&layers);
+        let start = |(job, layer): (Job, &Arc<File>)| {
+            let (layer, layers, files) = (Arc::clone(layer), Arc::clone(&layers), Arc::clone(&files));
+            let client = self.client.clone();
+            on_thread(move || unpack_layer(&job, &layer, &layers, &files, &client))
         };
-        let connections: Vec<_> = jobs.chunks(MAX_PARALLEL_LAYERS).flat_map(share).collect();
-        let start = |(job, connections): (Job, usize)| {
-            let (files, shared, url) = (Arc::clone(&files), Arc::clone(&shared), self.spec.urls());
-            on_thread(move || unpack_layer(&job, connections, &files, &shared, url))
-        };
-        let mut layers = pin!(
-            streams::iter(jobs.into_iter().zip(connections))
-                .take_while(|_| std::future::ready(!shared.is_stopped()))
-                .map(start)
-                .buffer_unordered(MAX_PARALLEL_LAYERS)
-        );
+        let jobs = streams::iter(jobs.into_iter().zip(layers.model.files()));
+        let mut results = pin!(jobs.map(start).buffer_unordered(MAX_PARALLEL_LAYERS));
         let (mut tick, mut failure) = (tokio::time::interval(TICK), None);
         loop {
-            tokio::select! {
-                result = layers.next() => match result.map(Result::flatten) {
-                    None => return failure.map_or(Ok(shared.fetched.load(Ordering::Relaxed)), Err),
-                    Some(Ok(())) => counts.complete += 1,
-                    // The other threads remove their files first.
-                    Some(Err(error)) => {
-                        failure.get_or_insert(error);
-                        running.take();
-                    }
+            let error = tokio::select! {
+                result = results.next() => match result {
+                    Some(result) => result.flatten().err(),
+                    None => break,
                 },
-                _ = tick.tick() => {
-                    let fetched = shared.fetched.load(Ordering::Relaxed);
-                    show(&LoadProgress { ready: fetched.min(total), total, fetched, files: counts, ..LoadProgress::default() });
+                _ = tick.tick(), if failure.is_none() => {
+                    // The decoders are no readers of the model.
+                    let progress = LoadProgress { held: 0, ..fetcher.0.load_progress() };
+                    monitor.unpacking_progressed(&progress).is_break().then_some(Error::Cancelled)
                 }
+            };
+            // The loop goes on until the other threads have removed their files.
+            if let Some(error) = error {
+                failure.get_or_insert(error);
+                fetcher.0.abort();
             }
         }
+        monitor.unpacking_ended();
+        failure.map_or(Ok(fetcher.0.load_progress().fetched), Err)
     }
 
     fn announce(self, bytes: u64) {
@@ -204,29 +211,40 @@ impl Unpacker<'_> {
     }
 }
 
-/// Unpacks one layer. Its bytes may have changed on the way, so a fault is final only when it repeats.
+/// Stops a fetcher, which decoders and the monitor share, and so fails the reads of the decoders.
+struct AbortOnDrop<'a>(&'a Fetcher);
+
+impl Drop for AbortOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Unpacks one layer from its `stream`. Its bytes may have changed on the way, so a fault is final only when it repeats.
 fn unpack_layer(
     job: &Job,
-    connections: usize,
+    stream: &File,
+    layers: &LayerStreams,
     files: &UnpackedFiles,
-    shared: &Streams,
-    url: String,
+    client: &Client,
 ) -> Result<()> {
     let (layer, mut last_reason) = (&job.layer, String::new());
     let is_wanted = |name: &str, etag: &str| match &job.wanted {
         Some(wanted) => wanted.contains(etag),
-        None => layer.folder.is_none() || shared.client.admits(layer, name),
+        None => layer.folder.is_none() || client.admits(layer, name),
     };
     for _ in 0..TRIES {
-        let (has_digest, unpacked) = shared
-            .read(&layer.object, connections, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
+        let (has_digest, unpacked) =
+            layers.read(stream, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
         let reason = match unpacked {
             Err(Fault::Local(error)) => return Err(error.into()),
             Err(Fault::Invalid(reason)) => reason,
             Ok(_) if !has_digest => "its bytes do not have its SHA-256".to_owned(),
             Ok((entries, unpacked)) => {
                 let index = serde_json::to_vec(&entries).unwrap_or_default();
-                return Ok(files.keep_layer(&layer.id, &index, unpacked)?);
+                files.keep_layer(&layer.id, &index, unpacked)?;
+                stream.end_stream();
+                return Ok(());
             }
         };
         if reason == last_reason {
@@ -241,5 +259,5 @@ fn unpack_layer(
         last_reason = reason;
     }
     let reason = format!("{} cannot be unpacked: {}", layer.object.name, escape_control(&last_reason));
-    Err(Error::Origin(ossc_origin::Error::Listing { target: url, reason }))
+    Err(Error::Origin(ossc_origin::Error::Listing { target: layers.url.clone(), reason }))
 }

@@ -7,12 +7,13 @@
 //! fetches it again or gives up; nothing is retried here.
 //!
 //! `blocks` says which blocks are ready, `write` takes their bytes, `verification` has the checksums, and `on_disk` what the next run finds.
-//! `anonymous` lets a file in memory stand in for one.
+//! `anonymous` lets a file in memory stand in for one, and `streamed` passes the blocks to one reader without storing them.
 
 mod anonymous;
 mod blocks;
 mod on_disk;
 mod parallel_writer;
+mod streamed;
 mod verification;
 mod write;
 
@@ -38,6 +39,8 @@ use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 
 pub use self::on_disk::EvictOutcome;
+pub use self::streamed::StreamedBlock;
+pub(crate) use self::streamed::StreamedBlocks;
 pub use self::verification::FinalizeOutcome;
 pub use self::write::{CopyError, ReceiveError};
 
@@ -333,7 +336,7 @@ impl File {
     fn kept(&self) -> &fs::File {
         match &self.descriptor {
             Descriptor::Kept(file) => file,
-            Descriptor::OnDemand(_) => self.directories.model.root(),
+            Descriptor::OnDemand(_) | Descriptor::Streamed(_) => self.directories.model.root(),
         }
     }
 
@@ -342,6 +345,7 @@ impl File {
         let mut shared = match &self.descriptor {
             Descriptor::Kept(file) => return Ok(Arc::clone(file)),
             Descriptor::OnDemand(shared) => lock(shared),
+            Descriptor::Streamed(_) => return Err(io::ErrorKind::Unsupported.into()),
         };
         if let Some(file) = shared.upgrade() {
             return Ok(file);
@@ -371,4 +375,6 @@ pub(crate) enum Descriptor {
     Kept(Arc<fs::File>),
     /// Threads share it while any of them uses it.
     OnDemand(Mutex<Weak<fs::File>>),
+    /// The file has no inode.
+    Streamed(StreamedBlocks),
 }

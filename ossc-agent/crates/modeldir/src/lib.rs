@@ -57,7 +57,9 @@ mod verifier;
 use std::sync::atomic;
 
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
-pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
+pub use data_file::{
+    CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError, StreamedBlock,
+};
 pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use file_role::{

@@ -205,10 +205,20 @@ impl ModelFiles {
         }
         let choose =
             |file| if needs_memory(file) { file.stand_in().map(Arc::new) } else { Ok(Arc::clone(file)) };
-        Ok(Some(Self {
-            files: self.files.iter().map(choose).collect::<Result<_>>()?,
-            report: self.report.clone(),
-            directories: Arc::clone(&self.directories),
+        let files = self.files.iter().map(choose).collect::<Result<_>>()?;
+        Ok(Some(Self::unpublished(files, self.report.clone(), Arc::clone(&self.directories))))
+    }
+
+    /// Files that never get names of their own.
+    pub(super) fn unpublished(
+        files: Vec<Arc<File>>,
+        report: OpenReport,
+        directories: Arc<Directories>,
+    ) -> Self {
+        Self {
+            files,
+            report,
+            directories,
             pending: Mutex::default(),
             has_earlier: AtomicBool::new(false),
             kept_earlier: HashSet::new(),
@@ -216,7 +226,13 @@ impl ModelFiles {
             is_sync_cancelled: AtomicBool::new(false),
             needs_sync: AtomicBool::new(false),
             owner: None,
-        }))
+        }
+    }
+
+    /// Whether the files are layers on their way to a decoder ([`UnpackedFiles::streams`](crate::UnpackedFiles::streams)).
+    #[must_use]
+    pub fn is_streamed(&self) -> bool {
+        self.files.first().is_some_and(|file| file.is_streamed())
     }
 
     /// Fills and publishes the files for which the complete `stand_in` has anonymous ones, unless `is_cancelled` becomes true first.

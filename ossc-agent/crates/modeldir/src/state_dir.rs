@@ -61,8 +61,8 @@ pub(super) struct StateDir {
     own_files: Arc<OwnFiles>,
     /// See [`ModelDir::data_suffix`].
     data_suffix: String,
-    /// Released when the last reference is dropped.
-    lock: Arc<Lock>,
+    /// Released when the last reference is dropped. `None` in [`Self::without_locks`].
+    lock: Option<Arc<Lock>>,
     _usage: Option<UsageLock>,
 }
 
@@ -109,12 +109,26 @@ impl StateDir {
             rollback.push(move || access.share());
         }
         let (own_files, data_suffix) = (Arc::clone(model.own_files()), model.data_suffix().to_owned());
-        Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock, _usage: usage })
+        Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock: Some(lock), _usage: usage })
+    }
+
+    /// The same directory, for an owner that changes nothing in it and must not keep the next load out.
+    pub(super) fn without_locks(&self) -> Self {
+        Self {
+            path: self.path.clone(),
+            incoming: Arc::clone(&self.incoming),
+            ready: Arc::clone(&self.ready),
+            access: Arc::clone(&self.access),
+            own_files: Arc::clone(&self.own_files),
+            data_suffix: self.data_suffix.clone(),
+            lock: None,
+            _usage: None,
+        }
     }
 
     /// Names this process as a load, which keeps the lock for long.
     pub(super) fn record_load(&self) -> Result<()> {
-        self.lock.write_pid(std::process::id()).context("lock", &self.path)
+        self.lock.iter().try_for_each(|lock| lock.write_pid(std::process::id())).context("lock", &self.path)
     }
 
     /// Lets other users read the directory, unless it has a hidden file.

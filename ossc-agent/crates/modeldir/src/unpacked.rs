@@ -7,26 +7,33 @@
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use nix::fcntl::OFlag;
 
+use super::data_file::{self, Descriptor, Parts, StreamedBlocks};
 use super::dir::{create_in, file_names, open_for_reading, open_path};
 use super::error::{Context, Result};
 use super::model_dir::ModelDir;
-use super::ready_file::combine_crcs;
+use super::model_files::{ModelFiles, OpenReport};
+use super::object_path::ObjectPath;
+use super::ready_file::{LoadedFrom, combine_crcs};
 use super::reclaim;
 use super::rename::Directories;
 use super::rollback::Rollback;
 use super::start_options::Gating;
 use super::state_dir::{self, DATA_MODE, LAYER_SUFFIX, StateDir, UNPACKED_SUFFIX};
-use ossc_base::{BlockSize, ETag, Layout, Object, Polynomial, lock, version_of};
+use ossc_base::{
+    BlockSize, ByteSize, ETag, FileId, Layout, Object, Polynomial, lock, total_size, version_of,
+};
 use ossc_sys::crc64::{Crc64, hex_id};
-use ossc_sys::file;
+use ossc_sys::file::{self, FileStat};
 
 /// The block size of an unpacked file. The size of its model is unknown when its checksums are computed.
 pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
+/// Most bytes of all layers, as their manifest claims them. The state of each block takes memory before the first one arrives.
+const MAX_LAYER_BYTES: u64 = 16 << 40;
 
 /// The hidden files that belong to one ETag.
 #[derive(Debug, Clone, Copy)]
@@ -79,6 +86,36 @@ impl UnpackedFiles {
             cache_epoch,
             bytes: AtomicU64::new(0),
         })
+    }
+
+    /// A streamed file for each of these layers, in their order, with blocks of 2 MiB. The files do not keep the directory locked.
+    pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
+        let path = self.directories.model.path();
+        let (model, state) = (ModelDir::open_existing(path)?, self.directories.state.without_locks());
+        let (directories, pool) = (Arc::new(Directories { model, state }), Arc::default());
+        let fits = total_size(&layers) <= MAX_LAYER_BYTES;
+        let too_large = || io::Error::other(format!("they have more than {}", ByteSize(MAX_LAYER_BYTES)));
+        let stream = |(id, object): (u32, Object)| -> io::Result<_> {
+            Ok(Arc::new(data_file::File::new(Parts {
+                id: FileId(id),
+                name: ObjectPath::new(&object.name, 0).map_err(io::Error::other)?,
+                layout: Layout::new(object.size, BlockSize::MIN_AUTOMATIC)
+                    .filter(|_| fits)
+                    .ok_or_else(too_large)?,
+                object,
+                loaded_from: LoadedFrom::default(),
+                descriptor: Descriptor::Streamed(StreamedBlocks::new(&pool)),
+                is_unchangeable: true,
+                stat: FileStat::of(directories.model.root())?,
+                visible: false,
+                former: None,
+                directories: Arc::clone(&directories),
+                cache_epoch: self.cache_epoch.as_str().into(),
+            })))
+        };
+        let files =
+            (0..).zip(layers).map(stream).collect::<io::Result<_>>().context("unpack layers into", path)?;
+        Ok(ModelFiles::unpublished(files, OpenReport::default(), directories))
     }
 
     /// Whether the file with this ETag is unpacked and verified.

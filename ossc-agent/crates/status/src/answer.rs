@@ -126,6 +126,12 @@ where
             if head.uri.path() == "/cancel" {
                 return cancel(state);
             }
+            if state.view.is_unpacking() {
+                return text_response(
+                    StatusCode::CONFLICT,
+                    "The model has no files until its layers are unpacked.",
+                );
+            }
             let Ok(path) = std::str::from_utf8(&body) else {
                 return text_response(
                     StatusCode::BAD_REQUEST,

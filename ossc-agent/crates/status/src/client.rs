@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
-use super::discovery::{self, Address};
+use super::discovery::{self, Address, SocketKind};
 use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
 use ossc_http::exchange::round_trip;
@@ -81,9 +81,9 @@ pub struct Client {
 /// The loads that a client asks.
 #[derive(Debug)]
 enum Reach {
-    /// The agent of the directory.
+    /// The agent of the directory, once its files are visible.
     Agent,
-    /// Its download, or else its agent.
+    /// Its download, or else its agent, also while that unpacks layers.
     AnyLoad,
     /// One load of this user.
     Address(Address),
@@ -138,7 +138,7 @@ impl Client {
 
     /// Ends the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        let Some(download) = self.connect_to_download() else {
+        let Some(download) = self.discover(SocketKind::Download) else {
             return self.send(Method::POST, "/cancel", "").await.map(drop);
         };
         // By a signal, so that the kernel checks the permission, and `run` ends as after Ctrl-C.
@@ -164,9 +164,10 @@ impl Client {
         serde_json::from_slice(text).map_err(|error| self.no_response(error))
     }
 
-    fn connect_to_download(&self) -> Option<UnixStream> {
+    /// Connects to the abstract socket of a load of this kind, if this client asks any load.
+    fn discover(&self, kind: SocketKind) -> Option<UnixStream> {
         match self.reach {
-            Reach::AnyLoad => discovery::connect_to_download(&self.model_dir),
+            Reach::AnyLoad => discovery::connect(kind, &self.model_dir),
             Reach::Agent | Reach::Address(_) => None,
         }
     }
@@ -175,7 +176,7 @@ impl Client {
         let model_dir = || self.model_dir.clone();
         if let Reach::Address(address) = &self.reach {
             return address.connect(false).ok_or_else(|| Error::NoAgent(model_dir()));
-        } else if let Some(download) = self.connect_to_download() {
+        } else if let Some(download) = self.discover(SocketKind::Download) {
             return Ok(download);
         }
         let connect = |error: io::Error| match error.kind() {
@@ -198,8 +199,24 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
-        let (socket, connect) =
-            (self.connect(&method)?, |error| Error::Connect(self.model_dir.clone(), error));
+        if let Some(socket) = self.discover(SocketKind::UnpackingAgent) {
+            match self.exchange(socket, method.clone(), path, body).await {
+                // The agent has just shown its files, or this process is not its administrator.
+                Err(Error::NoResponse(..)) => {}
+                answer => return answer,
+            }
+        }
+        self.exchange(self.connect(&method)?, method, path, body).await
+    }
+
+    async fn exchange(
+        &self,
+        socket: UnixStream,
+        method: Method,
+        path: &str,
+        body: &str,
+    ) -> Result<Bytes, Error> {
+        let connect = |error| Error::Connect(self.model_dir.clone(), error);
         socket.set_nonblocking(true).map_err(connect)?;
         let socket = tokio::net::UnixStream::from_std(socket).map_err(connect)?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");

@@ -73,6 +73,22 @@ pub struct LoadComponents {
     pub peers: Option<Peers>,
 }
 
+impl LoadComponents {
+    /// The parts of a load that has neither readers nor peers.
+    #[must_use]
+    pub fn new(model: &Arc<ModelFiles>, fetcher: &Fetcher, requests: &metrics::RequestMetrics) -> Self {
+        Self {
+            model: Arc::clone(model),
+            fetcher: fetcher.clone(),
+            requests: requests.clone(),
+            prefetch_hits: Default::default(),
+            evictions: Default::default(),
+            positions: Arc::default(),
+            peers: None,
+        }
+    }
+}
+
 /// Collects the status of a load.
 #[derive(Debug)]
 pub struct StatusCollector {
@@ -157,6 +173,11 @@ impl StatusCollector {
         self.about.kind
     }
 
+    /// Whether the files are layers, and not yet those of the model.
+    pub(super) fn is_unpacking(&self) -> bool {
+        self.components.model.is_streamed()
+    }
+
     /// Sets the progress of reading complete files into the page cache.
     pub fn set_warmup(&self, numbers: ossc_warm::ProgressHandle) {
         self.warming.get_or_init(|| numbers);
@@ -223,7 +244,8 @@ impl StatusCollector {
         let evicted_files =
             files.iter().zip(&states).filter(|(_, state)| matches!(state, FileState::Evicted));
         let evicted_bytes = evicted_files.map(|(file, _)| file.size()).sum();
-        let is_complete = file_counts.is_load_complete();
+        let unpacking = self.is_unpacking();
+        let is_complete = file_counts.is_load_complete() && !unpacking;
         let blocks = files.iter().fold(BlockProgress::default(), |sum, file| BlockProgress {
             total: sum.total + u64::from(file.layout().block_count()),
             ready: sum.ready + u64::from(file.ready().count()),
@@ -250,6 +272,7 @@ impl StatusCollector {
             source: self.about.source.clone(),
             model_dir: self.about.model_dir.clone(),
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
+            unpacking,
             gate: self.gate.get().map(|(mode, ..)| mode.clone()),
             gate_broken: self.gate().snapshot().broken,
             kernel_lock: self
@@ -270,7 +293,7 @@ impl StatusCollector {
             files_in_memory: files.iter().filter(|file| file.is_only_in_memory()).count() as u64,
             files_total: files.len() as u64,
             displaced: if is_whole { displaced(files) } else { Vec::new() },
-            others: if is_whole { model.foreign_files() } else { Vec::new() },
+            others: if is_whole && !unpacking { model.foreign_files() } else { Vec::new() },
             eviction: self.eviction_stats(),
             warming: self.warming.get().map(|numbers| warming(&numbers.progress())),
             eta_seconds: eta(missing, speed, is_complete),

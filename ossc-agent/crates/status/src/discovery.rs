@@ -13,25 +13,34 @@ use std::{fs, io};
 
 use nix::unistd::geteuid;
 
-use super::snapshot::LoaderKind;
 use ossc_sys::unix_socket;
 
 /// The Unix sockets of this network namespace. The name is the last word of a line, and begins with `@` if it is abstract (proc_net(5)).
 const SOCKET_TABLE: &str = "/proc/net/unix";
 const PREFIX: &str = "ossc-status/";
 
+/// The kind of a load, as the name of its socket has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SocketKind {
+    /// An agent whose files are visible.
+    Agent,
+    /// An agent that unpacks layers. It has no socket in its state directory yet.
+    UnpackingAgent,
+    Download,
+}
+
 /// The name of the socket of one load.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(String);
 
 /// The beginning of the names of all loads of this kind into this directory.
-fn prefix_of(kind: LoaderKind, model_dir: &Path) -> io::Result<String> {
+fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
     let directory = model_dir.metadata()?;
     Ok(format!("{PREFIX}{kind:?}/{:x}:{:x}/", directory.dev(), directory.ino()))
 }
 
 /// Makes a load known until the listener is dropped.
-pub(super) fn listen(kind: LoaderKind, model_dir: &Path) -> io::Result<UnixListener> {
+pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
     let name = format!("{}{:x}", prefix_of(kind, model_dir)?, RandomState::new().hash_one(()));
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
 }
@@ -51,13 +60,14 @@ pub(super) fn all() -> Vec<Address> {
     all
 }
 
-/// Connects to the download into this directory, if this user has one. Root reaches those of all users.
-pub(super) fn connect_to_download(model_dir: &Path) -> Option<UnixStream> {
-    let prefix = prefix_of(LoaderKind::Download, model_dir).ok()?;
+/// Connects to the load of this kind into this directory, if this user has one. Root reaches the downloads of all users.
+pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
+    let prefix = prefix_of(kind, model_dir).ok()?;
+    let of_any_user = kind == SocketKind::Download && geteuid().is_root();
     all()
         .iter()
         .filter(|address| address.0.starts_with(&prefix))
-        .find_map(|address| address.connect(geteuid().is_root()))
+        .find_map(|address| address.connect(of_any_user))
 }
 
 impl Address {

@@ -61,6 +61,11 @@ fn load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
         registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
     }
     for (name, help, value) in [
+        (
+            "unpacking",
+            "1 while bytes, files and blocks are those of layers that are being unpacked",
+            snapshot.unpacking.into(),
+        ),
         ("files", "Files of the model", snapshot.files_total),
         ("files_complete", "Files that are complete", snapshot.files_complete),
         ("files_evicted", "Files that were complete and are evicted now", snapshot.files_evicted),

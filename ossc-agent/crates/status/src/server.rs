@@ -2,8 +2,8 @@
 //!
 //! It listens on an abstract socket (`discovery`) and, if configured, on a TCP port, which only answers queries. An agent also has a
 //! socket in its state directory, which tells other loads that all files are visible. Only there does it accept changes, from clients that
-//! may write in the directory. A separate thread without any privileges parses the requests, so that neither the load nor its readers
-//! depend on it.
+//! may write in the directory. While it unpacks layers it lacks that socket, and its administrator may cancel it on the abstract one.
+//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on it.
 //!
 //! Limits: a fixed number of connections at a time, one request for each, within some seconds; heads and bodies of a
 //! few KiB.
@@ -28,7 +28,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::answer::{self, CONTROL_SOCKET, Listener, ServerState};
 use super::collect::SAMPLE_INTERVAL;
-use super::discovery;
+use super::discovery::{self, SocketKind};
 use super::snapshot::LoaderKind;
 use ossc_sys::{privileges, procfs, unix_socket};
 
@@ -54,14 +54,18 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the server. Called when the files are visible, with the model directory locked. If the socket cannot be
-    /// created, this is only logged, because the load does not need it.
+    /// Starts the server. Called when the files are visible or layers are unpacked, with the model directory locked. If the
+    /// socket cannot be created, this is only logged, because the load does not need it.
     ///
     /// # Errors
     /// If a thread cannot be started.
     pub fn start(state: ServerState, model_dir: &Path, port: Option<TcpListener>) -> io::Result<Self> {
-        let kind = state.view.kind();
-        let socket_dir = (kind == LoaderKind::Agent).then_some(model_dir);
+        let kind = match state.view.kind() {
+            LoaderKind::Agent if state.view.is_unpacking() => SocketKind::UnpackingAgent,
+            LoaderKind::Agent => SocketKind::Agent,
+            LoaderKind::Download => SocketKind::Download,
+        };
+        let socket_dir = (kind == SocketKind::Agent).then_some(model_dir);
         let failed = |error: &io::Error| {
             tracing::warn!(
                 event = "status_socket_failed",
@@ -124,13 +128,13 @@ fn control_socket(model_dir: &Path) -> io::Result<Socket> {
 }
 
 /// Root in each container that shares the network reaches this socket, so an agent answers only its administrator there.
-fn abstract_socket(kind: LoaderKind, model_dir: &Path) -> io::Result<Socket> {
-    let rights = move |client: BorrowedFd<'_>| match kind {
-        LoaderKind::Download => Some(Listener::Socket),
-        LoaderKind::Agent => {
-            let is_administrator =
-                procfs::is_local_administrator(unix_socket::peer_pid(client).ok()?).ok()?;
-            is_administrator.then_some(Listener::QuerySocket)
+fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
+    let rights = move |client: BorrowedFd<'_>| {
+        let is_administrator = || procfs::is_local_administrator(unix_socket::peer_pid(client).ok()?).ok();
+        match kind {
+            SocketKind::Download => Some(Listener::Socket),
+            SocketKind::UnpackingAgent => is_administrator()?.then_some(Listener::Socket),
+            SocketKind::Agent => is_administrator()?.then_some(Listener::QuerySocket),
         }
     };
     Ok((discovery::listen(kind, model_dir)?, Box::new(rights)))

@@ -23,6 +23,9 @@ pub struct Snapshot {
     pub model_dir: String,
     /// State of the load.
     pub state: LoadState,
+    /// Whether layers of a registry are being unpacked. The model has no files yet, and bytes, blocks and files are those of the layers.
+    #[serde(default)]
+    pub unpacking: bool,
     /// How readers are held; `None` for a download, and if every file was complete at the start.
     pub gate: Option<String>,
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.

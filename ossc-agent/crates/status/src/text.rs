@@ -60,7 +60,8 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let Snapshot { agent, bytes, .. } = snapshot;
     writeln!(out, "{} from {}", printable(&snapshot.model_dir), printable(&snapshot.source))?;
     let (ready, total) = (format_size(bytes.ready), format_size(bytes.total));
-    let mut files = format!("{} of {} files", snapshot.files_complete, snapshot.files_total);
+    let (activity, items) = if snapshot.unpacking { ("unpacking", "layers") } else { ("loading", "files") };
+    let mut files = format!("{} of {} {items}", snapshot.files_complete, snapshot.files_total);
     for (count, what) in [
         (snapshot.files_evicted, "evicted"),
         (snapshot.files_comparing, "being compared"),
@@ -76,10 +77,14 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         LoadState::Loading | LoadState::Lost | LoadState::Evicted => {
             let eta = snapshot.eta_seconds.map_or_else(|| "unknown".to_owned(), format_duration);
             let percent = percent(bytes.ready, bytes.total);
-            writeln!(out, "loading: {ready} of {total} ({percent}), {files}, time left: {eta}")?;
+            writeln!(out, "{activity}: {ready} of {total} ({percent}), {files}, time left: {eta}")?;
         }
     }
-    let gate = snapshot.gate.as_deref().unwrap_or("none, because all files were complete at the start");
+    let gate = match &snapshot.gate {
+        Some(gate) => gate,
+        None if snapshot.unpacking => "none, because no file is visible yet",
+        None => "none, because all files were complete at the start",
+    };
     let uptime = format_duration(agent.uptime_seconds);
     let process = format!("{} (process {}), running for {uptime}", printable(&agent.version), agent.pid);
     match agent.kind {
@@ -363,6 +368,7 @@ pub(super) mod tests {
             source: "oss://b/m/".to_owned(),
             model_dir: "/m".to_owned(),
             state: LoadState::Loading,
+            unpacking: false,
             gate: Some("pre-content".to_owned()),
             gate_broken: false,
             kernel_lock: None,

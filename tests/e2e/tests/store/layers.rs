@@ -1,16 +1,22 @@
-//! Tests of layers that are unpacked as streams: compressed ones, whiteouts, links and limits.
+//! Tests of layers that are unpacked as streams: compressed ones, whiteouts, links, limits and status.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::Write as _;
-use std::path::Path;
-use std::process::Command;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, AgentCommand, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, Build, TIMEOUT, exit};
+use e2e::events::EventLog;
 use e2e::eventually::eventually;
+use e2e::fake_systemd::FakeSystemd;
+use e2e::process::Process;
 use e2e::scratch::{FileSystem, Scratch, run};
-use e2e::user;
+use e2e::{status_client, user};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::Signal;
 use oss_server::{
@@ -340,8 +346,7 @@ fn a_tar_with_many_small_files_takes_few_requests_and_none_when_it_is_complete()
     publish(&site, &[Layer::new("tar", &entries)?]);
     let files: Vec<_> = entries.iter().map(|(path, size)| (&path[7..], *size)).collect();
     let requests = load(&site, &download(&site), &files)?.len();
-    // The small ranges at the beginning of a layer add 4 requests.
-    ensure!(requests <= 24 + 4, "{requests} requests");
+    ensure!(requests <= 24, "{requests} requests");
     ensure!(load(&site, &download(&site), &files)?.is_empty());
     Ok(())
 }
@@ -423,5 +428,190 @@ fn run_starts_its_engine_after_the_layers_and_also_during_an_outage() -> anyhow:
         folders.push(ended.output);
     }
     ensure!(folders[1] == folders[3] && folders[1] == folders[5] && folders[0] == folders[2], "{folders:?}");
+    Ok(())
+}
+
+/// The statuses of `status` and `cancel` for a load that is not ready or refuses, and of a load that was cancelled.
+const NOT_YET: i32 = 9;
+const CANCELLED: i32 = 130;
+
+/// A load of two gzip layers, of which the larger one stalls after its first block.
+struct StalledLoad {
+    site: SmallDownload,
+    disk: Scratch,
+    layers: [Layer; 2],
+}
+
+impl StalledLoad {
+    const FILES: [(&str, usize); 2] = [("a.bin", 3_000_000), ("config.json", SMALL)];
+
+    fn new() -> anyhow::Result<Self> {
+        let layers = [gzip(&[("models/a.bin", 3_000_000)])?, gzip(&[("models/config.json", SMALL)])?];
+        let load = Self { site: site()?, disk: Scratch::mounted(FileSystem::Ext4, 64 << 20)?, layers };
+        publish(&load.site, &load.layers);
+        Ok(load)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.disk.path().join("model")
+    }
+
+    fn download(&self) -> AgentCommand {
+        self.site.bare(&url(&self.site)).arg(self.dir())
+    }
+
+    fn agent(&self) -> AgentCommand {
+        let agent = AgentCommand::new(&self.site.path("")).option("--from", url(&self.site));
+        agent.option("--model-dir", self.dir())
+    }
+
+    /// Starts the load, and waits until its status shows all that can arrive.
+    fn start(&self, start: AgentCommand) -> anyhow::Result<(Agent, RuleHandle<'_>)> {
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).key(&self.layers[0].key());
+        let stall = self.site.server.faults().add(stall.at(2_500_000));
+        let running = start.option("--http", "127.0.0.1:0").spawn()?;
+        ensure!(stall.wait_held(1, TIMEOUT), "no reply was held");
+        self.ask(&["status"], exit::OK, "unpacking: ")?;
+        let port = status_client::http_address(&running)?;
+        eventually(|| {
+            let status = status_client::status(port)?;
+            let is_waiting = status["bytes"]["ready"].as_u64() >= Some(2 << 20)
+                && status["files_total"].as_u64() == status["files_complete"].as_u64().map(|count| count + 1);
+            ensure!(is_waiting && status["unpacking"] == true && status["state"] == "loading", "{status}");
+            Ok(())
+        })?;
+        ensure!(status_client::metrics(port)?.get("ossc_unpacking") == Some(&1.0));
+        Ok((running, stall))
+    }
+
+    /// Runs a command that must end with this status and these words.
+    fn ask(&self, arguments: &[&str], status: i32, words: &str) -> anyhow::Result<()> {
+        let output = status_client::run_subcommand(&self.dir(), arguments)?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.code() == Some(status) && text.contains(words),
+            "{arguments:?}: {}: {text}",
+            output.status
+        );
+        Ok(())
+    }
+
+    /// Starts `status --ready visible --wait`, and waits until it has seen the load.
+    fn wait_until_ready(&self) -> anyhow::Result<(Process, EventLog)> {
+        let mut command = Command::new(Build::UnderTest.binary()?);
+        command.env_clear().env("MODEL_DIR", self.dir()).stdin(Stdio::null()).stderr(Stdio::piped());
+        let mut waiting = Process::spawn(command.args(["status", "--ready", "visible", "--wait"]))?;
+        let messages = EventLog::read_from(waiting.child().stderr.take().context("its errors")?);
+        messages.wait_for("the reason", TIMEOUT, |it| it.line().contains("no file is visible yet"))?;
+        Ok((waiting, messages))
+    }
+}
+
+#[test]
+fn status_and_cancel_reach_a_download_that_unpacks() -> anyhow::Result<()> {
+    let load = StalledLoad::new()?;
+    let (running, stall) = load.start(load.download())?;
+    load.ask(&["status", "--ready", "visible"], NOT_YET, "no file is visible yet")?;
+    load.ask(&["prefetch", "a.bin"], NOT_YET, "until its layers are unpacked")?;
+    let (mut waiting, _messages) = load.wait_until_ready()?;
+    load.ask(&["cancel"], exit::OK, "")?;
+    let status = running.wait()?.status;
+    ensure!(status.code() == Some(CANCELLED) || status.signal() == Some(Signal::SIGINT as i32), "{status}");
+    ensure!(waiting.wait(TIMEOUT)?.code() == Some(NOT_YET));
+    stall.remove();
+    let (running, stall) = load.start(load.download())?;
+    let (mut waiting, _messages) = load.wait_until_ready()?;
+    stall.remove();
+    ensure!(waiting.wait(TIMEOUT)?.success());
+    running.wait()?.expect_status(exit::OK)?;
+    expect_files(&load.dir(), &StalledLoad::FILES)
+}
+
+#[test]
+fn cancel_ends_an_agent_that_unpacks_unless_it_has_a_program() -> anyhow::Result<()> {
+    let load = StalledLoad::new()?;
+    for (start, status) in [(load.agent(), exit::OK), (load.agent().arg("--exit-when-complete"), CANCELLED)] {
+        let (running, stall) = load.start(start)?;
+        load.ask(&["cancel"], exit::OK, "")?;
+        let ended = running.wait()?;
+        ended.expect_status(status)?;
+        ended.expect_event("load_cancelled", &[])?;
+        ensure!(!load.dir().join("config.json").exists(), "a part is visible");
+        stall.remove();
+    }
+    let (running, stall) = load.start(load.agent().command(["true"]))?;
+    load.ask(&["cancel"], NOT_YET, "end that command instead")?;
+    stall.remove();
+    running.wait()?.expect_status(exit::OK)
+}
+
+#[test]
+fn an_agent_that_unpacks_is_not_ready_and_other_loads_wait_for_it() -> anyhow::Result<()> {
+    let (load, manager) = (StalledLoad::new()?, FakeSystemd::start()?);
+    let (running, stall) = load.start(load.agent().under_systemd(&manager))?;
+    for state in ["visible", "complete"] {
+        load.ask(&["status", "--ready", state], NOT_YET, "no file is visible yet")?;
+    }
+    let (mut waiting, _messages) = load.wait_until_ready()?;
+    let model = load.dir().join("a.bin");
+    let run = load.agent().subcommand("run").command([OsStr::new("test"), "-s".as_ref(), model.as_ref()]);
+    let others = [load.download().spawn()?, run.spawn()?];
+    others[0].wait_for("other_download_awaited")?;
+    // `run` would not list the source if it took the model for served.
+    others[1].wait_for("objects_listed")?;
+    let is_ready = |messages: &[String]| messages.iter().any(|message| message.contains("READY=1"));
+    ensure!(!is_ready(&manager.messages()) && waiting.is_running()? && !model.exists());
+    stall.remove();
+    ensure!(waiting.wait(TIMEOUT)?.success() && model.exists());
+    manager.wait_for("readiness", TIMEOUT, |messages, _| is_ready(messages))?;
+    for other in others {
+        other.wait()?.expect_status(exit::OK)?;
+    }
+    // The server of the files has replaced that of the layers, also on the port.
+    let status = status_client::status(status_client::http_address(&running)?)?;
+    ensure!(status["unpacking"] == false && status["files"][0]["name"] == "a.bin", "{status}");
+    running.interrupt()?.expect_status(exit::OK)
+}
+
+#[test]
+fn layers_have_the_retries_rate_limit_and_nics_of_the_load() -> anyhow::Result<()> {
+    const RATE: u32 = 4 << 20;
+    let load = StalledLoad::new()?;
+    // No packet through this NIC reaches the registry.
+    run(Command::new("ip").args(["link", "add", "dead", "up", "type", "veth", "peer", "name", "nowhere"]))?;
+    let throttle = Fault::Error { status: 429, code: "TOOMANYREQUESTS".to_owned() };
+    load.site.server.faults().add(Rule::new(throttle).key(&load.layers[0].key()).at(0).times(1));
+    let start = load.download().option("--source", "lo,dead").option("--bandwidth-limit", RATE.to_string());
+    let began = Instant::now();
+    let (running, stall) = load.start(start)?;
+    ensure!(began.elapsed() >= Duration::from_secs(1 << 20) / RATE, "a block took {:?}", began.elapsed());
+    let status = status_client::status(status_client::http_address(&running)?)?;
+    let (requests, sources) = (&status["requests"], &status["sources"]);
+    ensure!(requests["throttled"] == 1 && requests["retries"].as_u64() >= Some(1), "{status}");
+    ensure!(
+        sources[0]["received_bytes"].as_u64() >= Some(2 << 20) && sources[1]["nic"] == "dead",
+        "{status}"
+    );
+    stall.remove();
+    running.wait()?.expect_status(exit::OK)?;
+    expect_files(&load.dir(), &StalledLoad::FILES)
+}
+
+#[test]
+fn a_layer_that_cannot_be_fetched_gives_the_status_of_its_cause() -> anyhow::Result<()> {
+    let site = site()?;
+    let layer = gzip(&[("models/a.bin", SMALL)])?;
+    publish(&site, std::slice::from_ref(&layer));
+    let error = |status, code: &str| Fault::Error { status, code: code.to_owned() };
+    for (fault, status, words) in [
+        (error(403, "DENIED"), exit::REFUSED, "403"),
+        (error(500, "UNKNOWN"), exit::REFUSED, "500"),
+        (Fault::Close, exit::NETWORK, "--reader-timeout"),
+    ] {
+        let fault = site.server.faults().add(Rule::new(fault).key(&layer.key()));
+        expect_failure(&download(&site).option("--reader-timeout", "1"), status, words)?;
+        ensure!(!site.path("model").exists(), "{words}: a file is left");
+        fault.remove();
+    }
     Ok(())
 }

@@ -61,6 +61,8 @@ pub(crate) struct FileBlocks {
     asked_at: Option<Instant>,
     /// One request has all pending blocks, because the server sends no ranges.
     has_stream: bool,
+    /// Readers may get blocks ahead of their demands.
+    has_readahead: bool,
     /// Blocks are handed out only while this is `Loading`. Never `Complete`, which `ModelFiles` knows.
     state: FileState,
 }
@@ -82,6 +84,7 @@ impl FileBlocks {
             read_since: None,
             asked_at: None,
             has_stream: false,
+            has_readahead: true,
             state: FileState::Loading,
         };
         file.add_missing(is_ready);
@@ -98,6 +101,11 @@ impl FileBlocks {
             }
         }
         self.pending - before
+    }
+
+    /// Lets each demand count as a single range, because the reader has no room for more blocks than it requests.
+    pub(crate) fn forbid_readahead(&mut self) {
+        self.has_readahead = false;
     }
 
     /// The state of a block. One behind the end of the file has nothing to fetch.
@@ -327,6 +335,7 @@ impl FileBlocks {
     fn is_behind_header(&self, blocks: &Range<u32>) -> bool {
         u64::from(blocks.end) > MAX_HEADER.div_ceil(self.layout.block_size().bytes())
             && self.layout.size() > SINGLE_RANGE
+            && self.has_readahead
     }
 
     /// Whether a reader has asked for the whole file, and blocks of it are missing.

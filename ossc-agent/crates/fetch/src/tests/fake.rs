@@ -68,6 +68,8 @@ pub(super) struct Reply {
     pub(super) fault: Option<RetryAction>,
     /// The body breaks after this number of bytes.
     pub(super) break_after: Option<u64>,
+    /// The server would send the whole object.
+    pub(super) ignores_range: bool,
     /// The first byte is wrong.
     pub(super) corrupt: bool,
     /// The response is held until the test sends `true`.
@@ -151,6 +153,9 @@ impl Connection for FakeConnection {
         }
         if let Some(action) = reply.fault {
             return Err(RequestError::Scripted(action));
+        }
+        if reply.ignores_range {
+            return Err(ossc_origin::Error::NoRanges { target: request.key }.into());
         }
         Ok(FakeBody {
             digest: object.digest_of(crc64(object)),

@@ -76,7 +76,10 @@ impl<C: Connection + 'static> Worker<C> {
     /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
     /// fetched once more, and fails permanently after a second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
-        let Some(file) = self.shared.model.file(id).cloned() else { return };
+        // The reader of a streamed file verifies it.
+        let Some(file) = self.shared.model.file(id).filter(|file| !file.is_streamed()).cloned() else {
+            return;
+        };
         let is_asked_for = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
         if is_asked_for && !self.fetch_digest(&file).await {
             return;

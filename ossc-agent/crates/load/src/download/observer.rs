@@ -5,8 +5,8 @@ use std::path::Path;
 use crate::error::Result;
 use crate::handle::Load;
 use crate::plan::Plan;
+use crate::unpack::UnpackMonitor;
 use ossc_base::Object;
-use ossc_fetch::LoadProgress;
 use ossc_origin::Observers;
 
 /// Takes part in a download, for programs that wait for its files.
@@ -34,13 +34,11 @@ pub trait DownloadObserver {
 }
 
 /// Reports a download to its operator. The monitor `()` reports nothing.
-pub trait DownloadMonitor {
+pub trait DownloadMonitor: UnpackMonitor {
     /// The audit log and the trace.
     fn observers(&self) -> Observers {
         Observers::default()
     }
-    /// Called several times a second while layers of a registry are unpacked, which precedes the layout.
-    fn unpacking(&mut self, _progress: &LoadProgress) {}
     /// The files are laid out. A download may begin again after [`Self::ended`].
     fn started(&mut self, _load: &Load) {}
     /// Called several times a second while files are fetched.

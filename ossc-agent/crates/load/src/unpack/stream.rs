@@ -1,116 +1,177 @@
-//! Fetches a layer in parallel ranges, and passes them on in order.
+//! Reads layers in order, while an ordinary fetcher brings their blocks.
+//!
+//! Each layer is a streamed file. Its reader plans a window of blocks ahead of itself, and demands the one that it waits for. So retries,
+//! rate limits, NICs and metrics are those of any load, and only the windows take memory.
 
-use std::cell::RefCell;
 use std::io::{self, BufRead, Read};
-use std::num::NonZeroU64;
-use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
 use ring::digest::{Context, SHA256};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::mpsc::unbounded_channel;
 
-use crate::error::{Error, Result};
-use crate::runtime::{IDLE_TIMEOUT, runtime};
-use ossc_base::{Backoff, ByteRange, Nic, Object, error_chain, lock};
-use ossc_origin::{Client, Connection, Error as OriginError};
+use crate::error::Result;
+use crate::runtime::IDLE_TIMEOUT;
+use ossc_base::{BlockIndex, Object};
+use ossc_fetch::{FetchError, Fetcher};
+use ossc_modeldir::{File, ModelFiles, StreamedBlock, UnpackedFiles};
+use ossc_origin::Client;
 use ossc_spec::LoadSpec;
+use ossc_telemetry::metrics::RequestMetrics;
 
-/// Bytes of a range, and most ranges of all layers in memory. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
-const RANGE_BYTES: usize = 2 << 20;
-const MAX_RANGES: usize = 24;
-/// A layer begins with ranges of this size, so that its decoder works while TCP is still in its slow start.
-const FIRST_RANGE_BYTES: u64 = 256 << 10;
-/// Pauses between the tries of a range.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
+/// Most layers at a time. Their decoders together are faster than the blocks that fit into memory.
+pub(super) const MAX_PARALLEL_LAYERS: usize = 8;
+/// Blocks of 2 MiB in all windows. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
+const MAX_BLOCKS: NonZeroU32 = NonZeroU32::new(24).unwrap();
+/// The smallest window: one block is decoded while the next one arrives.
+const MIN_WINDOW: u64 = 2;
 
-/// The ranges of a layer. Each has half as many bytes as all before it, within the limits.
-fn ranges_of(size: u64) -> impl Iterator<Item = ByteRange> {
-    let at = move |start: u64| {
-        let length =
-            (start / 2).next_multiple_of(FIRST_RANGE_BYTES).clamp(FIRST_RANGE_BYTES, RANGE_BYTES as u64);
-        (start < size).then(|| ByteRange::at(start, length).clip(size))
-    };
-    std::iter::successors(at(0), move |range| at(range.end()))
-}
-
-/// Connections of a layer among layers of `total` bytes. They end together then, and no connection is idle long enough to lose its
-/// congestion window (RFC 5681, section 4.1).
-pub(super) fn connections_for(size: u64, total: u64) -> usize {
-    let share = size.saturating_mul(MAX_RANGES as u64).div_ceil(total.max(1));
-    usize::try_from(share).unwrap_or(MAX_RANGES).max(2)
-}
-
-/// What the layers of a load share.
+/// The layers that a load unpacks, and their fetcher.
 #[derive(Debug)]
-pub(super) struct Streams {
-    pub(super) client: Client,
-    /// Bytes that have arrived.
-    pub(super) fetched: AtomicU64,
-    /// Bytes that were requested, for the rate limit.
-    requested: AtomicU64,
-    rate_limit: Option<NonZeroU64>,
-    started: Instant,
-    nics: Vec<Nic>,
-    /// Most connections of a layer.
-    connections: usize,
-    /// How long a range may fail.
-    timeout: Duration,
-    /// A permit for each range in memory.
-    memory: Arc<Semaphore>,
-    buffers: Arc<BufferPool>,
-    /// Closed when the load ends.
-    stopped: watch::Receiver<()>,
+pub struct LayerStreams {
+    /// A streamed file for each layer. They do not lock the model directory.
+    pub model: Arc<ModelFiles>,
+    /// Fetches their bytes.
+    pub fetcher: Fetcher,
+    /// Counts the requests to the source.
+    pub requests: RequestMetrics,
+    /// The sources of the load, for messages.
+    pub(super) url: String,
 }
 
-/// The buffers that no piece uses. A new one would cost a page fault for each 4 KiB.
-type BufferPool = Mutex<Vec<Vec<u8>>>;
+impl LayerStreams {
+    /// Starts the fetch threads. The layers are to be read in this order, [`MAX_PARALLEL_LAYERS`] at a time.
+    pub(super) fn start(
+        spec: &LoadSpec,
+        client: &Client,
+        files: &UnpackedFiles,
+        layers: Vec<Object>,
+    ) -> Result<Self> {
+        let model = Arc::new(files.streams(layers)?);
+        let settings = ossc_fetch::Config {
+            // More would take turns, and lose their congestion windows while they are idle (RFC 5681, section 4.1).
+            max_connections: spec.fetch.max_connections.min(MAX_BLOCKS),
+            // No program is held yet, so a failed start loses nothing.
+            reader_timeout: Some(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT)),
+            refusal_timeout: Duration::ZERO,
+            ..spec.fetch.clone()
+        };
+        // The demands of the readers bring all failures, so the events have no receiver.
+        let fetcher =
+            Fetcher::start(&settings, Arc::clone(&model), client.clone(), None, unbounded_channel().0)?;
+        Ok(Self { model, fetcher, requests: client.metrics(), url: spec.urls() })
+    }
 
-/// The kind of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Request {
-    Range,
-    /// Its failures are logged.
-    ReportingRange,
-    /// The server may ignore the range, and send the whole layer.
-    Rest,
-}
+    /// Lets `consume` read a layer from its start, while a further thread hashes it. Also returns whether the layer has its digest, which
+    /// is known only if `consume` succeeds.
+    pub(super) fn read<T, E>(
+        &self,
+        layer: &File,
+        consume: impl FnOnce(&mut LayerReader<'_>) -> Result<T, E>,
+    ) -> Result<(bool, Result<T, E>)> {
+        layer.rewind();
+        let (hasher, blocks) = sync_channel::<Arc<StreamedBlock>>(0);
+        let hash = move || {
+            // Without SHA instructions, ring's SHA-256 is twice as fast as sha2's.
+            let mut context = Context::new(&SHA256);
+            blocks.into_iter().for_each(|block| context.update(&block));
+            context.finish()
+        };
+        let failed = || ossc_sys::Error::context("run the thread that hashes a layer");
+        let hashing = thread::Builder::new().name("ossc-layer".into()).spawn(hash).map_err(failed())?;
+        let mut reader = LayerReader {
+            streams: self,
+            layer,
+            hasher,
+            next: 0,
+            planned: 0,
+            current: None,
+            position: 0,
+            failure: None,
+        };
+        let consumed = consume(&mut reader);
+        if consumed.is_ok() {
+            // The digest also covers what follows the archive.
+            io::copy(&mut reader, &mut io::sink()).ok();
+        }
+        if let Some(failure) = reader.failure.take() {
+            return Err(failure.to_origin_error(&self.url).into());
+        }
+        drop(reader);
+        let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
+        let has_digest =
+            layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found.as_ref());
+        Ok((has_digest, consumed))
+    }
 
-/// The next bytes of a layer.
-#[derive(Debug)]
-struct Piece {
-    bytes: Vec<u8>,
-    pool: Arc<BufferPool>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Drop for Piece {
-    fn drop(&mut self) {
-        self.bytes.clear();
-        lock(&self.pool).push(std::mem::take(&mut self.bytes));
+    /// The window of a layer among those that are being read.
+    fn window_of(&self, layer: &File) -> u32 {
+        let active = self.model.files().iter().filter(|file| !file.is_complete()).take(MAX_PARALLEL_LAYERS);
+        window(layer.size(), &Vec::from_iter(active.map(|file| file.size())))
     }
 }
 
-/// The bytes of a layer, in order. They end early after an error.
-#[derive(Debug)]
-pub(super) struct LayerReader {
-    pieces: UnboundedReceiver<Piece>,
-    current: Option<Piece>,
-    position: usize,
+/// Blocks that a layer of this size may have in memory. The `active` layers share [`MAX_BLOCKS`] by their sizes, so that they end together.
+fn window(size: u64, active: &[u64]) -> u32 {
+    let shared = u64::from(MAX_BLOCKS.get()).saturating_sub(MIN_WINDOW * active.len() as u64);
+    let share = size.saturating_mul(shared) / active.iter().sum::<u64>().max(size).max(1);
+    u32::try_from(MIN_WINDOW + share).unwrap_or(MAX_BLOCKS.get())
 }
 
-impl BufRead for LayerReader {
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.current.as_ref().is_none_or(|piece| self.position == piece.bytes.len()) {
-            // The next piece may need the memory of this one.
-            self.current = None;
-            (self.current, self.position) = (self.pieces.blocking_recv(), 0);
+/// The bytes of a layer, in order. They end early after a failure.
+#[derive(Debug)]
+pub(super) struct LayerReader<'a> {
+    streams: &'a LayerStreams,
+    layer: &'a File,
+    hasher: SyncSender<Arc<StreamedBlock>>,
+    /// The block after `current`, and the first one that is not planned.
+    next: u32,
+    planned: u32,
+    current: Option<Arc<StreamedBlock>>,
+    /// Bytes of `current` that are consumed.
+    position: usize,
+    failure: Option<FetchError>,
+}
+
+impl LayerReader<'_> {
+    /// Moves the window on, and waits for the next block. `None` at the end.
+    fn next_block(&mut self) -> Option<Arc<StreamedBlock>> {
+        let (fetcher, id, layout) = (&self.streams.fetcher, self.layer.id(), self.layer.layout());
+        let end = self.next.saturating_add(self.streams.window_of(self.layer)).min(layout.block_count());
+        for block in self.planned..end {
+            // A block that fails now is fetched again for its demand.
+            fetcher.plan_then(id, layout.range_of(BlockIndex(block)), Box::new(drop));
         }
-        Ok(self.current.as_ref().and_then(|piece| piece.bytes.get(self.position..)).unwrap_or_default())
+        self.planned = self.planned.max(end);
+        while self.next < end && self.failure.is_none() {
+            if let Some(block) = self.layer.take_block(BlockIndex(self.next)).map(Arc::new) {
+                self.next += 1;
+                self.hasher.send(Arc::clone(&block)).ok();
+                return Some(block);
+            }
+            let (done, result) = channel();
+            fetcher.demand(
+                id,
+                layout.range_of(BlockIndex(self.next)),
+                Box::new(move |it| drop(done.send(it))),
+            );
+            self.failure = result.recv().ok()?.err();
+        }
+        None
+    }
+}
+
+impl BufRead for LayerReader<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.current.as_ref().is_none_or(|block| self.position == block.len()) {
+            // The next block may need the memory of this one.
+            self.current = None;
+            (self.current, self.position) = (self.next_block(), 0);
+        }
+        Ok(self.current.as_ref().and_then(|block| block.get(self.position..)).unwrap_or_default())
     }
 
     fn consume(&mut self, count: usize) {
@@ -118,206 +179,11 @@ impl BufRead for LayerReader {
     }
 }
 
-impl Read for LayerReader {
+impl Read for LayerReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.fill_buf()?.read(buffer)?;
         self.consume(count);
         Ok(count)
-    }
-}
-
-/// The receiving end of a layer.
-struct Sink {
-    pieces: UnboundedSender<Piece>,
-    /// That of ring is twice as fast as that of sha2 on a processor without SHA instructions.
-    hasher: Context,
-}
-
-impl Sink {
-    fn send(&mut self, piece: Piece) {
-        self.hasher.update(&piece.bytes);
-        // The fetch notices that the reader has gone.
-        self.pieces.send(piece).ok();
-    }
-}
-
-impl Streams {
-    pub(super) fn new(spec: &LoadSpec, client: &Client, stopped: watch::Receiver<()>) -> Self {
-        let settings = &spec.fetch;
-        Self {
-            client: client.clone(),
-            fetched: AtomicU64::new(0),
-            requested: AtomicU64::new(0),
-            rate_limit: settings.bandwidth_limit.into_iter().chain(settings.origin_max_rate).min(),
-            started: Instant::now(),
-            nics: settings.nics.clone(),
-            connections: MAX_RANGES.min(settings.max_connections.get() as usize),
-            timeout: settings.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT),
-            memory: Arc::new(Semaphore::new(MAX_RANGES)),
-            buffers: Arc::default(),
-            stopped,
-        }
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        self.stopped.has_changed().is_err()
-    }
-
-    /// Fetches a layer on a further thread, while `consume` reads it. Also returns whether the layer has its digest, which is known only
-    /// if `consume` succeeds.
-    pub(super) fn read<T, E>(
-        &self,
-        layer: &Object,
-        connections: usize,
-        consume: impl FnOnce(&mut LayerReader) -> Result<T, E>,
-    ) -> Result<(bool, Result<T, E>)> {
-        let (sender, pieces) = unbounded_channel();
-        let fetch = move || {
-            let (mut stopped, closed) = (self.stopped.clone(), sender.clone());
-            runtime()?.block_on(async {
-                tokio::select! {
-                    biased;
-                    _ = stopped.changed() => Err(ossc_sys::Error::context("unpack a layer")(io::Error::from(io::ErrorKind::Interrupted)).into()),
-                    () = closed.closed() => Ok(false),
-                    result = self.fetch(layer, connections.min(self.connections), sender) => result.map_err(Error::from),
-                }
-            })
-        };
-        let failed = || ossc_sys::Error::context("run the thread that fetches a layer");
-        thread::scope(|scope| {
-            let fetching = thread::Builder::new()
-                .name("ossc-layer".into())
-                .spawn_scoped(scope, fetch)
-                .map_err(failed())?;
-            let mut reader = LayerReader { pieces, current: None, position: 0 };
-            let consumed = consume(&mut reader);
-            if consumed.is_ok() {
-                // The digest also covers what follows the archive.
-                io::copy(&mut reader, &mut io::sink()).ok();
-            }
-            drop(reader);
-            let has_digest =
-                fetching.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())??;
-            Ok((has_digest, consumed))
-        })
-    }
-
-    /// Returns whether the bytes have the digest of the layer.
-    async fn fetch(
-        &self,
-        layer: &Object,
-        connections: usize,
-        pieces: UnboundedSender<Piece>,
-    ) -> Result<bool, OriginError> {
-        let (mut sink, mut sent) = (Sink { pieces, hasher: Context::new(&SHA256) }, 0);
-        let idle = RefCell::new(Vec::new());
-        let fetch_range = async |(index, range): (usize, ByteRange), mut piece: Piece| {
-            let nic = self.nics.get(index % self.nics.len().max(1)).cloned();
-            let connection = idle.borrow_mut().pop();
-            let mut connection = connection.unwrap_or_else(|| self.client.connection(nic));
-            self.pace(range.len()).await;
-            // One of the parallel ranges speaks for all.
-            let request =
-                if index.is_multiple_of(connections) { Request::ReportingRange } else { Request::Range };
-            self.receive(&mut connection, layer, range, request, async |bytes| {
-                piece.bytes.extend_from_slice(bytes)
-            })
-            .await?;
-            idle.borrow_mut().push(connection);
-            Ok(piece)
-        };
-        {
-            // The permits are taken in the order of the ranges, so that the first one never waits for later ones.
-            let ranges = stream::iter(ranges_of(layer.size).enumerate());
-            let permitted = ranges.filter_map(async |range| Some((range, self.empty_piece().await?)));
-            let mut ranges =
-                pin!(permitted.map(|(range, piece)| fetch_range(range, piece)).buffered(connections));
-            while let Some(piece) = ranges.next().await {
-                match piece {
-                    Ok(piece) => {
-                        sent += piece.bytes.len() as u64;
-                        sink.send(piece);
-                    }
-                    Err(OriginError::NoRanges { .. }) => break,
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        // The rest is for a server without ranges.
-        let send = async |bytes: &[u8]| {
-            self.pace(bytes.len() as u64).await;
-            if let Some(mut piece) = self.empty_piece().await {
-                piece.bytes.extend_from_slice(bytes);
-                sink.send(piece);
-            }
-        };
-        self.receive(
-            &mut self.client.connection(None),
-            layer,
-            ByteRange::new(sent, layer.size),
-            Request::Rest,
-            send,
-        )
-        .await?;
-        Ok(layer.digest.as_ref().is_some_and(|digest| *digest.value() == *sink.hasher.finish().as_ref()))
-    }
-
-    async fn empty_piece(&self) -> Option<Piece> {
-        let permit = Arc::clone(&self.memory).acquire_owned().await.ok()?;
-        let bytes = lock(&self.buffers).pop().unwrap_or_else(|| Vec::with_capacity(RANGE_BYTES));
-        Some(Piece { bytes, pool: Arc::clone(&self.buffers), _permit: permit })
-    }
-
-    /// Waits until the rate limit allows the bytes before these.
-    async fn pace(&self, bytes: u64) {
-        if let Some(rate) = self.rate_limit {
-            let millis = self.requested.fetch_add(bytes, Ordering::Relaxed).saturating_mul(1000) / rate;
-            tokio::time::sleep(Duration::from_millis(millis).saturating_sub(self.started.elapsed())).await;
-        }
-    }
-
-    /// Passes the bytes of a range to `take`, and requests the rest again after a failure.
-    async fn receive(
-        &self,
-        connection: &mut Connection,
-        layer: &Object,
-        mut range: ByteRange,
-        request: Request,
-        mut take: impl AsyncFnMut(&[u8]),
-    ) -> Result<(), OriginError> {
-        let (mut failures, mut last_byte) = (0, Instant::now());
-        while !range.is_empty() {
-            let attempt = async {
-                if request == Request::Rest {
-                    connection.accept_whole_object();
-                }
-                let mut body = connection.get(layer, range).await?;
-                while let Some(piece) = body.next(RANGE_BYTES / 16).await? {
-                    take(piece).await;
-                    self.fetched.fetch_add(piece.len() as u64, Ordering::Relaxed);
-                    range = ByteRange::new(range.start() + piece.len() as u64, range.end());
-                    (failures, last_byte) = (0, Instant::now());
-                }
-                Ok::<_, OriginError>(())
-            };
-            let Err(error) = attempt.await else { break };
-            if !error.is_retryable()
-                || matches!(error, OriginError::NoRanges { .. })
-                || last_byte.elapsed() > self.timeout
-            {
-                return Err(error);
-            }
-            if failures == 4 && request != Request::Range {
-                tracing::warn!(
-                    event = "requests_failing",
-                    cause = error_chain(&error),
-                    "requests for a layer fail; trying again"
-                );
-            }
-            tokio::time::sleep(BACKOFF.delay(failures, 0.5)).await;
-            failures += 1;
-        }
-        Ok(())
     }
 }
 
@@ -326,21 +192,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_begin_small_and_cover_the_layer() {
-        for size in [0, 1, FIRST_RANGE_BYTES, (100 << 20) + 7] {
-            let mut end = 0;
-            for range in ranges_of(size) {
-                assert!(range.start() == end && (1..=RANGE_BYTES as u64).contains(&range.len()), "{range:?}");
-                end = range.end();
-            }
-            assert_eq!(end, size);
-        }
-        let lengths = [0, 40].map(|index| ranges_of(1 << 30).nth(index).unwrap().len());
-        assert_eq!(lengths, [FIRST_RANGE_BYTES, RANGE_BYTES as u64]);
-    }
-
-    #[test]
-    fn layers_share_the_connections_by_size() {
-        assert_eq!([1000, 250, 1].map(|size| connections_for(size, 1000)), [24, 6, 2]);
+    fn layers_share_the_blocks_by_size() {
+        let windows = |sizes: &[u64]| Vec::from_iter(sizes.iter().map(|size| window(*size, sizes)));
+        assert_eq!(windows(&[1000]), [24]);
+        assert_eq!(windows(&[750, 250, 0]), [15, 6, 2]);
+        assert_eq!(windows(&[7; MAX_PARALLEL_LAYERS]), [3; MAX_PARALLEL_LAYERS]);
     }
 }

@@ -175,7 +175,7 @@ impl File {
     /// Whether [`Self::finalize`] leaves the digest to [`Self::hash_next_block`].
     #[must_use]
     pub fn needs_hashing(&self) -> bool {
-        self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH
+        self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH && !self.is_streamed()
     }
 
     /// Whether several threads can be useful in [`Self::hash_next_block`].

@@ -131,6 +131,9 @@ impl File {
         let size = self.size();
         let outcome = if end.is_none_or(|end| end > size) {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "the write ends after the end of the object"))
+        } else if let Some(blocks) = self.streamed_blocks() {
+            let block = self.block_at(offset);
+            blocks.write(block, self.layout.range_of(block), offset, bytes)
         } else if self.has_parallel_writes() {
             self.collapse_at(offset);
             self.parallel_writer.write_at(self.kept(), size, bytes, offset)

@@ -1,0 +1,103 @@
+//! A file that is never stored: one reader takes its blocks out of memory.
+//!
+//! `fetch` fills it like any other file, but only as far as the reader has requested. That reader verifies the bytes, and says when the
+//! file is complete. The layers of a registry are such files while they are unpacked (`unpacked`).
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Deref;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+use super::{Descriptor, File};
+use ossc_base::{BlockIndex, ByteRange, lock};
+
+/// The buffers that no block uses. A new one would cost a page fault for each 4 KiB.
+pub(crate) type BufferPool = Mutex<Vec<Vec<u8>>>;
+
+/// The blocks that are being written or are ready, until the reader takes them.
+#[derive(Debug)]
+pub(crate) struct StreamedBlocks {
+    blocks: Mutex<HashMap<BlockIndex, StreamedBlock>>,
+    pool: Arc<BufferPool>,
+}
+
+/// The bytes of one block. Dropping it leaves its memory to another block.
+#[derive(Debug)]
+pub struct StreamedBlock {
+    bytes: Vec<u8>,
+    pool: Arc<BufferPool>,
+}
+
+impl Deref for StreamedBlock {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for StreamedBlock {
+    fn drop(&mut self) {
+        lock(&self.pool).push(std::mem::take(&mut self.bytes));
+    }
+}
+
+impl StreamedBlocks {
+    pub(crate) fn new(pool: &Arc<BufferPool>) -> Self {
+        Self { blocks: Mutex::default(), pool: Arc::clone(pool) }
+    }
+
+    /// Writes bytes at this `offset` of the file, within the `range` of one block.
+    pub(super) fn write(
+        &self,
+        block: BlockIndex,
+        range: ByteRange,
+        offset: u64,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        let index_of = |offset: u64| usize::try_from(offset - range.start()).map_err(io::Error::other);
+        let (start, length) = (index_of(offset)?, index_of(range.end())?);
+        let mut blocks = lock(&self.blocks);
+        let buffer = blocks.entry(block).or_insert_with(|| {
+            let mut bytes = lock(&self.pool).pop().unwrap_or_default();
+            bytes.reserve_exact(length.saturating_sub(bytes.len()));
+            bytes.resize(length, 0);
+            StreamedBlock { bytes, pool: Arc::clone(&self.pool) }
+        });
+        let target = buffer.bytes.get_mut(start..start + bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
+        target.copy_from_slice(bytes);
+        Ok(())
+    }
+}
+
+impl File {
+    pub(super) fn streamed_blocks(&self) -> Option<&StreamedBlocks> {
+        if let Descriptor::Streamed(blocks) = &self.descriptor { Some(blocks) } else { None }
+    }
+
+    /// Whether the bytes are only kept until [`Self::take_block`].
+    #[must_use]
+    pub fn is_streamed(&self) -> bool {
+        self.streamed_blocks().is_some()
+    }
+
+    /// Removes a ready block of a streamed file. The block still counts as ready, so it is not fetched again.
+    #[must_use]
+    pub fn take_block(&self, block: BlockIndex) -> Option<StreamedBlock> {
+        lock(&self.streamed_blocks().filter(|_| self.ready().is_ready(block))?.blocks).remove(&block)
+    }
+
+    /// Lets the reader of a streamed file begin again: no block is ready, and those in flight do not count.
+    pub fn rewind(&self) {
+        let exclusive = self.blocks.lock_exclusive();
+        exclusive.invalidate(None);
+        self.streamed_blocks().inspect(|streamed| lock(&streamed.blocks).clear());
+    }
+
+    /// Completes a streamed file whose reader has verified all bytes.
+    pub fn end_stream(&self) {
+        self.set_verified();
+        self.complete.store(true, Ordering::Release);
+    }
+}
