@@ -206,6 +206,30 @@ fn a_modelcar_is_unpacked_once_and_an_update_fetches_only_its_new_layer() -> any
 }
 
 #[test]
+fn a_new_version_in_the_cache_takes_its_unchanged_layers_from_the_last_one() -> anyhow::Result<()> {
+    let site = site()?;
+    let (index, shard) = ("model.safetensors.index.json", "model-00001-of-00001.safetensors");
+    let weights = gzip(&[(&format!("models/{index}"), SMALL), (&format!("models/{shard}"), LARGE)])?;
+    for (size, has_weights) in [(77, false), (78, true)] {
+        let config = gzip(&[("models/config.json", size)])?;
+        let manifest = publish(&site, &[weights.clone(), config.clone()]);
+        site.server.log().clear();
+        let start = AgentCommand::new(&site.path("")).subcommand("download").arg(url(&site));
+        let ended =
+            start.arg("--cache").arg("--json").envs([("OSSC_CACHE_DIR", site.path("cache"))]).run()?;
+        ended.expect_status(exit::OK)?;
+        let result: serde_json::Value =
+            serde_json::from_str(ended.output.lines().last().unwrap_or_default())?;
+        let folder = Path::new(result["model_dir"].as_str().context("no folder")?);
+        expect_files(folder, &[(index, SMALL), (shard, LARGE), ("config.json", size)])?;
+        let requests = site.server.log().select(|entry| entry.key == weights.key());
+        ensure!(requests.is_empty() == has_weights, "{} requests for the weights", requests.len());
+        manifest.remove();
+    }
+    Ok(())
+}
+
+#[test]
 fn later_layers_whiteouts_and_links_are_those_of_a_container() -> anyhow::Result<()> {
     for packing in ["tar+gzip", "tar"] {
         let site = site()?;
