@@ -20,7 +20,10 @@ use crate::connector;
 use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
 use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
 use crate::protocol::NO_BYTES;
-use crate::sys::{self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, dlsym, errno, syscall};
+use crate::sys::{
+    self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SYS_FSTAT, SYS_MMAP,
+    SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
+};
 
 const EBADF: i32 = 9;
 const ENOTDIR: i32 = 20;
@@ -28,16 +31,23 @@ const EXDEV: i32 = 18;
 const EINVAL: i32 = 22;
 const ENOSYS: i32 = 38;
 const ELOOP: i32 = 40;
+/// The bits of a mode that have the type of a file (inode(7)).
+const S_IFMT: u16 = 0o170_000;
+const S_IFLNK: u16 = 0o120_000;
 /// MAXSYMLINKS (include/linux/namei.h).
 const MAX_LINKS: u32 = 40;
-/// Offset of the mode in `struct stat`.
-const MODE: isize = if IS_X86 { 24 } else { 16 };
-/// The same in `struct statx`.
-const STATX_MODE: isize = 28;
+/// The result of a failed function that returns a pointer.
+const FAILS_WITH_NULL: isize = 0;
+/// The result of a failed function that returns a number.
+const FAILS_WITH_MINUS_ONE: isize = -1;
 /// The size of a huge page, where pages have 4 KiB.
 const HUGE_PAGE: isize = 2 << 20;
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
+/// Offset of the buffer in the cookie of a lazy stream, behind the descriptor.
+const STREAM_BUFFER_OFFSET: usize = 64;
+/// Offset of `_fileno` in glibc's `FILE` (bits/types/struct_FILE.h).
+const FILENO_OFFSET: usize = 112;
 
 type Function = unsafe extern "C" fn(isize, isize, isize, isize, isize, isize) -> isize;
 
@@ -62,6 +72,73 @@ unsafe fn find(name: &str) -> usize {
 struct Call {
     next: usize,
     words: [isize; 6],
+}
+
+/// The index of the argument that is a path.
+#[derive(Clone, Copy)]
+enum PathArg {
+    /// A relative path begins in the working directory.
+    Plain(usize),
+    /// A relative path begins in the folder whose descriptor is the argument before it.
+    AfterFolder(usize),
+}
+
+impl PathArg {
+    fn index(self) -> usize {
+        let (Self::Plain(index) | Self::AfterFolder(index)) = self;
+        index
+    }
+}
+
+/// The index of the argument that is the descriptor to read from.
+#[derive(Clone, Copy)]
+struct FdArg(usize);
+
+/// The index of the argument that points to a `struct stat` or a `struct statx`.
+#[derive(Clone, Copy)]
+enum MetadataArg {
+    Stat(usize),
+    Statx(usize),
+}
+
+/// The addresses of a `struct stat` or a `struct statx`, and of some of its fields.
+struct Metadata {
+    start: isize,
+    mode: *const u16,
+    size: *const u64,
+    blocks: *const u64,
+}
+
+impl MetadataArg {
+    /// The offsets are those of the kernel's asm/stat.h and linux/stat.h.
+    fn locate(self, call: Call) -> Metadata {
+        let (index, mode, size, blocks) = match self {
+            Self::Stat(index) => (index, if IS_X86 { 24 } else { 16 }, 48, 64),
+            Self::Statx(index) => (index, 28, 40, 48),
+        };
+        let start = call.words[index];
+        Metadata {
+            start,
+            mode: (start + mode) as _,
+            size: (start + size) as _,
+            blocks: (start + blocks) as _,
+        }
+    }
+}
+
+/// Where a read begins.
+#[derive(Clone, Copy, PartialEq)]
+enum Offset {
+    OfDescriptor,
+    InArg,
+}
+
+/// Where a resolved path goes.
+#[derive(Clone, Copy, PartialEq)]
+enum ResultIn {
+    /// The second argument, or new memory if that is null.
+    BufferArg,
+    NewMemory,
 }
 
 /// Exports each function of a row, which the method of [`Call`] serves. The next definitions are found when the library is loaded,
@@ -91,33 +168,34 @@ macro_rules! hooks {
     )+)+};
 }
 
-// The numbers are indexes of arguments. `true`: the descriptor of a folder precedes the path.
+// The numbers are indexes of arguments.
 hooks! {
-    open open64 __open_2 __open64_2 => open(0, false);
-    openat openat64 __openat_2 __openat64_2 => open(1, true);
+    open open64 __open_2 __open64_2 => open(PathArg::Plain(0));
+    openat openat64 __openat_2 __openat64_2 => open(PathArg::AfterFolder(1));
     fopen fopen64 => open_stream();
-    realpath __realpath_chk => real_path(true);
-    canonicalize_file_name => real_path(false);
-    stat stat64 lstat lstat64 => inspect(0, false, Some((1, MODE)));
-    __xstat __xstat64 __lxstat __lxstat64 => inspect(1, false, Some((2, MODE)));
-    fstatat fstatat64 => inspect(1, true, Some((2, MODE)));
-    __fxstatat __fxstatat64 => inspect(2, true, Some((3, MODE)));
-    statx => inspect(1, true, Some((4, STATX_MODE)));
-    access eaccess euidaccess getxattr listxattr statfs statfs64 statvfs statvfs64 => inspect(0, false, None);
-    faccessat => inspect(1, true, None);
-    opendir => enter(0);
-    chdir scandir scandir64 => enter(-1);
-    link => link(0, false);
-    linkat => link(1, true);
+    realpath __realpath_chk => real_path(ResultIn::BufferArg);
+    canonicalize_file_name => real_path(ResultIn::NewMemory);
+    stat stat64 lstat lstat64 => inspect(PathArg::Plain(0), Some(MetadataArg::Stat(1)));
+    __xstat __xstat64 __lxstat __lxstat64 => inspect(PathArg::Plain(1), Some(MetadataArg::Stat(2)));
+    fstatat fstatat64 => inspect(PathArg::AfterFolder(1), Some(MetadataArg::Stat(2)));
+    __fxstatat __fxstatat64 => inspect(PathArg::AfterFolder(2), Some(MetadataArg::Stat(3)));
+    statx => inspect(PathArg::AfterFolder(1), Some(MetadataArg::Statx(4)));
+    access eaccess euidaccess getxattr listxattr => inspect(PathArg::Plain(0), None);
+    statfs statfs64 statvfs statvfs64 => inspect(PathArg::Plain(0), None);
+    faccessat => inspect(PathArg::AfterFolder(1), None);
+    opendir => enter(FAILS_WITH_NULL);
+    chdir scandir scandir64 => enter(FAILS_WITH_MINUS_ONE);
+    link => link(PathArg::Plain(0));
+    linkat => link(PathArg::AfterFolder(1));
     readlink => read_link();
     readdir readdir64 => read_directory();
-    read __read_chk => read(false);
-    pread pread64 __pread_chk __pread64_chk => read(true);
-    readv preadv preadv64 preadv2 preadv64v2 splice copy_file_range => read_any(0);
-    sendfile sendfile64 => read_any(1);
+    read __read_chk => read(Offset::OfDescriptor);
+    pread pread64 __pread_chk __pread64_chk => read(Offset::InArg);
+    readv preadv preadv64 preadv2 preadv64v2 splice copy_file_range => read_any(FdArg(0));
+    sendfile sendfile64 => read_any(FdArg(1));
     mmap mmap64 => map();
     lseek lseek64 => seek();
-    fdopen => run_readable(0, 0);
+    fdopen => run_readable(FdArg(0), FAILS_WITH_NULL);
 }
 
 fn fail(cause: i32, result: isize) -> isize {
@@ -147,18 +225,25 @@ impl Call {
             .map_or_else(|| fail(ENOSYS, -1), |next| next(a, b, c, d, e, f))
     }
 
-    fn folder(self, path: usize, has_folder: bool) -> i32 {
-        if has_folder { self.words[path - 1] as i32 } else { AT_FDCWD }
+    fn folder(self, path: PathArg) -> i32 {
+        match path {
+            PathArg::Plain(_) => AT_FDCWD,
+            PathArg::AfterFolder(index) => self.words[index - 1] as i32,
+        }
+    }
+
+    unsafe fn path<'a>(self, path: PathArg) -> &'a [u8] {
+        text(self.words[path.index()])
     }
 
     /// Whether the call may go on. It starts the load of the Connector's variables, if it is the first one in that model directory.
-    unsafe fn may_access(self, path: usize, has_folder: bool) -> bool {
-        connector::provide(self.folder(path, has_folder), text(self.words[path]))
+    unsafe fn may_access(self, path: PathArg) -> bool {
+        connector::provide(self.folder(path), self.path(path))
     }
 
     /// A call on a folder. `failure` is its result for an error.
     unsafe fn enter(self, failure: isize) -> isize {
-        if self.may_access(0, false) { self.run() } else { fail(EIO, failure) }
+        if self.may_access(PathArg::Plain(0)) { self.run() } else { fail(EIO, failure) }
     }
 
     /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file. For a file
@@ -166,18 +251,18 @@ impl Call {
     #[inline(never)]
     unsafe fn retry(
         mut self,
-        at: i32,
-        path: usize,
+        path: PathArg,
         instead: impl FnOnce(&CPath) -> Option<isize>,
         in_memory: impl FnOnce(Self) -> isize,
     ) -> isize {
+        let at = self.folder(path);
         // The file may have got its name since the call.
-        let Some(hidden) = hidden_file(at, text(self.words[path]), MAX_LINKS) else { return self.run() };
+        let Some(hidden) = hidden_file(at, self.path(path), MAX_LINKS) else { return self.run() };
         instead(&hidden).unwrap_or_else(|| {
             if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
                 && let Some(link) = CPath::of_fd(file.0)
             {
-                self.words[path] = link.bytes().as_ptr() as isize;
+                self.words[path.index()] = link.bytes().as_ptr() as isize;
                 return in_memory(self);
             }
             let result = self.run();
@@ -185,30 +270,29 @@ impl Call {
         })
     }
 
-    unsafe fn open(self, path: usize, has_folder: bool) -> isize {
-        if !self.may_access(path, has_folder) || !lazy_file::may_open(text(self.words[path])) {
+    unsafe fn open(self, path: PathArg) -> isize {
+        if !self.may_access(path) || !lazy_file::may_open(self.path(path)) {
             return fail(EIO, -1);
         }
-        let (result, at) = (self.run(), self.folder(path, has_folder));
+        let (result, at, flags) = (self.run(), self.folder(path), path.index() + 1);
         if result as i32 != -1 || !has_met_placeholder() {
             return result;
         }
         // Other flags tell of other ways to read, or of a descriptor for another program.
-        let is_plain =
-            self.words[path + 1] as i32 == O_CLOEXEC && text(self.words[path]).ends_with(b".safetensors");
+        let is_plain = self.words[flags] as i32 == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
         let lazily = |hidden: &CPath| {
             Some(ManuallyDrop::new(is_plain.then(|| lazy_file::open(at, hidden))??).0 as isize)
         };
-        self.retry(at, path, lazily, |mut call| {
-            // O_NOFOLLOW, and O_DIRECT, which files in memory take from Linux 6.6 on (asm/fcntl.h).
-            call.words[path + 1] &= !if IS_X86 { 0o440_000 } else { 0o300_000 };
+        self.retry(path, lazily, |mut call| {
+            // The path of a descriptor is a link, and files in memory take O_DIRECT only from Linux 6.6 on.
+            call.words[flags] &= !(O_NOFOLLOW | O_DIRECT);
             call.run()
         })
     }
 
     /// A call that takes a path, and returns a pointer. `retry` gets it if it has met a placeholder.
     unsafe fn for_pointer(self, retry: impl FnOnce() -> isize) -> isize {
-        if !self.may_access(0, false) || !lazy_file::may_open(text(self.words[0])) {
+        if !self.may_access(PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, 0);
         }
         let result = self.run();
@@ -219,13 +303,16 @@ impl Call {
         let [path, mode, ..] = self.words;
         self.for_pointer(|| {
             let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
-            self.retry(AT_FDCWD, 0, |hidden| is_plain.then(|| lazy_stream(hidden, mode))?, |call| call.run())
+            self.retry(
+                PathArg::Plain(0),
+                |hidden| is_plain.then(|| lazy_stream(hidden, mode))?,
+                |call| call.run(),
+            )
         })
     }
 
-    /// `has_buffer`: the second argument is the buffer for the result, or null.
-    unsafe fn real_path(mut self, has_buffer: bool) -> isize {
-        let buffer = if has_buffer { self.words[1] } else { 0 };
+    unsafe fn real_path(mut self, result_in: ResultIn) -> isize {
+        let buffer = if result_in == ResultIn::BufferArg { self.words[1] } else { 0 };
         // Before glibc 2.36, dlsym(3) finds the oldest version, which allocates no result (its bug 14932).
         if buffer == 0
             && let next @ 1.. = find("canonicalize_file_name\0")
@@ -244,48 +331,46 @@ impl Call {
             }
             to as isize
         };
-        self.for_pointer(|| self.retry(AT_FDCWD, 0, |_| None, of_placeholder))
+        self.for_pointer(|| self.retry(PathArg::Plain(0), |_| None, of_placeholder))
     }
 
-    /// Answers from the hidden file. `mode`: the argument and the offset at which the call tells of a link, which `cp -r` would copy.
-    unsafe fn inspect(self, path: usize, has_folder: bool, mode: Option<(usize, isize)>) -> isize {
-        if !self.may_access(path, has_folder) {
+    /// Answers from the hidden file. The metadata must not tell of a link, which `cp -r` would copy.
+    unsafe fn inspect(self, path: PathArg, metadata: Option<MetadataArg>) -> isize {
+        if !self.may_access(path) {
             return fail(EIO, -1);
         }
         let result = self.run();
-        // S_IFLNK (inode(7)).
-        let is_link =
-            |(index, offset): (usize, isize)| *((self.words[index] + offset) as *const u16) >> 12 == 0o12;
+        let is_link = |metadata: MetadataArg| *metadata.locate(self).mode & S_IFMT == S_IFLNK;
         let links = match result as i32 {
-            0 if mode.is_some_and(is_link) => 0,
+            0 if metadata.is_some_and(is_link) => 0,
             -1 if has_met_placeholder() => MAX_LINKS,
             _ => return result,
         };
-        self.on_hidden_file(self.folder(path, has_folder), path, links, mode).unwrap_or_else(|| self.run())
+        self.on_hidden_file(path, links, metadata).unwrap_or_else(|| self.run())
     }
 
     #[inline(never)]
     unsafe fn on_hidden_file(
         mut self,
-        at: i32,
-        path: usize,
+        path: PathArg,
         links: u32,
-        mode: Option<(usize, isize)>,
+        metadata: Option<MetadataArg>,
     ) -> Option<isize> {
         const ENOENT: i32 = 2;
-        let hidden = hidden_file(at, text(self.words[path]), links)?;
-        self.words[path] = hidden.bytes().as_ptr() as isize;
+        let at = self.folder(path);
+        let hidden = hidden_file(at, self.path(path), links)?;
+        self.words[path.index()] = hidden.bytes().as_ptr() as isize;
         let result = Some(self.run()).filter(|result| !has_failed(*result, ENOENT))?;
-        if let Some((index, offset)) = mode.filter(|_| result as i32 == 0) {
-            describe_memory(at, &hidden, self.words[index], offset == STATX_MODE);
+        if let Some(metadata) = metadata.filter(|_| result as i32 == 0) {
+            describe_memory(at, &hidden, self, metadata);
         }
         Some(result)
     }
 
     /// A hard link to a placeholder would never become the file.
-    unsafe fn link(self, path: usize, has_folder: bool) -> isize {
-        let at = self.folder(path, has_folder);
-        let hidden = || hidden_file(at, text(self.words[path]), 0);
+    unsafe fn link(self, path: PathArg) -> isize {
+        let at = self.folder(path);
+        let hidden = || hidden_file(at, self.path(path), 0);
         let bytes = hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
         if hidden().is_none() { self.run() } else { fail(if bytes.is_some() { EXDEV } else { EIO }, -1) }
     }
@@ -305,9 +390,11 @@ impl Call {
     unsafe fn read_directory(self) -> isize {
         const DT_REG: u8 = 8;
         const DT_LNK: u8 = 10;
+        // In `struct linux_dirent64` (getdents(2)).
+        const TYPE_OFFSET: isize = 18;
+        const NAME_OFFSET: isize = 19;
         let (entry, cause) = (self.run(), errno().get());
-        // The offsets of `d_type` and `d_name` (getdents(2)).
-        let (kind, name) = ((entry + 18) as *mut u8, entry + 19);
+        let (kind, name) = ((entry + TYPE_OFFSET) as *mut u8, entry + NAME_OFFSET);
         if entry == 0 {
             return entry;
         } else if text(name) == b".ossc" && is_loading(dirfd(self.words[0])) {
@@ -322,7 +409,7 @@ impl Call {
         entry
     }
 
-    unsafe fn read(self, has_offset: bool) -> isize {
+    unsafe fn read(self, begin: Offset) -> isize {
         let (result, [fd, to, length, offset, ..]) = (self.run(), self.words);
         let fd = fd as i32;
         if !has_failed(result, EBADF) {
@@ -331,26 +418,24 @@ impl Call {
             // Another thread may have made it readable.
             return self.run();
         }
-        let offset = if has_offset { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
+        let offset = if begin == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
         let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
-        // SYS_pread64.
-        let count = syscall(if IS_X86 { 17 } else { 67 }, file.0, to, length, offset);
-        if count > 0 && !has_offset {
+        let count = syscall(SYS_PREAD64, file.0, to, length, offset);
+        if count > 0 && begin == Offset::OfDescriptor {
             sys::lseek(fd, count, SEEK_CUR);
         }
         count
     }
 
-    unsafe fn read_any(self, fd: usize) -> isize {
+    unsafe fn read_any(self, fd: FdArg) -> isize {
         let result = self.run();
-        if has_failed(result, EBADF) { self.run_readable(fd, -1) } else { result }
+        if has_failed(result, EBADF) { self.run_readable(fd, FAILS_WITH_MINUS_ONE) } else { result }
     }
 
     unsafe fn map(self) -> isize {
         let [a, b, c, d, e, f] = self.words;
         if self.next == 0 {
-            // SYS_mmap.
-            return syscall(if IS_X86 { 9 } else { 222 }, a, b, c, d, e, f);
+            return syscall(SYS_MMAP, a, b, c, d, e, f);
         }
         let result = self.aligned().run();
         match has_failed(result, EACCES) {
@@ -372,8 +457,7 @@ impl Call {
         {
             let room = length + HUGE_PAGE;
             let free = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
-            // SYS_munmap.
-            if free != -1 && syscall(if IS_X86 { 11 } else { 215 }, free, room) == 0 {
+            if free != -1 && syscall(SYS_MUNMAP, free, room) == 0 {
                 self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
             }
         }
@@ -383,35 +467,30 @@ impl Call {
 
     /// SEEK_DATA and SEEK_HOLE would show the holes.
     unsafe fn seek(self) -> isize {
-        if self.words[2] as i32 > 2 { self.run_readable(0, -1) } else { self.run() }
+        const SEEK_END: i32 = 2;
+        let [_, _, whence, ..] = self.words;
+        if whence as i32 > SEEK_END { self.run_readable(FdArg(0), FAILS_WITH_MINUS_ONE) } else { self.run() }
     }
 
     /// Makes the call when the file of a lazy descriptor is whole. `failure` is its result for an error.
-    unsafe fn run_readable(self, fd: usize, failure: isize) -> isize {
-        if lazy_file::complete(self.words[fd] as i32) { self.run() } else { fail(EIO, failure) }
+    unsafe fn run_readable(self, fd: FdArg, failure: isize) -> isize {
+        if lazy_file::complete(self.words[fd.0] as i32) { self.run() } else { fail(EIO, failure) }
     }
 }
 
 /// Replaces the metadata of a hidden file with holes by that of its file in memory, which open(2) would return. cp(1) compares the two.
-unsafe fn describe_memory(at: i32, hidden: &CPath, metadata: isize, is_statx: bool) {
+unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: MetadataArg) {
     const AT_EMPTY_PATH: isize = 0x1000;
     const STATX_ALL: isize = 0xfff;
-    let [size, blocks] =
-        if is_statx { [40, 48] } else { [48, 64] }.map(|at| *((metadata + at) as *const u64));
-    if blocks < size / 512
+    let Metadata { start, size, blocks, .. } = metadata.locate(call);
+    if *blocks < *size / 512
         && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES)
     {
-        // SYS_statx and SYS_fstat.
-        match is_statx {
-            true => syscall(
-                if IS_X86 { 332 } else { 291 },
-                file.0,
-                c"".as_ptr(),
-                AT_EMPTY_PATH,
-                STATX_ALL,
-                metadata,
-            ),
-            false => syscall(if IS_X86 { 5 } else { 80 }, file.0, metadata),
+        match metadata {
+            MetadataArg::Stat(_) => syscall(SYS_FSTAT, file.0, start),
+            MetadataArg::Statx(_) => {
+                syscall(SYS_STATX, file.0, c"".as_ptr(), AT_EMPTY_PATH, STATX_ALL, start)
+            }
         };
     }
 }
@@ -423,7 +502,7 @@ struct CookieFunctions([*const (); 4]);
 /// A stream on a lazy descriptor. The reads of an ordinary stream pass no hook.
 unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
     unsafe extern "C" fn read(fd: &i32, to: isize, length: isize) -> isize {
-        Call { next: find("read\0"), words: [*fd as isize, to, length, 0, 0, 0] }.read(false)
+        Call { next: find("read\0"), words: [*fd as isize, to, length, 0, 0, 0] }.read(Offset::OfDescriptor)
     }
     extern "C" fn seek(fd: &i32, offset: &mut isize, whence: i32) -> i32 {
         *offset = sys::lseek(*fd, *offset, whence);
@@ -435,12 +514,12 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
         result
     }
     let file = lazy_file::open(AT_FDCWD, hidden).filter(|_| find("gnu_get_libc_version\0") != 0)?;
-    let cookie = core::ptr::NonNull::new(malloc(64 + STREAM_BUFFER))?.as_ptr();
+    let cookie = core::ptr::NonNull::new(malloc(STREAM_BUFFER_OFFSET + STREAM_BUFFER))?.as_ptr();
     let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
     let stream = core::ptr::NonNull::new(fopencookie(cookie, mode, functions))?.as_ptr();
     *cookie = ManuallyDrop::new(file).0;
-    // `_fileno` in glibc's bits/types/struct_FILE.h, for a program that maps the file.
-    *stream.byte_add(112) = *cookie;
-    setvbuf(stream, cookie.byte_add(64), 0, STREAM_BUFFER);
+    // For a program that maps the file.
+    *stream.byte_add(FILENO_OFFSET) = *cookie;
+    setvbuf(stream, cookie.byte_add(STREAM_BUFFER_OFFSET), 0, STREAM_BUFFER);
     Some(stream as isize)
 }

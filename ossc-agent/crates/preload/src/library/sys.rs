@@ -14,6 +14,19 @@ pub(crate) const AT_FDCWD: i32 = -100;
 pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
 pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
 const PATH_MAX: usize = 4096;
+// Arm has its own values of these two (arch/arm64/include/uapi/asm/fcntl.h).
+pub(crate) const O_DIRECT: isize = if IS_X86 { 0o40_000 } else { 0o200_000 };
+pub(crate) const O_NOFOLLOW: isize = if IS_X86 { 0o400_000 } else { 0o100_000 };
+
+// The numbers of system calls, from the kernel's syscall_64.tbl and asm-generic/unistd.h.
+const SYS_READ: isize = if IS_X86 { 0 } else { 63 };
+pub(crate) const SYS_FSTAT: isize = if IS_X86 { 5 } else { 80 };
+const SYS_LSEEK: isize = if IS_X86 { 8 } else { 62 };
+pub(crate) const SYS_MMAP: isize = if IS_X86 { 9 } else { 222 };
+pub(crate) const SYS_MUNMAP: isize = if IS_X86 { 11 } else { 215 };
+pub(crate) const SYS_PREAD64: isize = if IS_X86 { 17 } else { 67 };
+const SYS_OPENAT: isize = if IS_X86 { 257 } else { 56 };
+pub(crate) const SYS_STATX: isize = if IS_X86 { 332 } else { 291 };
 
 /// A `sigset_t`.
 pub(crate) type SignalSet = [u64; 16];
@@ -43,7 +56,7 @@ unsafe extern "C" {
     ) -> i32;
     /// The words are a `struct msghdr`.
     fn recvmsg(fd: i32, message: &mut [usize; 7], flags: i32) -> isize;
-    /// For the calls whose functions are hooks. Their numbers are in the kernel's syscall_64.tbl and asm-generic/unistd.h.
+    /// For the calls whose functions are hooks.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
     /// The result is a `Dl_info`, whose second word is the address of the library.
@@ -53,7 +66,7 @@ unsafe extern "C" {
 
 pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
     // SAFETY: lseek(2) takes only numbers.
-    unsafe { syscall(if IS_X86 { 8 } else { 62 }, fd, offset, whence) }
+    unsafe { syscall(SYS_LSEEK, fd, offset, whence) }
 }
 
 /// The value of an environment variable. It lasts until the program changes that variable.
@@ -100,7 +113,7 @@ impl Fd {
     /// Opens a file for reading, with further flags.
     pub(crate) fn open(at: i32, path: &CPath, flags: i32) -> Option<Self> {
         // SAFETY: openat(2) reads the path up to its zero.
-        let fd = unsafe { syscall(if IS_X86 { 257 } else { 56 }, at, path, flags | O_CLOEXEC) };
+        let fd = unsafe { syscall(SYS_OPENAT, at, path, flags | O_CLOEXEC) };
         i32::try_from(fd).ok().filter(|fd| *fd >= 0).map(Self)
     }
 }
@@ -136,7 +149,7 @@ impl CPath {
     pub(crate) fn read(path: &[u8]) -> Option<Self> {
         let (file, mut bytes) = (Fd::open(AT_FDCWD, &Self::join(&[path])?, 0)?, [0; PATH_MAX]);
         // SAFETY: the buffer of this read(2) is longer than the limit.
-        let length = unsafe { syscall(if IS_X86 { 0 } else { 63 }, file.0, &mut bytes, PATH_MAX - 1) };
+        let length = unsafe { syscall(SYS_READ, file.0, &mut bytes, PATH_MAX - 1) };
         Some(Self(bytes, length.try_into().ok()?))
     }
 
