@@ -184,6 +184,8 @@ fn load_spec(
         url_cache = chosen.is_none().then(|| UrlCache::of(source, weights, of_engine)).transpose()?;
         chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
     } else {
+        // The coordinator of the Connector's line repeats a start with its version.
+        chosen = ChosenVersion::of(env);
         settings.model_dir.clone()
     };
     let mut spec = LoadSpec {
