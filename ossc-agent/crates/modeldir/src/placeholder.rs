@@ -4,20 +4,21 @@
 //! The wish for them is stored in the state directory, because a keeper or a later agent may hide the files. `rename` creates and
 //! replaces them, and `model_dir` treats their names as free. Those of a download also lead the preloaded library to the hidden files.
 
-use std::fs::{File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
-use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
+use nix::unistd::{UnlinkatFlags, geteuid, symlinkat, unlinkat};
 
 use super::control_socket::ControlSocket;
 use super::dir::{PLACEHOLDER_SUFFIX, all_files, create_in, is_placeholder, open_path, state_dir};
 use super::model_dir::ModelDir;
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::state_dir::INCOMING_DIR;
+use ossc_sys::procfs::fd_path;
 
 /// Empty file in the state directory of a model that gets placeholders.
 const SWITCH: &str = "placeholders";
@@ -28,6 +29,27 @@ pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     let switch = create_in(&state, SWITCH, flags, Mode::S_IWUSR)?;
     // Other users may copy the directory of a complete model.
     switch.set_permissions(Permissions::from_mode(0o644))
+}
+
+/// Lets the processes of a group wait at the placeholders of this user's download. They can write nothing in its
+/// state, and the next load closes that again.
+pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
+    const GROUP_READ_SEARCH: u32 = 0o050;
+    const GROUP_WRITE: u32 = 0o020;
+    let state = state_dir(model_dir)?;
+    let about = state.metadata()?;
+    // Another owner could replace the entries, and a team or an earlier group keeps its access.
+    if about.uid() != geteuid().as_raw() || about.mode() & 0o077 != 0 {
+        return Ok(());
+    }
+    let (socket, incoming) =
+        (open_path(&state, ControlSocket::READERS.name())?, open_path(&state, INCOMING_DIR)?);
+    for (entry, rights) in [(socket, GROUP_WRITE), (incoming, GROUP_READ_SEARCH), (state, GROUP_READ_SEARCH)]
+    {
+        chown(fd_path(&entry), None, Some(group))?;
+        fs::set_permissions(fd_path(&entry), Permissions::from_mode(entry.metadata()?.mode() | rights))?;
+    }
+    Ok(())
 }
 
 fn state_has(model: &ModelDir, name: &str) -> bool {
