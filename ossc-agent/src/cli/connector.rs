@@ -8,6 +8,7 @@ use clap::Subcommand;
 
 use super::exit::{self, Exit};
 use crate::run::preload::connector::{self, LIBRARY_PATH, is_own_library};
+use crate::run::preload::coordinator::coordinate;
 use crate::run::preload::library::write_library;
 
 /// The subcommands of `ossc-agent connector`.
@@ -27,18 +28,24 @@ pub(super) enum Connector {
     },
     /// The process that the library starts
     #[command(hide = true)]
+    Coordinate,
+    /// The process that the library of release 0.5 starts
+    #[command(hide = true)]
     Attach { pid: u32 },
 }
 
 impl Connector {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
+        let cannot_load =
+            |source| exit::of_system("start the load of the Connector's variables", source, false);
         let (path, is_install) = match self {
             Self::Install { path } => (path, true),
             Self::Uninstall { path } => (path, false),
+            Self::Coordinate => return coordinate().map_or_else(cannot_load, |()| Exit::SUCCESS),
             Self::Attach { pid } => {
                 let Err(source) = connector::attach(pid);
-                return exit::of_system("start the load of the Connector's variables", source, false);
+                return cannot_load(source);
             }
         };
         let changed = match (is_own_library(&path), is_install) {

@@ -47,7 +47,12 @@ pub(super) fn is_alive(program: u32) -> bool {
     if standard_error::is_last_writer() {
         standard_error::close();
     }
-    has_others || has_process(|pid| has_variable(pid, &format!("{PROGRAM_VARIABLE}={program}\0")))
+    has_others || has_process_with(&format!("{PROGRAM_VARIABLE}={program}\0"))
+}
+
+/// Whether a process has started with this text in its environment.
+pub(super) fn has_process_with(variable: &str) -> bool {
+    has_process(|pid| has_variable(pid, variable))
 }
 
 /// Whether `run` has started the node of Ray on this machine. Its raylet passes the environment on to all workers.

@@ -35,6 +35,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),
+    ("xtask test --release llama_server_behind_a_start_script", &[":preload", "ossc-agent/src/run/preload"]),
     ("xtask vm 5.10 arm64 --test run::preload", &[":preload"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
     ("xtask stores registry", &[":origin/src/sources/oci"]),

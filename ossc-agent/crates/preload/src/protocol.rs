@@ -30,12 +30,31 @@ pub const SOCKET: &str = "readers";
 pub const LAZY_OPEN_VARIABLE: &str = "OSSC_LAZY_OPEN";
 /// Has the process id of the program of a load, in each of its processes.
 pub const PROGRAM_VARIABLE: &str = "OSSC_RUN_PID";
-/// The library starts the first of these programs that exists.
+/// vLLM ends if an engine has no model after so many seconds, by default 600 (its `envs.py`). A load that does not
+/// advance fails by itself, so a day is no limit.
+pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
+/// The library starts the `ossc-agent` in its own folder, or else the first of these programs that exists.
 pub const AGENTS: [&core::ffi::CStr; 3] =
     [c"ossc-agent", c"/usr/bin/ossc-agent", c"/usr/local/bin/ossc-agent"];
 
-/// A message of `ossc-agent connector attach` to the library that has started it. A message may also bring a descriptor, which the program
-/// keeps open.
+/// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
+///
+/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. A connection has one request: the
+/// name of the tree, a space, and `OSS_PATH`. The answer is one byte. Without one, the library asks again. A process
+/// keeps its first connection open, as a sign that the tree is alive.
+pub mod tree {
+    /// Has the name of the tree: the id of its first process, a hyphen, and a random number that other users cannot read.
+    pub const VARIABLE: &str = "OSSC_TREE";
+    /// An answer up to this one is the exit status of a start that has failed.
+    pub const MAX_STATUS: u8 = 127;
+    /// The model directory has all names.
+    pub const READY: u8 = 128;
+    /// The model directory has all names, and the program gets headers early.
+    pub const READY_FOR_LAZY_OPEN: u8 = 129;
+}
+
+/// A message of the `run` of a running program, to the coordinator or to the library of release 0.5. A message may also
+/// bring a descriptor, which the receiver keeps open.
 pub mod attached {
     /// Further messages follow.
     pub const NOT_YET: u8 = 1;

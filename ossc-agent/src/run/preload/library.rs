@@ -21,7 +21,7 @@ pub(crate) enum LdPreload {
     Auto,
     On,
     Off,
-    /// The program runs already, with the library.
+    /// The program runs already, with the library. With `--on-disk` it is sudo, whose command will lack the library.
     #[value(skip)]
     Loaded,
 }
@@ -34,6 +34,7 @@ impl LdPreload {
     pub(crate) fn prepare(self, config: &Config) -> Result<Variables, String> {
         let lazy_open = (config.run.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into()));
         let obstacle = match (self, config.run.preload) {
+            (Self::Loaded, _) if config.on_disk => Some("sudo removes LD_PRELOAD"),
             (Self::Loaded, _) => return Ok(Vec::from_iter(lazy_open)),
             (Self::Off, _) => Some("--ld-preload is off"),
             (_, Preload::Impossible(reason)) => Some(reason),

@@ -1,5 +1,7 @@
 //! Tests of the OSS Connector's command line.
 
+mod tree;
+
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -55,6 +57,16 @@ fn shell(machine: &Machine, script: &str) -> anyhow::Result<Output> {
     let output = machine.alone(&Vec::from_iter(words.chain(["bash", "-ec", script])))?;
     machine.wait_until_idle()?;
     Ok(output)
+}
+
+/// Root's env(1), which gives the variables to the program of its further arguments, and has no library itself.
+fn as_root(machine: &Machine) -> Command {
+    let (programs, mut env) = (machine.site.scratch_dir(), Command::new("env"));
+    env.env_clear().envs(machine.site.origin().environment()).env("HOME", machine.home()).current_dir("/");
+    env.env("PATH", format!("{}:/usr/bin:/bin", programs.display()))
+        .env("MODEL_DIR", machine.site.model_dir());
+    env.arg(format!("LD_PRELOAD={}/libossc_preload.so", programs.display())).arg("ENABLE_CONNECTOR=1");
+    env
 }
 
 fn expect_output(output: &Output, expected: &str) -> anyhow::Result<String> {
@@ -133,23 +145,34 @@ fn a_refused_load_gives_a_program_none_of_the_earlier_files() -> anyhow::Result<
 #[test]
 fn an_entrypoint_of_root_leaves_the_load_to_the_user_of_its_engine() -> anyhow::Result<()> {
     let machine = machine()?;
-    let (programs, files) = (machine.site.scratch_dir(), machine.site.targets());
-    let mut entrypoint = Command::new("env");
-    entrypoint.env_clear().envs(machine.site.origin().environment()).env("HOME", machine.home());
-    entrypoint
-        .env("PATH", format!("{}:/usr/bin:/bin", programs.display()))
-        .env("MODEL_DIR", machine.site.model_dir());
-    entrypoint.arg(format!("LD_PRELOAD={}/libossc_preload.so", programs.display())).arg("ENABLE_CONNECTOR=1");
-    // env(1) itself has no library.
-    let output = entrypoint
-        .args(e2e::user::SETPRIV)
+    let files = machine.site.targets();
+    let output = as_root(&machine)
+        .args(user::SETPRIV)
         .arg("cksum")
         .args(files.iter().map(|file| file.path()))
-        .current_dir("/")
         .output()?;
     machine.wait_until_idle()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     machine.site.verify_files()
+}
+
+#[test]
+fn a_worker_of_the_connector_loads_with_its_named_file_and_the_agent_beside_the_library() -> anyhow::Result<()>
+{
+    let machine = machine()?;
+    let (config, audit) = (machine.home().join("config.json"), machine.home().join("audit.log"));
+    fs::write(&config, serde_json::json!({"auditPath": audit}).to_string())?;
+    let variables = format!("ENABLE_CONNECTOR=2 CONNECTOR_CONFIG_PATH={} PATH=/nowhere", config.display());
+    expect_output(&shell(&machine, &format!("{variables} {}", reader(&machine, "read")))?, "")?;
+    ensure!(fs::read_to_string(audit)?.contains("model-00001-of-00002.bin"), "the file was not read");
+    Ok(())
+}
+
+#[test]
+fn vllm_waits_for_the_load_unless_the_user_has_set_a_limit() -> anyhow::Result<()> {
+    let print = r#"$PYTHON -c 'import os; print(os.environ.get("VLLM_ENGINE_READY_TIMEOUT_S"))'"#;
+    let script = format!("env -u VLLM_ENGINE_READY_TIMEOUT_S {print}; VLLM_ENGINE_READY_TIMEOUT_S=5 {print}");
+    expect_output(&shell(&machine()?, &script)?, "86400\n5").map(drop)
 }
 
 #[test]

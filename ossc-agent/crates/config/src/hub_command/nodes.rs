@@ -7,15 +7,13 @@ use super::Start;
 use super::arguments::Arguments;
 use crate::Environment;
 use ossc_base::command_line::strip_command;
+use ossc_preload::protocol::VLLM_READY_TIMEOUT;
 
 /// Options of vLLM, SGLang and torchrun with the address of the first node.
 const OPTIONS: [&str; 5] =
     ["--master-addr", "--data-parallel-address", "-dpa", "--dist-init-addr", "--nccl-init-addr"];
 /// The same in the variables of LeaderWorkerSet, Ray and PyTorch's launchers.
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
-/// With data parallelism, vLLM ends if an engine has no model after so many seconds, by default 600 (`envs.py`). A load that does not advance
-/// fails by itself, so a day is no limit.
-const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
 
 /// What a PROGRAM and its launcher say about other machines.
 #[derive(Default)]
@@ -25,7 +23,7 @@ pub(crate) struct Nodes {
     pub(crate) has_others: bool,
     /// The PROGRAM is `ray start`.
     pub(crate) is_ray_node: bool,
-    /// Variables with which the engine waits for its slowest node.
+    /// Variables with which the engine waits for its model.
     pub(crate) variables: Vec<(&'static str, OsString)>,
 }
 
@@ -43,16 +41,14 @@ impl Nodes {
             .map(str::to_owned)
             .next()
             .or_else(|| first_of_slurm(env.get("SLURM_JOB_NODELIST")?));
-        let is_several =
-            |names: &[&str]| names.iter().any(|name| arguments.value(name).is_some_and(|count| count != "1"));
+        let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
         let (name, seconds) = VLLM_READY_TIMEOUT;
-        let has_timeout = start.is_some_and(|start| start.program.contains("vllm"))
-            && is_several(&["--data-parallel-size", "-dp"]);
+        let has_timeout = start.is_some_and(|start| start.program.contains("vllm"));
         Self {
-            has_others: is_several(&["--nnodes"]) || first.as_deref().is_some_and(is_remote),
+            has_others: has_several_nodes || first.as_deref().is_some_and(is_remote),
             first,
             is_ray_node,
             variables: Vec::from_iter(
@@ -131,8 +127,10 @@ mod tests {
     #[test]
     fn vllm_waits_for_its_engines_unless_the_user_has_set_a_limit() {
         let count = |line, variable| nodes(line, (variable, "5")).variables.len();
-        assert_eq!(count("vllm serve /m --data-parallel-size 2", "A"), 1);
+        for line in ["vllm serve /m", "vllm serve /m --api-server-count 2", "vllm serve /m -dp 2"] {
+            assert_eq!(count(line, "A"), 1, "{line}");
+        }
         assert_eq!(count("vllm serve /m --data-parallel-size 2", VLLM_READY_TIMEOUT.0), 0);
-        assert_eq!(count("vllm serve /m -dp 1", "A") + count("sglang serve /m -dp 2", "A"), 0);
+        assert_eq!(count("sglang serve /m -dp 2", "A"), 0);
     }
 }

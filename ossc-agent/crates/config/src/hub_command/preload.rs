@@ -1,5 +1,7 @@
 //! Tells from a command whether the preloaded library can serve its program.
 
+use std::ffi::OsString;
+
 use super::nodes::is_ray_start;
 use super::{Start, environment};
 use crate::Environment;
@@ -25,6 +27,13 @@ pub enum Preload {
 }
 
 impl Preload {
+    /// What the library can do for a process with these arguments.
+    #[must_use]
+    pub fn of_command(command: &[OsString]) -> Self {
+        let words = command_line::words(command);
+        Self::of(&words, Start::find(&words, true, &Environment::default()).as_ref())
+    }
+
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
         let (wrappers, rest) = command_line::split_wrappers(words);
         let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
@@ -84,8 +93,7 @@ mod tests {
             ("ray start --head", "WholeFiles"),
             ("sglang serve /m --nnodes 2", "Headers"),
         ] {
-            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            let found = Preload::of(&words, Start::find(&words, true, &Environment::default()).as_ref());
+            let found = Preload::of_command(&Vec::from_iter(line.split(' ').map(OsString::from)));
             assert!(format!("{found:?}").contains(expected), "{line}: {found:?}");
         }
     }

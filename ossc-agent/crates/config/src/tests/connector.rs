@@ -10,7 +10,7 @@ use ossc_origin::{Credentials, Secret};
 
 const MOVING: &str = include_str!("../../../../../docs/guides/migrating.md");
 /// Settings that the tests below cover.
-const SETTINGS: [&str; 22] = [
+const SETTINGS: [&str; 23] = [
     "OSS_ACCESS_KEY_ID",
     "OSS_ACCESS_KEY_SECRET",
     "OSS_SESSION_TOKEN",
@@ -22,6 +22,7 @@ const SETTINGS: [&str; 22] = [
     "HTTP_SOURCE_IP",
     "LD_PRELOAD",
     "ENABLE_CONNECTOR",
+    "CONNECTOR_CONFIG_PATH",
     "logLevel",
     "logPath",
     "auditPath",

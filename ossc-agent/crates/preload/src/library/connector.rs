@@ -1,17 +1,19 @@
-//! Starts a load for a program that has the OSS Connector's variables.
+//! Joins the load of a process tree that has the OSS Connector's variables.
 //!
-//! A program whose arguments name `MODEL_DIR` starts it before its `main`, and its children share that load. Any other starts it at its
-//! first call in that directory. `ossc-agent connector attach` does the work, and returns when the directory has all names.
+//! The first process names the tree in the environment. A process whose arguments name `MODEL_DIR` joins before its
+//! `main`, and any other at its first call in that directory. It asks the coordinator of the tree, and starts one if
+//! there is none. `protocol::tree` has the messages.
 
 use core::ffi::c_char;
+use core::mem::transmute;
 use core::ptr::null;
-use core::sync::atomic::{AtomicI32, Ordering::SeqCst};
+use core::sync::atomic::{AtomicU8, AtomicU64, Ordering::SeqCst};
 
-use crate::placeholder::{AF_UNIX, SOCK_SEQPACKET};
-use crate::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached};
+use crate::placeholder::{AF_UNIX, SOCK_SEQPACKET, wait_for_input};
+use crate::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, VLLM_READY_TIMEOUT, tree};
 use crate::sys::{self, AT_FDCWD, CPath, Fd, O_CLOEXEC, errno, variable};
 
-/// Programs that see the directory as it is. The last ones start an engine as another user, whose load it must be.
+/// Programs that see the directory as it is. The last ones start an engine as another user, who then owns the files.
 const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"ossc-agent",
     b"rm",
@@ -28,14 +30,29 @@ const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"su-exec",
     b"runuser",
 ];
+/// How often a process tries to reach or start the coordinator, while another one starts or ends.
+const MAX_TRIES: u32 = 500;
+const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;
 
-/// One of the values below, or the id of the process in which a thread waits for the agent.
-static STATE: AtomicI32 = AtomicI32::new(NOTHING_TO_DO);
-const NOTHING_TO_DO: i32 = 0;
-const NOT_STARTED: i32 = -1;
-const STARTED_FOR_LAZY_OPEN: i32 = -2;
-const FAILED: i32 = -3;
-const EXCLUDED: i32 = -4;
+/// One of the values below.
+static STATE: AtomicU8 = AtomicU8::new(WITHOUT_VARIABLES);
+const WITHOUT_VARIABLES: u8 = 0;
+const EXCLUDED: u8 = 1;
+const NOT_JOINED: u8 = 2;
+const JOINED: u8 = 3;
+const JOINED_FOR_LAZY_OPEN: u8 = 4;
+const FAILED: u8 = 5;
+
+/// The random part of the name of the tree that this process begins.
+static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+
+/// Why a process has not joined.
+enum Failure {
+    /// The load cannot start. The number is the exit status for that.
+    Status(i32),
+    /// A signal has ended the wait.
+    Interrupted,
+}
 
 /// A `posix_spawn_file_actions_t`, which has 80 bytes.
 type FileActions = [usize; 16];
@@ -46,8 +63,8 @@ unsafe extern "C" {
     safe fn getpid() -> i32;
     safe fn usleep(microseconds: u32) -> i32;
     safe fn _exit(status: i32) -> !;
-    safe fn setenv(name: &CPath, value: &CPath, overwrite: i32) -> i32;
-    safe fn socketpair(domain: i32, kind: i32, protocol: i32, ends: &mut [i32; 2]) -> i32;
+    fn bind(fd: i32, address: &CPath, length: usize) -> i32;
+    safe fn listen(fd: i32, backlog: i32) -> i32;
     safe fn waitpid(pid: i32, status: &mut i32, options: i32) -> i32;
     safe fn posix_spawn_file_actions_init(actions: &mut FileActions) -> i32;
     fn posix_spawn_file_actions_adddup2(actions: &mut FileActions, from: i32, to: i32) -> i32;
@@ -57,7 +74,7 @@ unsafe extern "C" {
         program: *const c_char,
         actions: &FileActions,
         attributes: usize,
-        arguments: &[*const c_char; 5],
+        arguments: &[*const c_char; 4],
         variables: usize,
     ) -> i32;
     fn write(fd: i32, bytes: *const u8, length: usize) -> isize;
@@ -67,8 +84,11 @@ unsafe extern "C" {
 #[unsafe(link_section = ".init_array")]
 static CONSTRUCTOR: extern "C" fn() = begin;
 
+/// Only this function changes the environment. Later, another thread could be reading it, and Python has copied it.
 extern "C" fn begin() {
-    let is_enabled = variable("ENABLE_CONNECTOR") == Some(b"1") && variable("OSS_PATH").is_some();
+    // The Connector's 2 is a node that gets the model from another one.
+    let is_enabled =
+        matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
     let Some(model_dir) = model_dir().filter(|_| is_enabled && variable(PROGRAM_VARIABLE).is_none()) else {
         return;
     };
@@ -77,19 +97,38 @@ extern "C" fn begin() {
     let program = words.next().and_then(|path| path.rsplit(|byte| *byte == b'/').next());
     if program.is_some_and(|name| EXCLUDED_PROGRAMS.contains(&name)) {
         STATE.store(EXCLUDED, SeqCst);
-    } else if words.any(|word| is_within(word, model_dir)) {
-        STATE.store(attach().unwrap_or_else(|status| _exit(status)), SeqCst);
-        // Later, another thread could be reading the environment.
-        export(PROGRAM_VARIABLE, getpid());
-        allows_lazy_open().then(|| export(LAZY_OPEN_VARIABLE, 1));
     } else {
-        STATE.store(NOT_STARTED, SeqCst);
+        STATE.store(NOT_JOINED, SeqCst);
+        sys::fill_with_random_bytes(&SECRET);
+        tree_name().and_then(|name| export(tree::VARIABLE, name.bytes()));
+        export(VLLM_READY_TIMEOUT.0, VLLM_READY_TIMEOUT.1.as_bytes());
+        if words.any(|word| is_within(word, model_dir)) {
+            match join() {
+                Ok(()) => _ = allows_lazy_open().then(|| export(LAZY_OPEN_VARIABLE, b"1")),
+                Err(Failure::Status(status)) => _exit(status),
+                Err(Failure::Interrupted) => {}
+            }
+        }
     }
     errno().set(cause);
 }
 
-fn export(name: &str, value: i32) -> Option<i32> {
-    Some(setenv(&CPath::join(&[name.as_bytes()])?, &CPath::format(format_args!("{value}"))?, 1))
+/// Sets a variable that is unset. bash has a setenv(3) of its own, which before its `main` hides all other variables.
+fn export(name: &str, value: &[u8]) -> Option<i32> {
+    // SAFETY: the name ends with a zero.
+    let address = unsafe { sys::dlsym(sys::RTLD_NEXT, c"setenv".as_ptr().cast()) };
+    // SAFETY: this is the signature of setenv(3).
+    let setenv = unsafe { transmute::<usize, Option<extern "C" fn(&CPath, &CPath, i32) -> i32>>(address) }?;
+    Some(setenv(&CPath::join(&[name.as_bytes()])?, &CPath::join(&[value])?, 0))
+}
+
+/// The name of the tree of this process: the inherited one, or else a new one.
+fn tree_name() -> Option<CPath> {
+    let [high, low] = SECRET.each_ref().map(|part| part.load(SeqCst));
+    match variable(tree::VARIABLE) {
+        Some(name) => CPath::join(&[name]),
+        None => CPath::format(format_args!("{}-{high:016x}{low:016x}", getpid())),
+    }
 }
 
 fn model_dir<'a>() -> Option<&'a [u8]> {
@@ -106,91 +145,134 @@ pub(crate) fn is_excluded() -> bool {
 }
 
 pub(crate) fn allows_lazy_open() -> bool {
-    STATE.load(SeqCst) == STARTED_FOR_LAZY_OPEN
+    STATE.load(SeqCst) == JOINED_FOR_LAZY_OPEN
 }
 
 /// To be called before each call with a path. False if that is in the model directory, and the load cannot start.
 pub(crate) fn provide(at: i32, path: &[u8]) -> bool {
-    matches!(STATE.load(SeqCst), NOTHING_TO_DO | STARTED_FOR_LAZY_OPEN)
+    let state = STATE.load(SeqCst);
+    !matches!(state, NOT_JOINED | FAILED)
         || is_in_model_dir(at, path) != Some(true)
-        || start_once()
+        || state == NOT_JOINED && join().is_ok()
+}
+
+/// [`provide`] for a call that lists a folder. A process joins again there, because files may have been removed since
+/// it has joined, as between two globs of a shell.
+pub(crate) fn provide_folder(path: &[u8]) -> bool {
+    match STATE.load(SeqCst) {
+        JOINED | JOINED_FOR_LAZY_OPEN => is_in_model_dir(AT_FDCWD, path) != Some(true) || join().is_ok(),
+        _ => provide(AT_FDCWD, path),
+    }
 }
 
 #[inline(never)]
 fn is_in_model_dir(at: i32, path: &[u8]) -> Option<bool> {
-    let absolute = |at, path: &[u8]| {
-        if path.starts_with(b"/") {
-            return CPath::join(&[path]);
-        }
-        let folder = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::of_fd(at) };
-        CPath::join(&[folder?.read_link(AT_FDCWD)?.bytes(), b"/", path.strip_prefix(b"./").unwrap_or(path)])
-    };
     Some(is_within(absolute(at, path)?.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes()))
 }
 
-fn start_once() -> bool {
-    loop {
-        match STATE.load(SeqCst) {
-            state if state == getpid() => _ = usleep(10_000),
-            // After fork(2), the waiting thread is in another process.
-            state @ (NOT_STARTED | 1..) => {
-                if STATE.compare_exchange(state, getpid(), SeqCst, SeqCst).is_ok() {
-                    STATE.store(attach().unwrap_or(FAILED), SeqCst);
-                }
-            }
-            state => return state != FAILED,
-        }
+fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
+    if path.starts_with(b"/") {
+        return CPath::join(&[path]);
     }
+    let folder = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::of_fd(at) };
+    CPath::join(&[folder?.read_link(AT_FDCWD)?.bytes(), b"/", path.strip_prefix(b"./").unwrap_or(path)])
 }
 
-/// Runs the agent. Returns the next state, or an exit status.
+/// Waits until the model directory has all names. The first answer decides the state of this process.
 #[inline(never)]
-fn attach() -> Result<i32, i32> {
+fn join() -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
     // Scripts name the descriptors up to 9.
     const FIRST_DESCRIPTOR: i32 = 10;
-    let mut ends = [-1; 2];
-    socketpair(AF_UNIX.into(), SOCK_SEQPACKET | O_CLOEXEC, 0, &mut ends);
-    let [own, other] = ends.map(Fd);
-    let Some(agent) = spawn(other) else {
-        let message = b"libossc_preload.so: cannot start ossc-agent; put its folder into PATH\n";
-        // SAFETY: the length is that of the message.
-        unsafe { write(2, message.as_ptr(), message.len()) };
-        return Err(127);
-    };
-    let answer = loop {
-        let Some((answer, kept)) = sys::receive(&own) else { break None };
-        kept.map(|kept| sys::fcntl(kept.0, F_DUPFD, FIRST_DESCRIPTOR));
-        if answer != attached::NOT_YET {
-            break Some(answer);
+    let settle = |state| STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok();
+    let (connection, answer) = ask_coordinator().inspect_err(|failure| {
+        if let Failure::Status(_) = failure {
+            settle(FAILED);
         }
-    };
+    })?;
+    if settle(if answer == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED }) {
+        sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
+    }
+    Ok(())
+}
+
+/// Returns the connection, and the answer that the directory is ready.
+fn ask_coordinator() -> Result<(Fd, u8), Failure> {
+    let (address, request) = address_and_request().ok_or(Failure::Status(1))?;
+    for _ in 0..MAX_TRIES {
+        let socket = new_socket();
+        if sys::connect_and_send(&socket, &address, &request) {
+            if !wait_for_input(&socket) {
+                return Err(Failure::Interrupted);
+            }
+            match sys::receive(&socket) {
+                Some((answer @ (tree::READY | tree::READY_FOR_LAZY_OPEN), _)) => return Ok((socket, answer)),
+                Some((status, _)) => return Err(Failure::Status(status.into())),
+                None => {}
+            }
+        } else if start_coordinator(&address)? {
+            continue;
+        }
+        usleep(RETRY_PAUSE_MICROSECONDS);
+    }
+    Err(fail(b"libossc_preload.so: cannot reach ossc-agent by a Unix socket\n", 1))
+}
+
+/// Every user can see the address, so it has only a hash of the tree's name: FNV-1a of 64 bits.
+#[inline(never)]
+fn address_and_request() -> Option<(CPath, CPath)> {
+    let (name, model_dir) = (tree_name()?, absolute(AT_FDCWD, model_dir()?)?);
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    let hash = name.bytes().iter().chain(model_dir.bytes()).fold(0xcbf2_9ce4_8422_2325, step);
+    let address = CPath::format(format_args!("\0ossc-tree-{hash:016x}"))?;
+    let address = CPath::join(&[&AF_UNIX.to_ne_bytes(), address.bytes()])?;
+    Some((address, CPath::join(&[name.bytes(), b" ", variable("OSS_PATH").unwrap_or_default()])?))
+}
+
+fn new_socket() -> Fd {
+    Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | O_CLOEXEC, 0))
+}
+
+/// Returns false if another process or thread has taken the address first.
+#[inline(never)]
+fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
+    const SOMAXCONN: i32 = 4096;
+    let listener = new_socket();
+    // SAFETY: the length is that of the address.
+    if unsafe { bind(listener.0, address, address.bytes().len()) } != 0 || listen(listener.0, SOMAXCONN) != 0
+    {
+        return Ok(false);
+    }
+    let message =
+        b"libossc_preload.so: cannot start ossc-agent; put it beside this library, or its folder into PATH\n";
+    let agent = spawn(listener).ok_or_else(|| fail(message, 127))?;
     // A handler of the program may take the status first.
     let mut status = 0;
     waitpid(agent, &mut status, 0);
-    match answer {
-        Some(attached::READY_FOR_LAZY_OPEN) => Ok(STARTED_FOR_LAZY_OPEN),
-        Some(_) => Ok(NOTHING_TO_DO),
-        // WEXITSTATUS.
-        None => Err((status >> 8 & 0xff).max(1)),
-    }
+    // WEXITSTATUS.
+    if status == 0 { Ok(true) } else { Err(Failure::Status((status >> 8 & 0xff).max(1))) }
 }
 
-/// Returns the process id of the agent, which gets the socket as its standard output.
+fn fail(message: &[u8], status: i32) -> Failure {
+    // SAFETY: the length is that of the message.
+    unsafe { write(2, message.as_ptr(), message.len()) };
+    Failure::Status(status)
+}
+
+/// Returns the process id of the agent, which gets the socket as its standard input.
 #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
-fn spawn(socket: Fd) -> Option<i32> {
-    let (own, mut actions, mut pid) = (CPath::format(format_args!("{}", getpid()))?, [0; 16], 0);
-    let arguments =
-        [AGENTS[0].as_ptr(), c"connector".as_ptr(), c"attach".as_ptr(), own.bytes().as_ptr().cast(), null()];
+fn spawn(listener: Fd) -> Option<i32> {
+    let (library, mut actions, mut pid) = (sys::library_path()?, [0; 16], 0);
+    let beside = CPath::join(&[library.split().0, AGENTS[0].to_bytes()])?;
+    let mut agents = [beside.bytes().as_ptr().cast()].into_iter().chain(AGENTS.map(|path| path.as_ptr()));
+    let arguments = [AGENTS[0].as_ptr(), c"connector".as_ptr(), c"coordinate".as_ptr(), null()];
     posix_spawn_file_actions_init(&mut actions);
     // SAFETY: the actions are initialized, each text ends with a zero, and the arguments with a null pointer.
     unsafe {
-        let has_started = posix_spawn_file_actions_adddup2(&mut actions, socket.0, 1) == 0
-            && AGENTS
-                .iter()
-                .any(|agent| posix_spawnp(&mut pid, agent.as_ptr(), &actions, 0, &arguments, environ) == 0);
+        let has_started = posix_spawn_file_actions_adddup2(&mut actions, listener.0, 0) == 0
+            && agents.any(|agent| posix_spawnp(&mut pid, agent, &actions, 0, &arguments, environ) == 0);
         posix_spawn_file_actions_destroy(&mut actions);
-        drop(socket);
+        drop(listener);
         has_started.then_some(pid)
     }
 }

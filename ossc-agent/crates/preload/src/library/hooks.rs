@@ -62,7 +62,7 @@ unsafe extern "C" {
 
 /// The next definition of a function (RTLD_NEXT), or 0. The name ends with a zero.
 unsafe fn find(name: &str) -> usize {
-    let function = dlsym(-1, name.as_ptr());
+    let function = dlsym(sys::RTLD_NEXT, name.as_ptr());
     dlerror();
     function
 }
@@ -236,14 +236,14 @@ impl Call {
         text(self.words[path.index()])
     }
 
-    /// Whether the call may go on. It starts the load of the Connector's variables, if it is the first one in that model directory.
+    /// Whether the call may go on. The first call in the Connector's model directory joins its load.
     unsafe fn may_access(self, path: PathArg) -> bool {
         connector::provide(self.folder(path), self.path(path))
     }
 
     /// A call on a folder. `failure` is its result for an error.
     unsafe fn enter(self, failure: isize) -> isize {
-        if self.may_access(PathArg::Plain(0)) { self.run() } else { fail(EIO, failure) }
+        if connector::provide_folder(self.path(PathArg::Plain(0))) { self.run() } else { fail(EIO, failure) }
     }
 
     /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file. For a file

@@ -1,7 +1,7 @@
 //! The preloaded library: repeats a failed call when its file has arrived.
 //!
 //! `hooks` has the functions that programs call, `placeholder` serves those with a path, and `lazy_file` those with a descriptor.
-//! `connector` starts the load if no `run` has done so.
+//! `connector` starts or joins the load if no `run` has started the program.
 //! Otherwise the library keeps no state and takes no lock in memory, so it works after fork(2) and in signal handlers.
 
 #![no_std]

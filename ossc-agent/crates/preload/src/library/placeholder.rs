@@ -107,16 +107,11 @@ enum Answer {
 }
 
 fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
-    const MSG_NOSIGNAL: i32 = 0x4000;
     let socket = Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | sys::O_CLOEXEC, 0));
     if socket.0 < 0 {
         return Answer::Failed;
     }
-    // SAFETY: the length is that of the address.
-    let is_sent = unsafe { sys::connect(socket.0, address, address.bytes().len()) } == 0
-        // SAFETY: the length is that of the request.
-        && unsafe { sys::send(socket.0, request, request.bytes().len(), MSG_NOSIGNAL) } > 0;
-    if !is_sent {
+    if !sys::connect_and_send(&socket, address, request) {
         // A process of another user may not connect.
         return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
     } else if !poll(socket.0, None, blocked) {
@@ -131,6 +126,18 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
         Some(_) => Answer::Failed,
         None => Answer::None,
     }
+}
+
+/// Waits for a message. False after a signal that would also end a [`wait`] for a file.
+pub(crate) fn wait_for_input(socket: &Fd) -> bool {
+    let mut signals = [0; 16];
+    // SIG_BLOCK without a signal only reads the mask.
+    sys::sigprocmask(0, &[0; 16], Some(&mut signals));
+    let has_input = poll(socket.0, None, &signals.map(|word| word | DEFERRED_SIGNALS));
+    if !has_input {
+        python::run_signal_handlers();
+    }
+    has_input
 }
 
 /// Waits for input on a descriptor, or for the timeout. False after a signal: unlike a read, ppoll(2) is not restarted.

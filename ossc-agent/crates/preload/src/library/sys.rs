@@ -5,6 +5,7 @@
 use core::cell::Cell;
 use core::ffi::CStr;
 use core::fmt;
+use core::sync::atomic::AtomicU64;
 
 pub(crate) const EIO: i32 = 5;
 pub(crate) const EACCES: i32 = 13;
@@ -13,6 +14,8 @@ pub(crate) const LOCK_UN: i32 = 8;
 pub(crate) const AT_FDCWD: i32 = -100;
 pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
 pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
+/// The handle with which dlsym(3) finds the definition behind this library.
+pub(crate) const RTLD_NEXT: isize = -1;
 const PATH_MAX: usize = 4096;
 // Arm has its own values of these two (arch/arm64/include/uapi/asm/fcntl.h).
 pub(crate) const O_DIRECT: isize = if IS_X86 { 0o40_000 } else { 0o200_000 };
@@ -26,6 +29,7 @@ pub(crate) const SYS_MMAP: isize = if IS_X86 { 9 } else { 222 };
 pub(crate) const SYS_MUNMAP: isize = if IS_X86 { 11 } else { 215 };
 pub(crate) const SYS_PREAD64: isize = if IS_X86 { 17 } else { 67 };
 const SYS_OPENAT: isize = if IS_X86 { 257 } else { 56 };
+const SYS_GETRANDOM: isize = if IS_X86 { 318 } else { 278 };
 pub(crate) const SYS_STATX: isize = if IS_X86 { 332 } else { 291 };
 
 /// A `sigset_t`.
@@ -46,8 +50,8 @@ unsafe extern "C" {
     pub(crate) safe fn close(fd: i32) -> i32;
     pub(crate) safe fn socket(domain: i32, kind: i32, protocol: i32) -> i32;
     pub(crate) safe fn sigprocmask(how: i32, new: &SignalSet, old: Option<&mut SignalSet>) -> i32;
-    pub(crate) fn connect(fd: i32, address: &CPath, length: usize) -> i32;
-    pub(crate) fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
+    fn connect(fd: i32, address: &CPath, length: usize) -> i32;
+    fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
     pub(crate) fn ppoll(
         fd_and_events: &mut [i32; 2],
         count: usize,
@@ -59,7 +63,7 @@ unsafe extern "C" {
     /// For the calls whose functions are hooks.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
-    /// The result is a `Dl_info`, whose second word is the address of the library.
+    /// The result is a `Dl_info`, which begins with the path and the address of the library.
     safe fn dladdr(address: usize, about: &mut [usize; 4]) -> i32;
     pub(crate) fn readlinkat(at: i32, path: *const u8, to: *mut u8, length: usize) -> isize;
 }
@@ -74,6 +78,28 @@ pub(crate) fn variable<'a>(name: &str) -> Option<&'a [u8]> {
     let value = getenv(&CPath::join(&[name.as_bytes()])?);
     // SAFETY: a value ends with a zero.
     (!value.is_null()).then(|| unsafe { CStr::from_ptr(value) }.to_bytes())
+}
+
+pub(crate) fn fill_with_random_bytes(numbers: &[AtomicU64]) {
+    // SAFETY: getrandom(2) writes so many bytes, and atomic numbers may change behind a shared reference.
+    unsafe { syscall(SYS_GETRANDOM, numbers.as_ptr(), size_of_val(numbers), 0) };
+}
+
+/// The path from which this library was loaded.
+pub(crate) fn library_path() -> Option<CPath> {
+    let mut about = [0; 4];
+    dladdr(library_path as *const () as usize, &mut about);
+    // SAFETY: the path ends with a zero, and lasts as long as the library.
+    CPath::join(&[(about[0] != 0).then(|| unsafe { CStr::from_ptr(about[0] as _) })?.to_bytes()])
+}
+
+/// Connects a socket, and sends one message. False after an error.
+pub(crate) fn connect_and_send(socket: &Fd, address: &CPath, message: &CPath) -> bool {
+    const MSG_NOSIGNAL: i32 = 0x4000;
+    // SAFETY: the length is that of the address.
+    let is_connected = unsafe { connect(socket.0, address, address.bytes().len()) } == 0;
+    // SAFETY: the length is that of the message.
+    is_connected && unsafe { send(socket.0, message, message.bytes().len(), MSG_NOSIGNAL) } > 0
 }
 
 /// Receives one byte, and the descriptor that comes with it (unix(7), cmsg(3)). `None` at the end of the connection.
