@@ -124,6 +124,19 @@ fn a_removed_file_returns_only_in_the_version_of_its_tree() -> anyhow::Result<()
 }
 
 #[test]
+fn an_update_stops_with_the_process_that_waits_for_it() -> anyhow::Result<()> {
+    let machine = machine()?;
+    expect_output(&shell(&machine, &reader(&machine, "read"))?, "")?;
+    put(&machine, SECOND, Object::synthetic(9, SHARD_BYTES + 1));
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let script = format!(
+        "cat $MODEL_DIR/{SECOND} & until du -a $MODEL_DIR/.ossc | grep -q incoming/; do sleep 0.02; done; kill $!"
+    );
+    expect_output(&shell(&machine, &script)?, "")?;
+    machine.site.verify_files()
+}
+
+#[test]
 fn a_child_with_another_source_gets_that_model() -> anyhow::Result<()> {
     let machine = machine()?;
     for name in ["a", "b"] {
@@ -134,12 +147,14 @@ fn a_child_with_another_source_gets_that_model() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_engine_of_another_user_reads_the_model_that_a_wrapper_of_root_has_loaded() -> anyhow::Result<()> {
+fn an_engine_of_another_user_reads_the_model_that_a_wrapper_of_root_has_loaded_slow() -> anyhow::Result<()> {
     let with_setpriv = [&["timeout", "600"], &user::SETPRIV[..]].concat();
-    // The model is only in memory, unless the engine lacks the library.
+    let as_init = "ENABLE_CONNECTOR=0 unshare --pid --fork --mount-proc env ENABLE_CONNECTOR=1 entrypoint.sh";
+    let as_init = Vec::from_iter(as_init.split(' '));
+    // Only an engine without the library needs room on the disk.
     for (wrapper, has_room) in [
-        (&with_setpriv[..], false),
-        (&["entrypoint.sh"], false),
+        (&with_setpriv[..], true),
+        (&as_init[..], false),
         (&["timeout", "600", "sudo", "-E", "-u", "nobody"], true),
     ] {
         let machine = machine()?;
