@@ -1,7 +1,8 @@
 //! Starts a program during the download into its directory, without privileges.
 //!
 //! This is the side of the launcher. `library` decides whether the program can wait in the preloaded library, `downloader` is the
-//! process that loads the model, and `server` answers the library there. `connector` and `coordinator` serve programs that have the library without `run`.
+//! process that loads the model, and `server` answers the library there.
+//! `connector` and `coordinator` serve programs that have the library without `run`.
 
 pub(crate) mod connector;
 pub(crate) mod coordinator;

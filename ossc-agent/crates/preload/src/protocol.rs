@@ -43,7 +43,7 @@ pub const AGENTS: [&core::ffi::CStr; 3] =
 /// name of the tree, a space, and `OSS_PATH`. The answer is one byte. Without one, the library asks again. A process
 /// keeps its first connection open, as a sign that the tree is alive.
 pub mod tree {
-    /// Has the name of the tree: the id of its first process, a hyphen, and a random number that other users cannot read.
+    /// Has the name of the tree: the id of its first process, a hyphen, and a secret random number.
     pub const VARIABLE: &str = "OSSC_TREE";
     /// An answer up to this one is the exit status of a start that has failed.
     pub const MAX_STATUS: u8 = 127;

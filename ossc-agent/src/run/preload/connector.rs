@@ -1,7 +1,8 @@
 //! Stands in for the library of the OSS Connector.
 //!
 //! The preloaded library is installed at the Connector's path. In a program with the Connector's variables it asks the
-//! `coordinator`, which starts the `run` of this module and waits for the messages of `ossc_preload::protocol::attached`.
+//! `coordinator`, which starts the `run` of this module and waits for the messages of
+//! `ossc_preload::protocol::attached`.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};

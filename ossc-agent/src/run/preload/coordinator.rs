@@ -4,8 +4,8 @@
 //! one joins that start without a question to the source, also if it comes from another user. If files of the model are
 //! gone, or their downloader is, the start is repeated for the same version.
 //!
-//! The coordinator lives as long as the tree, and keeps the downloader alive, which may have the only copy of the model.
-//! `ossc_preload::protocol::tree` has the messages.
+//! The coordinator lives as long as the tree, and keeps the downloader alive, which may have the only copy of the
+//! model. `ossc_preload::protocol::tree` has the messages.
 
 use std::ffi::OsString;
 use std::fs::File;
