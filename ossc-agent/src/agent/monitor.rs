@@ -1,6 +1,7 @@
 //! Reports a download: progress bar, status, metrics, audit log and trace.
 //!
-//! None of them needs privileges. The status server lasts as long as the load. An agent has the same reports while it unpacks layers.
+//! None of them needs privileges. The status server lasts as long as the load. An agent has the same reports while it
+//! unpacks layers.
 
 use std::net::TcpListener;
 use std::ops::ControlFlow;

@@ -1,5 +1,6 @@
 //! Starts the status server of a load. Passes it the parts whose state it shows, the host names that it answers to,
-//! and the port that it listens on. An agent and a download have the same server, and so has a load that unpacks layers.
+//! and the port that it listens on. An agent and a download have the same server, and so has a load that unpacks
+//! layers.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -76,7 +77,8 @@ pub(super) fn serve_download(
     (view, start(state, &load.model, port))
 }
 
-/// The server of a load while it unpacks layers. It runs until that of the laid out files does, so that the load never seems to have ended.
+/// The server of a load while it unpacks layers. It runs until that of the laid out files does, so that the load never
+/// seems to have ended.
 pub(super) struct UnpackingServer {
     kind: LoaderKind,
     started: Instant,

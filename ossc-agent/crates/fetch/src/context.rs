@@ -83,7 +83,8 @@ pub(super) struct FetchContext {
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// No block is fetched in parts. A copy on a disk writes a block before it is checked, and a streamed file gives only whole blocks.
+    /// No block is fetched in parts. A copy on a disk writes a block before it is checked, and a streamed file gives
+    /// only whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,

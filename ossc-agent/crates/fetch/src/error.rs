@@ -135,7 +135,8 @@ impl FetchError {
         matches!(*self.0, Cause::ShuttingDown)
     }
 
-    /// The failure as an error of the source at `target`, for a start that ends with it. An answer of the store keeps its status and code.
+    /// The failure as an error of the source at `target`, for a start that ends with it. An answer of the store keeps
+    /// its status and code.
     #[must_use]
     pub fn to_origin_error(&self, target: &str) -> OriginError {
         let (target, reason) = (target.to_owned(), self.error_chain());

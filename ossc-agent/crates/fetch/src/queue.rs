@@ -97,7 +97,8 @@ pub(super) struct Queue {
     signal: Signal,
     /// Wakes inactive connections when a file is full.
     full_signal: Signal,
-    /// Wakes connections that wait before they send a failed request again or receive a further block, when a new reader waits.
+    /// Wakes connections that wait before they send a failed request again or receive a further block, when a new
+    /// reader waits.
     reader_signal: Signal,
     /// Wakes spare connections when a reader waits for a part.
     part_signal: Signal,

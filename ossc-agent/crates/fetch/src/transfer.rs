@@ -293,7 +293,8 @@ impl<'a> Transfer<'a> {
         Ok(AfterBlock::Continue)
     }
 
-    /// Keeps a server without ranges from sending more of a streamed file than its reader has requested, which would fill the memory.
+    /// Keeps a server without ranges from sending more of a streamed file than its reader has requested, which would
+    /// fill the memory.
     async fn wait_for_room(&self) {
         let (file, block) = (self.file, self.block());
         if self.connection.is_none() && file.is_streamed() {

@@ -29,8 +29,8 @@ pub trait Readers {
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>>;
 }
 
-/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`]. `monitor` reports the
-/// layers, which are unpacked first.
+/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`].
+/// `monitor` reports the layers, which are unpacked first.
 ///
 /// # Errors
 /// If layers cannot be unpacked, or the destination cannot take the files. The destination is then as before, except for verified layers.

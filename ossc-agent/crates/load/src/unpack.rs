@@ -1,8 +1,8 @@
 //! Turns the layers of a listing into their files, before the layout.
 //!
-//! The fetcher of any load brings the blocks of the layers (`stream`). Each layer has two threads: one hashes its blocks, and the other
-//! decodes them and writes the files (`archive`). No layer is stored. The files of a layer count only when it has its digest, and the layout
-//! adopts them (`ossc_modeldir::UnpackedFiles`).
+//! The fetcher of any load brings the blocks of the layers (`stream`). Each layer has two threads: one hashes its
+//! blocks, and the other decodes them and writes the files (`archive`). No layer is stored. The files of a layer count
+//! only when it has its digest, and the layout adopts them (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
@@ -220,7 +220,8 @@ impl Drop for AbortOnDrop<'_> {
     }
 }
 
-/// Unpacks one layer from its `stream`. Its bytes may have changed on the way, so a fault is final only when it repeats.
+/// Unpacks one layer from its `stream`. Its bytes may have changed on the way, so a fault is final only when it
+/// repeats.
 fn unpack_layer(
     job: &Job,
     stream: &File,

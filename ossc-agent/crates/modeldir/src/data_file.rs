@@ -7,7 +7,8 @@
 //! fetches it again or gives up; nothing is retried here.
 //!
 //! `blocks` says which blocks are ready, `write` takes their bytes, `verification` has the checksums, and `on_disk` what the next run finds.
-//! `anonymous` lets a file in memory stand in for one, and `streamed` passes the blocks to one reader without storing them.
+//! `anonymous` lets a file in memory stand in for one, and `streamed` passes the blocks to one reader without storing
+//! them.
 
 mod anonymous;
 mod blocks;

@@ -229,7 +229,8 @@ impl ModelFiles {
         }
     }
 
-    /// Whether the files are layers on their way to a decoder ([`UnpackedFiles::streams`](crate::UnpackedFiles::streams)).
+    /// Whether the files are layers on their way to a decoder
+    /// ([`UnpackedFiles::streams`](crate::UnpackedFiles::streams)).
     #[must_use]
     pub fn is_streamed(&self) -> bool {
         self.files.first().is_some_and(|file| file.is_streamed())

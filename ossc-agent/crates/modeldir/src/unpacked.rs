@@ -32,7 +32,8 @@ use ossc_sys::file::{self, FileStat};
 
 /// The block size of an unpacked file. The size of its model is unknown when its checksums are computed.
 pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
-/// Most bytes of all layers, as their manifest claims them. The state of each block takes memory before the first one arrives.
+/// Most bytes of all layers, as their manifest claims them. The state of each block takes memory before the first one
+/// arrives.
 const MAX_LAYER_BYTES: u64 = 16 << 40;
 
 /// The hidden files that belong to one ETag.
@@ -88,7 +89,8 @@ impl UnpackedFiles {
         })
     }
 
-    /// A streamed file for each of these layers, in their order, with blocks of 2 MiB. The files do not keep the directory locked.
+    /// A streamed file for each of these layers, in their order, with blocks of 2 MiB. The files do not keep the
+    /// directory locked.
     pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
         let path = self.directories.model.path();
         let (model, state) = (ModelDir::open_existing(path)?, self.directories.state.without_locks());

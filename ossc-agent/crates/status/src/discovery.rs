@@ -60,7 +60,8 @@ pub(super) fn all() -> Vec<Address> {
     all
 }
 
-/// Connects to the load of this kind into this directory, if this user has one. Root reaches the downloads of all users.
+/// Connects to the load of this kind into this directory, if this user has one. Root reaches the downloads of all
+/// users.
 pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
     let prefix = prefix_of(kind, model_dir).ok()?;
     let of_any_user = kind == SocketKind::Download && geteuid().is_root();

@@ -2,8 +2,9 @@
 //!
 //! It listens on an abstract socket (`discovery`) and, if configured, on a TCP port, which only answers queries. An agent also has a
 //! socket in its state directory, which tells other loads that all files are visible. Only there does it accept changes, from clients that
-//! may write in the directory. While it unpacks layers it lacks that socket, and its administrator may cancel it on the abstract one.
-//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on it.
+//! may write in the directory. While it unpacks layers it lacks that socket, and its administrator may cancel it on the
+//! abstract one. A separate thread without any privileges parses the requests, so that neither the load nor its readers
+//! depend on it.
 //!
 //! Limits: a fixed number of connections at a time, one request for each, within some seconds; heads and bodies of a
 //! few KiB.
@@ -54,8 +55,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the server. Called when the files are visible or layers are unpacked, with the model directory locked. If the
-    /// socket cannot be created, this is only logged, because the load does not need it.
+    /// Starts the server. Called when the files are visible or layers are unpacked, with the model directory locked. If
+    /// the socket cannot be created, this is only logged, because the load does not need it.
     ///
     /// # Errors
     /// If a thread cannot be started.

@@ -23,7 +23,8 @@ pub struct Snapshot {
     pub model_dir: String,
     /// State of the load.
     pub state: LoadState,
-    /// Whether layers of a registry are being unpacked. The model has no files yet, and bytes, blocks and files are those of the layers.
+    /// Whether layers of a registry are being unpacked. The model has no files yet, and bytes, blocks and files are
+    /// those of the layers.
     #[serde(default)]
     pub unpacking: bool,
     /// How readers are held; `None` for a download, and if every file was complete at the start.

@@ -1,7 +1,7 @@
 //! Reads layers in order, while an ordinary fetcher brings their blocks.
 //!
-//! Each layer is a streamed file. Its reader plans a window of blocks ahead of itself, and demands the one that it waits for. So retries,
-//! rate limits, NICs and metrics are those of any load, and only the windows take memory.
+//! Each layer is a streamed file. Its reader plans a window of blocks ahead of itself, and demands the one that it
+//! waits for. So retries, rate limits, NICs and metrics are those of any load, and only the windows take memory.
 
 use std::io::{self, BufRead, Read};
 use std::num::NonZeroU32;
@@ -65,8 +65,8 @@ impl LayerStreams {
         Ok(Self { model, fetcher, requests: client.metrics(), url: spec.urls() })
     }
 
-    /// Lets `consume` read a layer from its start, while a further thread hashes it. Also returns whether the layer has its digest, which
-    /// is known only if `consume` succeeds.
+    /// Lets `consume` read a layer from its start, while a further thread hashes it. Also returns whether the layer has
+    /// its digest, which is known only if `consume` succeeds.
     pub(super) fn read<T, E>(
         &self,
         layer: &File,
@@ -114,7 +114,8 @@ impl LayerStreams {
     }
 }
 
-/// Blocks that a layer of this size may have in memory. The `active` layers share [`MAX_BLOCKS`] by their sizes, so that they end together.
+/// Blocks that a layer of this size may have in memory. The `active` layers share [`MAX_BLOCKS`] by their sizes, so
+/// that they end together.
 fn window(size: u64, active: &[u64]) -> u32 {
     let shared = u64::from(MAX_BLOCKS.get()).saturating_sub(MIN_WINDOW * active.len() as u64);
     let share = size.saturating_mul(shared) / active.iter().sum::<u64>().max(size).max(1);

@@ -1,7 +1,7 @@
 //! A file that is never stored: one reader takes its blocks out of memory.
 //!
-//! `fetch` fills it like any other file, but only as far as the reader has requested. That reader verifies the bytes, and says when the
-//! file is complete. The layers of a registry are such files while they are unpacked (`unpacked`).
+//! `fetch` fills it like any other file, but only as far as the reader has requested. That reader verifies the bytes,
+//! and says when the file is complete. The layers of a registry are such files while they are unpacked (`unpacked`).
 
 use std::collections::HashMap;
 use std::io;
@@ -60,9 +60,9 @@ impl StreamedBlocks {
         let (start, length) = (index_of(offset)?, index_of(range.end())?);
         let mut blocks = lock(&self.blocks);
         let buffer = blocks.entry(block).or_insert_with(|| {
-            let mut bytes = lock(&self.pool).pop().unwrap_or_default();
-            bytes.reserve_exact(length.saturating_sub(bytes.len()));
-            bytes.resize(length, 0);
+            let unused = lock(&self.pool).pop().filter(|bytes| bytes.len() >= length);
+            let mut bytes = unused.unwrap_or_else(|| vec![0; length]);
+            bytes.truncate(length);
             StreamedBlock { bytes, pool: Arc::clone(&self.pool) }
         });
         let target = buffer.bytes.get_mut(start..start + bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
