@@ -601,8 +601,8 @@ fn an_agent_that_unpacks_is_not_ready_and_other_loads_wait_for_it() -> anyhow::R
 fn layers_have_the_retries_rate_limit_and_nics_of_the_load() -> anyhow::Result<()> {
     const RATE: u32 = 4 << 20;
     let load = StalledLoad::new()?;
-    // No packet through this NIC reaches the registry.
-    run(Command::new("ip").args(["link", "add", "dead", "up", "type", "veth", "peer", "name", "nowhere"]))?;
+    // This NIC is down.
+    run(Command::new("ip").args(["link", "add", "dead", "type", "veth", "peer", "name", "nowhere"]))?;
     let throttle = Fault::Error { status: 429, code: "TOOMANYREQUESTS".to_owned() };
     load.site.server.faults().add(Rule::new(throttle).key(&load.layers[0].key()).at(0).times(1));
     let start = load.download().option("--source", "lo,dead").option("--bandwidth-limit", RATE.to_string());
