@@ -43,9 +43,7 @@ fn described_defaults_are_those_that_count() {
     let env = Environment::from(base_env());
     let sharing = ["--peers-listen=127.0.0.1:1", "--insecure-peers"];
     let config = |words: &[&str]| with_file("{}", parse(&[&sharing, words].concat()), &env).unwrap();
-    let mut given = config(&defaults.iter().map(String::as_str).collect::<Vec<_>>());
-    // The agent behind sudo has another default.
-    given.agent.is_takeover_deadline_given = false;
+    let given = config(&defaults.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(format!("{given:#?}"), format!("{:#?}", config(&[])));
 }
 
