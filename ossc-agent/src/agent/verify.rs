@@ -12,6 +12,7 @@ use tokio::runtime::Runtime;
 use super::Error;
 use ossc_base::{Algorithm, Certainty, Digest, Object, error_chain};
 use ossc_hub_cache::{Contents, HubFiles};
+use ossc_load::other_users::is_writable;
 use ossc_load::{Listing, LoadSpec, Purpose, listing, recorded};
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
@@ -116,8 +117,11 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let present =
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
     let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
+    let is_read_only = !is_writable(model_dir);
     for (object, found) in &inspection.files {
-        let mut file = check_metadata(object, found);
+        let copy = (is_read_only && found.as_ref().is_err_and(may_be_copy))
+            .then(|| check_copy(model_dir, object, &on_read));
+        let mut file = copy.flatten().unwrap_or_else(|| check_metadata(object, found));
         if let Ok(found) = found
             && let Some(current) = heads.next()
         {
@@ -239,6 +243,19 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
         }
     }
     file
+}
+
+/// Whether a file with the right bytes has this fault in a copy of its directory, as in an image.
+fn may_be_copy(reason: &InvalidReason) -> bool {
+    use InvalidReason::{ForeignFile, InodeChanged, Modified, Unsynced};
+    matches!(reason, ForeignFile { .. } | InodeChanged | Modified | Unsynced)
+}
+
+/// Reads a file whose ready file no load can renew, as each start does. `None` if it differs.
+fn check_copy(model_dir: &Path, object: &Object, on_read: impl Fn(&Object)) -> Option<FileReport> {
+    on_read(object);
+    let unverified = ossc_modeldir::compare_read_only(model_dir, std::slice::from_ref(object))?;
+    Some(FileReport { checksum_agrees: unverified == 0, ..FileReport::new(object, object.size) })
 }
 
 /// A file whose loaded bytes were all read again.

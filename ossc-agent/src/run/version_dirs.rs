@@ -194,7 +194,8 @@ impl VersionDir {
     }
 
     pub(super) fn is_in_use(&self) -> bool {
-        let file = File::options().write(true).open(self.version_file());
+        let path = self.version_file();
+        let file = File::options().write(true).open(&path).or_else(|_| File::open(&path));
         UsageLock::is_held(&self.path)
             || file.is_ok_and(|file| file.try_lock().is_err())
             || self.is_legacy && is_named_by_process(&self.path)
@@ -224,7 +225,8 @@ impl VersionDir {
 
     /// Marks the directory as used until the program of this process and its children have ended.
     pub(super) fn reserve_for_program(&self) -> io::Result<()> {
-        let file = open(&self.version_file())?;
+        // The cache may be that of an image.
+        let file = open(&self.version_file()).or_else(|_| File::open(self.version_file()))?;
         file.lock_shared()?;
         self.url_file().and_then(|url| url.set_modified(SystemTime::now())).ok();
         Ok(fcntl(file, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).map(drop)?)

@@ -53,7 +53,8 @@ pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
 }
 
 /// Whether this process may change the model directory and its state, or create them.
-pub(super) fn is_writable(model_dir: &Path) -> bool {
+#[must_use]
+pub fn is_writable(model_dir: &Path) -> bool {
     let is_open = |path: &Path| matches!(eaccess(path, AccessFlags::W_OK), Ok(()) | Err(Errno::ENOENT));
     is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
 }
