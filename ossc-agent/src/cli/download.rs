@@ -104,7 +104,11 @@ impl Download {
             return Exit::USAGE;
         }
         let dir = self.dir.or(given.model_dir);
-        let target = if dir.is_some() { Target::Path } else { Target::Unnamed };
+        let target = match dir {
+            Some(_) => Target::Path,
+            None if self.cache => Target::Cache,
+            None => Target::Unnamed,
+        };
         // A terminal shows a progress bar.
         let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
         let flags = Flags {

@@ -220,6 +220,7 @@ impl<'a> Planner<'a> {
             Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
             Purpose::Cache(_) => lenient,
             _ if policy.accepts_earlier_version => lenient,
+            Purpose::Download(Target::Cache) => Rules { accepts_outage: true, ..strict },
             // During an outage, the client of a hub finds its copy without ossc.
             Purpose::Download(_) => {
                 Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
@@ -338,6 +339,10 @@ impl<'a> Planner<'a> {
                     destination,
                     needs_rollback: true,
                 }));
+            }
+            // No record tells whether a snapshot is whole that the hub's client has fetched.
+            (Purpose::Download(Target::Cache), _) => {
+                recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
             }
             // The layout finds out which files are complete.
             (_, Basis::Offline) => Some(recorded::listing(spec, &destination)?),

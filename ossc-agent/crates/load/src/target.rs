@@ -11,6 +11,8 @@ use ossc_spec::LoadSpec;
 pub enum Target {
     /// The model directory of the settings.
     ModelDir,
+    /// The same, which is in a cache where `run` finds the model.
+    Cache,
     /// That path, which for a single object may name a file.
     Path,
     /// Nothing: a folder with the name of the model in the current one, which itself gets a single object.
