@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use super::url_version;
+use super::url_version::{self, Contents};
 use super::version_dirs::VersionDirs;
 use crate::agent::{self, Outcome};
 use crate::error::Error;
@@ -22,7 +22,7 @@ pub(crate) fn download(
 ) -> Result<(Outcome, Download), Error> {
     let spec = with_weights(config, cache.weights.clone());
     let version = agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache).await?) })?;
-    let model_dir = url_version::choose_dir(config, cache, &version)?.path;
+    let model_dir = url_version::choose_dir(config, cache, &version, Contents::EqualFiles)?.path;
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };

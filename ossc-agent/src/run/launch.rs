@@ -15,6 +15,7 @@ use super::preload::connector;
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{LaunchFacts, Privileges, Strategy, Unprivileged};
+use super::url_version::Contents;
 use super::{cache_entries, downloader, program, seeder, sudo, url_version};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
@@ -61,8 +62,10 @@ impl Launch<'_> {
     /// cannot wait in the kernel, or what would hold them there.
     pub(crate) fn start(&self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
         let next = if let Some(cache) = &self.config.run.url_cache {
+            let has_tmpfs = self.config.in_memory && privileges != Privileges::None;
+            let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
             // Executes `run` again with the version of the URL in the command.
-            let Err(error) = url_version::choose_and_execute(self.config, cache);
+            let Err(error) = url_version::choose_and_execute(self.config, cache, contents);
             if self.config.offline || matches!(error, Error::Interrupted(_)) {
                 return Err(error);
             }

@@ -64,11 +64,24 @@ impl Version {
     }
 }
 
+/// What the new directory of a version has before its load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contents {
+    /// Hard links to the equal files of other versions.
+    EqualFiles,
+    /// Nothing, because an agent mounts a tmpfs there.
+    Empty,
+}
+
 /// Gives the version a model directory, and executes `run` again for it.
-pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<Infallible, Error> {
+pub(super) fn choose_and_execute(
+    config: &Config,
+    cache: &UrlCache,
+    contents: Contents,
+) -> Result<Infallible, Error> {
     let failed = |source| Error::Cache { path: cache.folder.clone(), source };
     let version = plan_unless_stopped(config, cache)?;
-    let dir = choose_dir(config, cache, &version)?;
+    let dir = choose_dir(config, cache, &version, contents)?;
     if version_dirs::list(cache).len() > 1 {
         // Without that process, the next start removes them.
         role::spawn_beside(Role::Cleaner(std::process::id()), None).ok();
@@ -83,7 +96,12 @@ pub(super) fn choose_and_execute(config: &Config, cache: &UrlCache) -> Result<In
 }
 
 /// The model directory of a version, which is reserved for this process: a complete copy, or one of the program's choice in the URL's folder.
-pub(super) fn choose_dir(config: &Config, cache: &UrlCache, version: &Version) -> Result<VersionDir, Error> {
+pub(super) fn choose_dir(
+    config: &Config,
+    cache: &UrlCache,
+    version: &Version,
+    contents: Contents,
+) -> Result<VersionDir, Error> {
     let is_used_in_place = |dir: &VersionDir| match &version.copy {
         Some(copy) => dir.path == *copy && (is_elsewhere(cache, dir) || is_superset(cache, dir)),
         None => is_elsewhere(cache, dir),
@@ -96,7 +114,7 @@ pub(super) fn choose_dir(config: &Config, cache: &UrlCache, version: &Version) -
     }
     let dirs = VersionDirs::lock(cache, &config.url())
         .map_err(|source| Error::Cache { path: cache.folder.clone(), source });
-    dirs.and_then(|dirs| reserve(config, cache, &dirs, version)).or_else(|error| {
+    dirs.and_then(|dirs| reserve(cache, &dirs, version, contents)).or_else(|error| {
         // The cache may be full, or the read-only one of an image.
         let has_version = |dir: &VersionDir| {
             let _lock = dir.lock_url();
@@ -207,20 +225,20 @@ pub(super) async fn plan(config: &Config, spec: &LoadSpec, cache: &UrlCache) -> 
 
 /// Finds or creates the directory of a version, and reserves it for the program.
 fn reserve(
-    config: &Config,
     cache: &UrlCache,
     dirs: &VersionDirs<'_>,
     version: &Version,
+    contents: Contents,
 ) -> Result<VersionDir, Error> {
     let failed = |source| Error::Cache { path: cache.folder.clone(), source };
     let (name, mut missing_bytes) = (version.name(), 0);
-    // A directory whose load has never laid out the files may lack links and space.
-    let fits = |dir: &VersionDir| dir.has_version(&name) && (dir.is_in_use() || dir.objects().is_some());
+    // A directory whose load has never laid out the files may lack links and space. It may have unpacked layers, though.
+    let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
+    let fits = |dir: &VersionDir| dir.has_version(&name) && has_begun(dir);
     let found = version_dirs::list(cache).into_iter().find(fits);
     let is_new = found.is_none();
     let dir = found.map_or_else(|| dirs.create(), Ok).map_err(failed)?;
-    // The tmpfs of a model in memory needs an empty directory.
-    if is_new && !config.in_memory {
+    if is_new && contents == Contents::EqualFiles {
         let others: Vec<_> = all_dirs(cache).into_iter().map(|other| other.path).collect();
         missing_bytes =
             link_equal_files(&dir.path, &version.objects, &others).inspect_err(|_| drop(dir.remove()))?;
