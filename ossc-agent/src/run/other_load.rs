@@ -56,6 +56,7 @@ pub(super) fn download_or_join(
                 Ok(_) if is_served(config).await? => BUSY.to_owned(),
                 Ok(variables) => match preload::start(config).await {
                     Report::Ready => return Ok(Provided::Files(variables)),
+                    Report::Interrupted => return Ok(Provided::Interrupted(Signal::SIGINT)),
                     Report::Failed(status) => return Ok(Provided::Failed(status)),
                     Report::Declined(reason) => reason,
                 },

@@ -43,7 +43,7 @@ async fn spawn() -> io::Result<Report> {
     match report {
         Report::Ready if role::program() != std::process::id() => connector::pass_to_program(own)?,
         Report::Ready => keep_for_program(own)?,
-        Report::Declined(_) | Report::Failed(_) => {}
+        Report::Declined(_) | Report::Interrupted | Report::Failed(_) => {}
     }
     Ok(report)
 }

@@ -115,6 +115,13 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
     }
     let (Planner { spec, purpose, client, .. }, destination) =
         (plan.planner.clone(), plan.destination.clone());
+    if spec.in_memory && spec.wait_mode == WaitMode::Preload && plan.listing.has_layers() {
+        tracing::warn!(
+            event = "in_memory_ignored",
+            "compressed layers are unpacked into {}, and not into memory",
+            destination.model_dir().display()
+        );
+    }
     destination.create_for_caller(spec);
     let unpacker =
         Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(purpose) };

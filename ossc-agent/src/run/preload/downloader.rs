@@ -42,6 +42,8 @@ pub(crate) enum Report {
     Ready,
     /// The launcher has to download first, for this reason.
     Declined(String),
+    /// `cancel` or a signal has ended the load before the program could start.
+    Interrupted,
     /// The source gives no model. The downloader has logged why, and has ended with this status.
     Failed(u8),
 }
@@ -72,6 +74,10 @@ pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
             if let Some((server, _)) = serving.filter(|_| config.agent.observe) {
                 server.record_opens();
                 server.learner.save();
+            }
+            if program.stop.received.is_some() && !program.has_started() {
+                Report::Interrupted.send();
+                return Ok(());
             }
             // The program of a model in memory has taken a part of the free memory since the first choice.
             let is_full =
