@@ -108,7 +108,7 @@ pub(super) fn choose_dir(
     };
     for dir in candidates(cache).filter(is_used_in_place) {
         let _lock = dir.lock_url();
-        if reserve_copy(&dir, version) {
+        if reserve_copy(cache, &dir, version) {
             return Ok(dir);
         }
     }
@@ -118,7 +118,7 @@ pub(super) fn choose_dir(
         // The cache may be full, or the read-only one of an image.
         let has_version = |dir: &VersionDir| {
             let _lock = dir.lock_url();
-            reserve_copy(dir, version)
+            reserve_copy(cache, dir, version)
         };
         // Layers do not tell whether the directory of another choice has all files of this one.
         let dirs = if version.has_layers() { candidates(cache).collect() } else { all_dirs(cache) };
@@ -127,10 +127,12 @@ pub(super) fn choose_dir(
 }
 
 /// Reserves a directory if it has all files of the version, and none that the source has dropped. The caller has the lock of its URL.
-fn reserve_copy(dir: &VersionDir, version: &Version) -> bool {
+fn reserve_copy(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
     let listed: HashSet<_> = version.objects.iter().chain(&version.excluded).map(|it| &it.name).collect();
     let fits = if version.has_layers() {
-        let files = dir.objects().filter(|_| dir.has_version(&version.name()));
+        // The copy for an engine has the same layers as one with all files.
+        let may_lack_files = cache.dir_prefix == cache.all_files_prefix && is_superset(cache, dir);
+        let files = dir.objects().filter(|_| dir.has_version(&version.name()) && !may_lack_files);
         files.is_some_and(|files| compare_read_only(&dir.path, &files).is_some())
     } else {
         recorded_objects(&dir.path).is_ok_and(|all| all.iter().all(|it| listed.contains(&it.name)))
@@ -246,7 +248,7 @@ fn reserve(
     // The files of an image have new inodes, so they are not linked.
     if missing_bytes > 0
         && let Some(copy) = (version_dirs::list_in(&cache.folder).into_iter())
-            .find(|other| is_superset(cache, other) && reserve_copy(other, version))
+            .find(|other| is_superset(cache, other) && reserve_copy(cache, other, version))
     {
         dir.remove().ok();
         return Ok(copy);

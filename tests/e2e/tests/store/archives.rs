@@ -165,3 +165,24 @@ fn the_links_of_a_layer_share_one_file_also_after_a_copy_and_an_update() -> anyh
     load(&site, &agent)?;
     expect_one_file(2)
 }
+
+#[test]
+fn all_files_of_a_compressed_layer_are_not_taken_from_the_copy_for_an_engine() -> anyhow::Result<()> {
+    let site = site()?;
+    site.write("packed/onnx/model.onnx", "exported")?;
+    for (names, is_whole) in
+        [(&[WEIGHTS, "config.json"][..], true), (&[WEIGHTS, "config.json", "onnx"], false)]
+    {
+        publish(&site, "tar", names, true)?;
+        let download = site.bare(&url(&site)).arg("--cache").env("OSSC_CACHE_DIR", site.path("cache"));
+        download.run()?.expect_status(exit::OK)?;
+        site.server.log().clear();
+        let ended = download.arg("--all-files").run()?;
+        ended.expect_status(exit::OK)?;
+        let (folder, _) = ended.output.split_once(": ").context("no folder")?;
+        ensure!(names.iter().all(|name| site.path(folder).join(name).exists()), "{folder} lacks a file");
+        let has_fetched = site.server.log().count(|entry| entry.key.starts_with("a.tar")) > 0;
+        ensure!(has_fetched != is_whole, "{}", ended.log_text());
+    }
+    Ok(())
+}
