@@ -245,6 +245,8 @@ async fn the_plan_for_an_abandoned_update_leaves_its_rollback_to_the_start() {
     load.fetcher.drain(Duration::from_secs(10));
     load.model.flush_records().unwrap();
     drop(load);
+    // The fetch threads have the lock until they have ended.
+    ossc_modeldir::check_unlocked(&site.spec.files.model_dir, Duration::from_secs(60)).unwrap();
     site.upload(&[]);
     site.spec.wait_mode = WaitMode::Launcher(HubClient::None);
     let plan = plan(&site.spec, Purpose::Download(Target::ModelDir), Observers::default()).await.unwrap();

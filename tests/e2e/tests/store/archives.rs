@@ -1,4 +1,4 @@
-//! Tests of what real packers put into a registry: sparse files, links, and references to a base.
+//! Tests of sparse files, links and ModelKits in the layers of a registry.
 
 use std::fs::{self, File};
 use std::io::Write as _;
