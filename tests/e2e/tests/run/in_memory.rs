@@ -152,7 +152,7 @@ fn a_model_that_has_run_from_memory_gives_way_to_any_other() -> anyhow::Result<(
             ("a", "v2", "old.txt", ""),
             ("b", "v3", "new.txt", ""),
         ] {
-            let weights = format!("{version}\n{}", "w".repeat(SHARD_BYTES as usize));
+            let weights = format!("{version}\n{}", "w".repeat(SHARD_BYTES.try_into()?));
             server.put(&format!("{folder}/{folder}.bin"), Object::bytes(weights));
             for name in ["config.json", small] {
                 server.put(&format!("{folder}/{name}"), Object::bytes(format!("{version}\n")));
