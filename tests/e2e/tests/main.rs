@@ -9,6 +9,7 @@ mod download;
 mod helm;
 mod hub;
 mod kernel;
+mod matrix;
 mod model_dir;
 mod monitoring;
 mod network;

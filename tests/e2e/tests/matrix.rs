@@ -1,0 +1,87 @@
+//! Holds each way to start a model to the same promises.
+//!
+//! A cell is an entrance, a source, a place, a user and a history (`cell`). It runs on a `node` of its own, with a `source`.
+//! `history` says what happens, `entrance` starts the program, and `oracle` judges what the program and the commands
+//! of ossc report. `table` is the manual's table of starts, which the oracle takes as its rule for a first start.
+//!
+//! `OSSC_TEST_CELLS=run-url/modelcar,python/update cargo xtask test every_cell` runs the cells that have all values
+//! of one entry. The whole name of a cell selects only that cell.
+
+mod cell;
+mod entrance;
+mod history;
+mod model;
+mod node;
+mod oracle;
+mod pairwise;
+mod share;
+mod source;
+mod table;
+mod volume;
+
+use std::sync::Mutex;
+use std::thread;
+use std::time::Instant;
+
+use anyhow::{anyhow, ensure};
+
+use self::cell::Cell;
+
+/// Environment variable that selects cells.
+const SELECTION: &str = "OSSC_TEST_CELLS";
+/// Cells that run at a time. A cell waits for about half of its time.
+const PARALLEL_CELLS: usize = 4;
+
+#[test]
+fn each_pair_of_values_keeps_the_promises_slow() -> anyhow::Result<()> {
+    run(pairwise::select(&Cell::all()))
+}
+
+#[test]
+fn each_row_of_the_manual_is_what_a_first_start_does_slow() -> anyhow::Result<()> {
+    run(table::examples()?)
+}
+
+#[test]
+fn every_cell_keeps_the_promises_slow() -> anyhow::Result<()> {
+    run(Cell::all())
+}
+
+/// Runs the selected ones of these cells, also after a failure.
+fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
+    if let Ok(selection) = std::env::var(SELECTION) {
+        cells.retain(|cell| selection.split(',').any(|entry| cell.has_values(entry)));
+        ensure!(!cells.is_empty(), "{SELECTION}={selection} selects no cell of this test");
+    }
+    let queue = Mutex::new(cells.iter().copied());
+    let work = || {
+        let next = || queue.lock().ok()?.next();
+        std::iter::from_fn(next).filter(|cell| !passes(*cell)).map(|cell| cell.to_string()).collect()
+    };
+    let failed: Result<Vec<Vec<_>>, _> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..PARALLEL_CELLS).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join()).collect()
+    });
+    let mut failed = failed.map_err(|_| anyhow!("a worker has panicked"))?.concat();
+    failed.sort();
+    let names = failed.join("\n");
+    ensure!(
+        failed.is_empty(),
+        "{} of {} cells have failed; {SELECTION} selects them:\n{names}",
+        failed.len(),
+        cells.len()
+    );
+    Ok(())
+}
+
+/// Runs a cell and prints its result. It has a new thread, because its node moves that thread into new namespaces.
+fn passes(cell: Cell) -> bool {
+    let began = Instant::now();
+    let result =
+        thread::spawn(move || history::play(cell)).join().unwrap_or_else(|_| Err(anyhow!("a panic")));
+    match &result {
+        Ok(()) => println!("ok {cell} in {:.1?}", began.elapsed()),
+        Err(error) => println!("FAILED {cell} in {:.1?}: {error:#}\n", began.elapsed()),
+    }
+    result.is_ok()
+}

@@ -1,0 +1,223 @@
+//! Starts the program through each entrance, as the manual tells users to, and ends it.
+
+use std::io::Write as _;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::FILES_VISIBLE;
+use e2e::events::{Event, EventLog, named, text};
+use e2e::fake_systemd::FakeSystemd;
+use e2e::origin::REPOSITORY;
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use super::cell::{Cell, Entrance, History, Place, Program, User};
+use super::model::{TRAINER_FILE, Version};
+use super::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, retry};
+use super::volume::Mount;
+
+/// The program's reports: it has read the configuration and one shard; it has read the model or failed; so has its worker.
+pub(super) const FIRST_SHARD_READ: &str = "first_shard_read";
+pub(super) const SERVER_DONE: &str = "serve_done";
+const WORKER_DONE: &str = "worker_done";
+
+/// One start of the program.
+pub(super) struct Start<'a> {
+    node: &'a Node,
+    pub(super) cell: Cell,
+    /// The service or the driver, which runs before the program does.
+    daemon: Option<Running>,
+    systemd: Option<FakeSystemd>,
+ mount: Option<Mount>,
+    /// The program, with the commands that lead to it.
+    program: Option<Running>,
+    /// The daemon has ended or refused the volume, so that no program starts.
+    is_refused: bool,
+}
+
+/// The names of the files that the program reads. Only an entrance that knows of an engine may leave one out.
+pub(super) fn wanted_files(cell: Cell) -> impl Iterator<Item = &'static str> {
+    let is_for_engine =
+        matches!(cell.entrance, Entrance::DownloadCache | Entrance::RunUrl | Entrance::RunHub);
+    Version::One
+        .files()
+        .iter()
+        .map(|file| file.name)
+        .filter(move |name| !is_for_engine || *name != TRAINER_FILE)
+}
+
+/// Does what an administrator does once for the entrance of this cell.
+pub(super) fn prepare(node: &Node, cell: Cell) -> anyhow::Result<()> {
+    if cell.entrance == Entrance::Connector {
+        ensure!(
+            node.ask(User::Root, &["connector", "install", CONNECTOR_LIBRARY])?.status.success(),
+            "no library"
+        );
+        node.configure(
+            &json!({"logFormat": "json", "expireTimeSec": u8::from(cell.history == History::ExpiredFile)}),
+        )?;
+    }
+    Ok(())
+}
+
+/// The options of the service and of `run`.
+fn options(node: &Node, cell: Cell) -> Vec<String> {
+    let chooses_memory = matches!(cell.entrance, Entrance::RunFolder | Entrance::RunUrl);
+    let in_memory =
+        cell.place == Place::MemoryWithCopy || cell.place == Place::MemoryWithoutRoom && !chooses_memory;
+    let options = [
+        (true, "--log-format=json".to_owned()),
+        // The probes change no byte, and would slow down the reads of all other cells.
+        (cell.user == User::Root, "--no-observe".to_owned()),
+        (cell.has_model_dir(), format!("--from={}", node.source.url())),
+        (cell.has_model_dir(), format!("--model-dir={}", node.model_dir().display())),
+        (in_memory, "--in-memory".to_owned()),
+        (cell.has_copy_dir(), format!("--copy-dir={}", node.copy_dir().display())),
+        (cell.history == History::ExpiredFile, "--expire-time=1".to_owned()),
+        (cell.program == Program::OtherWithLibrary, "--ld-preload=on".to_owned()),
+        (cell.program == Program::EngineWithoutLibrary, "--ld-preload=off".to_owned()),
+    ];
+    options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option)).collect()
+}
+
+/// The command that leads to the program.
+fn program_command(node: &Node, cell: Cell, mount: Option<&Mount>) -> Command {
+    let url = node.source.url();
+    let folder = mount.map_or_else(|| node.model_dir().display().to_string(), Mount::target);
+    let with = |user, words: &[&str]| {
+        let mut command = node.command(user, words[0]);
+        command.args(&words[1..]).env("FILES", Vec::from_iter(wanted_files(cell)).join(" "));
+        command
+    };
+    let run = |model: &str| {
+        let options = options(node, cell);
+        let name = if matches!(cell.program, Program::Other | Program::OtherWithLibrary) {
+            "server"
+        } else {
+            "vllm"
+        };
+        let options = Vec::from_iter(options.iter().map(String::as_str));
+        with(cell.user, &[&["ossc-agent", "run"], &options[..], &[name, "serve", model]].concat())
+    };
+    let download = |target: &str| {
+        // Only the last line of a complete download names the folder.
+        let script = r#"lines=$(ossc-agent download --json --log-format=json "$0" "$1")
+            folder=${lines##*'"model_dir":"'}; exec vllm serve "${folder%%'"'*}""#;
+        with(cell.user, &["sh", "-ec", script, &url, target])
+    };
+    match cell.entrance {
+        Entrance::Service | Entrance::Volume => with(User::Ordinary, &["vllm", "serve", &folder]),
+        Entrance::Download => download(&folder),
+        Entrance::DownloadCache => download("--cache"),
+        Entrance::Python => with(cell.user, &["env", &format!("PYTHON_LOADS={url}"), "server", "serve", "-"]),
+        Entrance::RunFolder => run(&folder),
+        Entrance::RunUrl => run(&url),
+        Entrance::RunHub => run(REPOSITORY),
+        Entrance::Connector => {
+            let mut command = with(cell.user, &["bash", "-c", "server; exit $?"]);
+            command.env("LD_PRELOAD", CONNECTOR_LIBRARY).env("ENABLE_CONNECTOR", "1");
+            command.env("OSS_PATH", url).env("MODEL_DIR", folder);
+            command
+        }
+    }
+}
+
+fn find(log: &EventLog, name: &str) -> Option<Event> {
+    named(&log.snapshot(), name).next().cloned()
+}
+
+impl<'a> Start<'a> {
+    /// Begins a start, and returns at once.
+    pub(super) fn begin(node: &'a Node, cell: Cell) -> anyhow::Result<Self> {
+        let mut start = Self { node, cell, daemon: None, systemd: None, mount: None, program: None, is_refused: false };
+        match cell.entrance {
+            Entrance::Service => {
+                let mut service = node.command(User::Root, "ossc-agent");
+ service.env("NOTIFY_SOCKET", start.systemd.insert(FakeSystemd::start()?).socket());
+ start.daemon = Some(node.spawn(service.args(options(node, cell)))?);
+            }
+            Entrance::Volume => (start.daemon, start.mount) = Some(Mount::begin(node, cell)?).unzip(),
+            _ => start.program = Some(node.spawn(&mut program_command(node, cell, None))?),
+        }
+        Ok(start)
+    }
+
+    /// Starts the program if its daemon has become ready, as systemd and the kubelet do. Returns whether the start has ended.
+    fn advance(&mut self) -> anyhow::Result<bool> {
+        if let (Some(daemon), None, false) = (&mut self.daemon, &self.program, self.is_refused) {
+            let answer = match &mut self.mount {
+                Some(mount) => mount.answer(),
+                None if find(&daemon.log, FILES_VISIBLE).is_some() => Some(true),
+                None => (!daemon.process.is_running()?).then_some(false),
+            };
+            self.is_refused = answer == Some(false);
+            if answer == Some(true) {
+                self.program = Some(self.node.spawn(&mut program_command(self.node, self.cell, self.mount.as_ref()))?);
+            }
+        }
+        self.program.as_mut().map_or(Ok(self.is_refused), |program| Ok(!program.process.is_running()?))
+    }
+
+    /// Waits until `check` finds something. Returns `None` if the start has ended without it.
+    pub(super) fn wait<T>(
+        &mut self,
+        what: &str,
+        check: impl Fn(&Self) -> Option<T>,
+    ) -> anyhow::Result<Option<T>> {
+        retry(TIME_LIMIT, || {
+            let has_ended = self.advance()?;
+            let found = check(self);
+            ensure!(found.is_some() || has_ended, "still waiting for {what}");
+            Ok(found)
+        })
+    }
+
+    /// The program's report of this name so far.
+    pub(super) fn report(&mut self, name: &str) -> anyhow::Result<Option<Event>> {
+        self.advance()?;
+        Ok(self.program.as_ref().and_then(|program| find(&program.output, name)))
+    }
+
+    /// Waits for a report of the program. Returns `None` if the start has ended without it.
+    pub(super) fn wait_for_report(&mut self, name: &str) -> anyhow::Result<Option<Event>> {
+        let found = self.wait(name, |start| find(&start.program.as_ref()?.output, name))?;
+        // The thread that reads the reports may not have the last one yet.
+        let late =
+            |program: &Running| program.output.wait_for(name, TIME_LIMIT, |line| line.name() == name).ok();
+        Ok(found.or_else(|| self.program.as_ref().and_then(late)))
+    }
+
+    /// Has the server start its worker, and returns the report of that.
+    pub(super) fn run_worker(&mut self) -> anyhow::Result<Option<Event>> {
+        let input = self.program.as_mut().and_then(|program| program.process.child().stdin.as_mut());
+        input.context("no program runs")?.write_all(b"\n")?;
+        self.wait_for_report(WORKER_DONE)
+    }
+
+    /// What ossc and the program have written to standard error so far.
+    pub(super) fn log(&self) -> String {
+        Vec::from_iter(self.daemon.iter().chain(&self.program).map(|running| text(&running.log.snapshot())))
+            .join("\n")
+    }
+
+    /// Ends the program and then its daemon, and waits until no process is left. Returns whether all have succeeded.
+    pub(super) fn end(mut self) -> anyhow::Result<bool> {
+        let mut has_succeeded = self.program.is_some();
+        if let Some(program) = &mut self.program {
+            program.process.child().stdin.take();
+            has_succeeded = program.process.wait(TIME_LIMIT)?.success();
+        }
+        self.mount.take().map_or(Ok(()), Mount::delete_pod)?;
+        if let Some(daemon) = &mut self.daemon && daemon.process.is_running()? {
+            if has_succeeded {
+                daemon.process.signal(Signal::SIGTERM)?;
+                has_succeeded = daemon.process.wait(TIME_LIMIT)?.success();} else if self.cell.entrance == Entrance::Volume {
+                // After SIGTERM, the keeper of an incomplete copy waits for the next driver. The pod's end takes it along.
+                self.node.kill("")?;
+            } else {
+                daemon.process.signal(Signal::SIGINT)?;
+            }
+        }
+        self.node.wait_until_idle().map(|()| has_succeeded)
+    }
+}

@@ -1,0 +1,310 @@
+//! The steps of each history, and what the manual lets the program expect after them.
+
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use super::cell::{Cell, Entrance, History, Place, SourceKind, User};
+use super::entrance::{self, FIRST_SHARD_READ, SERVER_DONE, Start};
+use super::model::{SHARD_BYTES, SHARDS, Version};
+use super::node::{Node, TIME_LIMIT, retry};
+use super::oracle::{Expected, Oracle, REPORT_LIMIT};
+use super::source::{Hold, Trouble};
+use super::table::{Outcome, Row};
+use super::volume;
+
+/// A cell on its node.
+struct Play<'a> {
+    cell: Cell,
+    row: Row,
+    node: &'a Node,
+    oracle: &'a Oracle<'a>,
+}
+
+/// Runs a cell. The calling thread stays in the namespaces of its node.
+pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
+    let (row, node) = (Row::of(cell)?, Node::new(cell.source)?);
+    entrance::prepare(&node, cell)?;
+    if cell.place == Place::MemoryWithoutRoom {
+        node.fill_disk()?;
+    }
+    let oracle = Oracle::new(&node);
+    oracle.note(Play { cell, row, node: &node, oracle: &oracle }.run());
+    oracle.verdict()
+}
+
+impl Play<'_> {
+    fn run(&self) -> anyhow::Result<()> {
+        use Version::{One, Two};
+        let (cell, source) = (self.cell, &self.node.source);
+        // No history follows a start that ossc cannot serve.
+        if self.row.outcome == Outcome::NotServed {
+            return self.unserved_start();
+        }
+        match cell.history {
+            History::First => self.first_start(),
+            History::Second => {
+                self.whole_start(cell, One, &[])?;
+                self.whole_start(cell, One, self.kept(&SHARDS))
+            }
+            History::Update => {
+                let mut start = Start::begin(self.node, cell)?;
+                self.serve(&mut start, One)?;
+                source.take_sent()?;
+                source.publish(Two)?;
+                self.oracle.outdated_model(cell);
+                self.oracle.note(self.finish(start, One).context("after an upload"));
+                self.whole_start(cell, Two, self.kept(&SHARDS[1..2])).context("the update")
+            }
+            History::Outage => {
+                self.whole_start(cell, One, &[])?;
+                if cell.has_copy_dir() {
+                    self.node.empty_memory()?;
+                }
+                source.cause(Trouble::Down)?;
+                // `download` into a directory promises the source's version, which nobody knows during an outage.
+                let starts_on_copy = self.has_copy() && cell.entrance != Entrance::Download;
+                self.troubled_start(if starts_on_copy { Expected::Model(One) } else { Expected::Error })
+            }
+            History::RefusedKey => {
+                self.whole_start(cell, One, &[])?;
+                source.cause(Trouble::RefusesKey)?;
+                self.troubled_start(self.error_of_ossc())
+            }
+            History::DamagedObject => {
+                source.cause(Trouble::Damaged)?;
+                
+                self.troubled_start(Expected::Error)?;
+                source.publish(One)?;
+                self.oracle.no_model(cell);
+                source.take_sent()?;
+                self.whole_start(cell, One, &[]).context("after the repair")
+            }
+            History::Kill | History::Cancel => self.interrupted_start(),
+            History::ExpiredFile => {
+                let mut start = Start::begin(self.node, cell)?;
+                self.serve(&mut start, One)?;
+                start.wait("an eviction", |start| start.log().contains("file_evicted").then_some(()))?;
+                self.finish(start, One).context("after the eviction")
+            }
+            History::OtherEntrance | History::Image => {
+                self.make_copy().context("the earlier copy")?;
+                self.whole_start(cell, One, self.kept(&SHARDS))
+            }
+        }
+    }
+
+    /// Whether the node has the model when the program has ended.
+    fn has_copy(&self) -> bool {
+        self.cell.place != Place::MemoryWithoutRoom
+            || matches!(self.cell.entrance, Entrance::Service | Entrance::Volume)
+    }
+
+    /// Those of the shards of an earlier start that the next one must not fetch.
+    fn kept<'s>(&self, shards: &'s [&'s str]) -> &'s [&'s str] {
+        // An empty tmpfs is filled from `--copy-dir` and from the store at the same time (docs/guides/tuning.md).
+        let is_tmpfs_empty =
+            self.cell.is_run() || matches!(self.cell.history, History::OtherEntrance | History::Image);
+        if !self.has_copy() || self.cell.has_copy_dir() && is_tmpfs_empty { &[] } else { shards }
+    }
+
+    /// What the program gets if ossc gives up.
+    fn error_of_ossc(&self) -> Expected {
+        if self.cell.entrance == Entrance::RunHub {
+            Expected::ModelOrError(Version::One)
+        } else {
+            Expected::Error
+        }
+    }
+
+    /// Waits until the server has read this version, and returns when ossc has stored what it is going to store.
+    fn serve(&self, start: &mut Start<'_>, version: Version) -> anyhow::Result<()> {
+        let (cell, report) = (start.cell, start.wait_for_report(SERVER_DONE)?);
+        let folder = self.oracle.reading(cell, report, Expected::Model(version))?.context("no folder")?;
+        // `verify` counts an evicted file as incomplete, and a file may expire at any moment.
+        self.oracle.whole_model(cell, &folder, self.has_copy() && cell.history != History::ExpiredFile);
+        if cell.has_copy_dir() && matches!(cell.history, History::First | History::Outage) {
+            start.wait("the copy", |start| start.log().contains("disk_copy_completed").then_some(()))?;
+        }
+        if cell.entrance == Entrance::Volume && cell.history == History::Outage {
+            retry(TIME_LIMIT, || {
+                (volume::copy()?.1 == 100).then_some(()).context("the driver's copy is incomplete")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Has the late worker read this version, and ends the start.
+    fn finish(&self, mut start: Start<'_>, version: Version) -> anyhow::Result<()> {
+        let read = start
+            .run_worker()
+            .and_then(|report| self.oracle.reading(start.cell, report, Expected::Model(version)));
+        let has_succeeded = start.end()?;
+        read.context("the worker")?;
+        ensure!(has_succeeded, "the program has its model, but the start has ended with an error");
+        Ok(())
+    }
+
+    /// A start that gets this version, and fetches none of the shards that are `here`.
+    fn whole_start(&self, cell: Cell, version: Version, here: &[&str]) -> anyhow::Result<()> {
+        let mut start = Start::begin(self.node, cell)?;
+        self.serve(&mut start, version)?;
+        self.finish(start, version)?;
+        self.oracle.note(self.oracle.traffic(here));
+        Ok(())
+    }
+
+    /// A start while something is wrong with the source.
+    fn troubled_start(&self, expected: Expected) -> anyhow::Result<()> {
+        let start = Start::begin(self.node, self.cell)?;
+        self.conclude(start, expected).with_context(|| format!("with {:?}", self.cell.history))
+    }
+
+    /// Judges what the program of a start gets, and ends it.
+    fn conclude(&self, mut start: Start<'_>, expected: Expected) -> anyhow::Result<()> {
+        let report = start.wait_for_report(SERVER_DONE)?;
+        if self.oracle.reading(self.cell, report, expected)?.is_some() {
+            return self.finish(start, Version::One);
+        }
+        ensure!(!start.end()?, "the program has no model, but the start has succeeded");
+        Ok(())
+    }
+
+    fn unserved_start(&self) -> anyhow::Result<()> {
+        let mut start = Start::begin(self.node, self.cell)?;
+        let report = start.wait_for_report(SERVER_DONE)?;
+        self.oracle.reading(self.cell, report, Expected::Error).context("the manual has no start")?;
+        self.expect_message(&start)?;
+        start.end().map(drop)
+    }
+
+    fn expect_message(&self, start: &Start<'_>) -> anyhow::Result<()> {
+        let Some(message) = self.row.message else { return Ok(()) };
+        let check = || {
+            start
+                .log()
+                .contains(message)
+                .then_some(())
+                .with_context(|| format!("no \"{message}\" in the log"))
+        };
+        retry(REPORT_LIMIT, check)
+    }
+
+    /// Begins a first start, and returns while its load lacks the last byte. A program that starts at once has read a shard by then.
+    fn held_start(&self) -> anyhow::Result<(Start<'_>, Hold<'_>, bool)> {
+        let hold = self.node.source.hold()?;
+        let mut start = Start::begin(self.node, self.cell)?;
+        if start.wait("a request for the last byte", |_| hold.is_reached().then_some(()))?.is_none() {
+            self.oracle.reading(self.cell, start.report(SERVER_DONE)?, Expected::Model(Version::One))?;
+        }
+        let is_at_once = matches!(self.row.outcome, Outcome::Served { is_at_once: true, .. });
+        if is_at_once {
+            start
+                .wait_for_report(FIRST_SHARD_READ)?
+                .context("the manual has a start at once, but it has ended")?;
+        }
+        Ok((start, hold, is_at_once))
+    }
+
+    fn first_start(&self) -> anyhow::Result<()> {
+        let (mut start, hold, is_at_once) = self.held_start()?;
+        let waiting_status = self.oracle.running_load(self.cell, is_at_once);
+        let has_started = start.report(FIRST_SHARD_READ)?.is_some();
+        ensure!(
+            has_started == is_at_once,
+            "the manual has a start after the download, but the program has a shard"
+        );
+        drop(hold);
+        self.serve(&mut start, Version::One)?;
+        self.oracle.note(waiting_status.and_then(|status| self.oracle.awaited_load(status)));
+        if let (Some(report), Outcome::Served { is_in_memory, folder, .. }) =
+            (start.report(FIRST_SHARD_READ)?, self.row.outcome)
+        {
+            self.oracle.note(self.oracle.place(&report, folder, is_in_memory));
+        }
+        self.oracle.note(self.expect_message(&start));
+        self.finish(start, Version::One)
+    }
+
+    /// A first start that is killed or cancelled when it has all but the last shard, and the next start.
+    fn interrupted_start(&self) -> anyhow::Result<()> {
+        let (cell, (start, hold, _)) = (self.cell, self.held_start()?);
+        retry(TIME_LIMIT, || self.expect_first_shards())?;
+        let is_ended = if cell.history == History::Cancel {
+            self.oracle.cancel(cell)?
+        } else {
+            // A keeper holds readers for the next agent. The end of a container takes both along, and the program.
+            self.node.kill(if cell.user == User::Root { "" } else { "ossc" }).map(|()| true)?
+        };
+        drop(hold);
+        let expected = if is_ended { self.error_of_ossc() } else { Expected::Model(Version::One) };
+        self.conclude(start, expected).with_context(|| format!("after the {:?}", cell.history))?;
+        if expected == Expected::Error {
+            self.oracle.no_model(cell);
+        }
+        self.node.source.take_sent()?;
+        // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays (docs/reference/memory.md).
+        let is_in_memory = matches!(self.row.outcome, Outcome::Served { is_in_memory: true, .. });
+        let has_tmpfs =
+            cell.history == History::Kill && matches!(cell.entrance, Entrance::Service | Entrance::Volume);
+        let here = if is_in_memory && !has_tmpfs { &[] } else { &SHARDS[..2] };
+        self.whole_start(cell, Version::One, here).context("the next start")
+    }
+
+    /// Fails until the running load has all shards but the last one.
+    fn expect_first_shards(&self) -> anyhow::Result<()> {
+        if self.cell.source == SourceKind::Modelcar {
+            // A layer counts when its index is stored.
+            let names =
+                Command::new("find").arg(self.node.models()).args(["-name", "*.layer"]).output()?.stdout;
+            for shard in &SHARDS[..2] {
+                ensure!(
+                    String::from_utf8_lossy(&names).contains(&self.node.source.key_of(shard)?),
+                    "{shard} is not unpacked"
+                );
+            }
+            return Ok(());
+        }
+        let status = self.oracle.status_of_running_load(self.cell)?;
+        let files = status["files"].as_array().into_iter().flatten();
+        let complete = files
+            .filter(|file| file["state"] == "complete" && file["size"].as_u64() > Some(SHARD_BYTES as u64));
+        ensure!(complete.count() == 2, "the other shards are incomplete");
+        Ok(())
+    }
+
+    /// Puts the model where the entrance of the cell looks for it: by a neighbouring entrance, or as the build of an image does.
+    fn make_copy(&self) -> anyhow::Result<()> {
+        let (cell, node) = (self.cell, self.node);
+        if cell.history == History::Image || cell.has_copy_dir() {
+            let folder = if cell.has_copy_dir() { node.copy_dir() } else { node.model_dir() };
+            let target = if cell.has_copy_dir() || cell.has_model_dir() {
+                &folder.to_string_lossy()
+            } else {
+                "--cache"
+            };
+            if cell.entrance == Entrance::Python && cell.history == History::Image {
+                self.whole_start(Cell { user: User::Root, ..cell }, Version::One, &[])?;
+            } else {
+                ensure!(
+                    node.ask(User::Root, &["download", &node.source.url(), target])?.status.success(),
+                    "download has failed"
+                );
+            }
+            node.source.take_sent()?;
+            // The service runs on a machine, whose image is its disk.
+            return if cell.history == History::Image { node.pack_image(cell.entrance != Entrance::Service) } else { Ok(()) };
+        }
+        let (entrance, user) = match (cell.entrance, cell.source) {
+            (Entrance::Download, _) => (Entrance::Service, User::Root),
+            (Entrance::Service, _) => (Entrance::Download, User::Ordinary),
+            (Entrance::RunFolder, _) => (Entrance::Download, cell.user),
+            (Entrance::Connector, _) => (Entrance::RunFolder, cell.user),
+            (Entrance::DownloadCache, SourceKind::Hub) => (Entrance::RunHub, cell.user),
+            (Entrance::DownloadCache, SourceKind::Share) => (Entrance::Python, cell.user),
+            (Entrance::DownloadCache, _) => (Entrance::RunUrl, cell.user),
+            _ => (Entrance::DownloadCache, cell.user),
+        };
+        self.whole_start(Cell { entrance, user, place: Place::Disk, ..cell }, Version::One, &[])
+    }
+}

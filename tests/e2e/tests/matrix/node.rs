@@ -1,0 +1,253 @@
+//! The machine of one cell: a disk, the installed programs, and namespaces of its own.
+//!
+//! The network namespace keeps the loads of other cells out of `status`, and tells which processes belong to this cell.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use e2e::agent::Build;
+use e2e::events::{EventLog, text};
+use e2e::process::{Process, kill_together, wait_for_exiting};
+use e2e::scratch::{FileSystem, Scratch, hide_bpf_file_system, run};
+use e2e::{python, user};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::unistd::Pid;
+
+use super::cell::{SourceKind, User};
+use super::source::Source;
+use crate::MIB;
+
+/// The time within which a program has its model or an error. Only a start that hangs reaches it.
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
+/// Environment variable with another folder `ossc_agent` than that of this tree, for the agent of another release.
+const PACKAGE_VARIABLE: &str = "OSSC_TEST_PYTHON_PACKAGE";
+/// The Python package, with the programs in `bin`, as `pip install --target` leaves it.
+const SITE: &str = "/run/site";
+pub(super) const CONNECTOR_LIBRARY: &str = "/run/site/libossc_preload.so";
+/// What a full disk has left for placeholders and small files.
+const ROOM_OF_FULL_DISK: u64 = 3 * MIB;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A machine with a source. The thread that has created it must use and drop it.
+pub(super) struct Node {
+    pub(super) source: Source,
+    disk: Scratch,
+    /// The commands so far, with their standard error.
+    logs: std::cell::RefCell<Vec<(String, EventLog)>>,
+}
+
+/// A running command.
+pub(super) struct Running {
+    pub(super) process: Process,
+    pub(super) output: EventLog,
+    pub(super) log: EventLog,
+}
+
+/// A command that has ended.
+pub(super) struct Ended {
+    pub(super) status: ExitStatus,
+    pub(super) output: String,
+}
+
+impl Node {
+    pub(super) fn new(source: SourceKind) -> anyhow::Result<Self> {
+        let agent = Build::UnderTest.binary()?;
+        let own_package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
+        let package = std::env::var_os(PACKAGE_VARIABLE).map_or(own_package, PathBuf::from).canonicalize()?;
+        let needed = [agent.parent().context("the agent has no folder")?.to_owned(), package.clone()];
+        isolate(&[&python::directories()[..], &needed].concat())?;
+        install(&agent, &package)?;
+        let disk = Scratch::mounted(FileSystem::Ext4, 96 * MIB)?;
+        let node = Self { source: Source::start(source)?, disk, logs: Default::default() };
+        for folder in [home(User::Ordinary), &node.models()] {
+            fs::create_dir_all(folder)?;
+            chown(folder, Some(user::ID), Some(user::ID))?;
+        }
+        fs::create_dir_all(home(User::Root))?;
+        Ok(node)
+    }
+
+    pub(super) fn disk(&self) -> &Path {
+        self.disk.path()
+    }
+
+    /// The folder on the disk that has all places of models.
+    pub(super) fn models(&self) -> PathBuf {
+        self.disk().join("models")
+    }
+
+    pub(super) fn model_dir(&self) -> PathBuf {
+        self.models().join("folder")
+    }
+
+    pub(super) fn copy_dir(&self) -> PathBuf {
+        self.models().join("copy")
+    }
+
+    pub(super) fn url_cache(&self) -> PathBuf {
+        self.models().join("cache")
+    }
+
+    pub(super) fn hub_cache(&self) -> PathBuf {
+        self.models().join("hub")
+    }
+
+    pub(super) fn fill_disk(&self) -> anyhow::Result<()> {
+        let space = nix::sys::statvfs::statvfs(self.disk())?;
+        let bytes = space.blocks_available() * space.fragment_size() - ROOM_OF_FULL_DISK;
+        run(Command::new("fallocate").arg("-l").arg(bytes.to_string()).arg(self.disk().join("filler")))
+    }
+
+    /// Replaces the models by copies, as an image has them. Those of a container are in the lower layer of an overlay.
+    pub(super) fn pack_image(&self, is_of_container: bool) -> anyhow::Result<()> {
+        let copy = "chmod -R a+rX models; cp -a models image; find models -mindepth 1 -delete";
+        let overlay = "cp -a models upper; mkdir work; mount -t overlay -o lowerdir=image,upperdir=upper,workdir=work image models";
+        let unpack = if is_of_container { overlay } else { "mv image/* models" };
+        run(Command::new("sh").args(["-ec", &format!("{copy}; {unpack}")]).current_dir(self.disk()))
+    }
+
+    /// Unmounts each tmpfs with a model, as a reboot does.
+    pub(super) fn empty_memory(&self) -> anyhow::Result<()> {
+        let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
+        let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(Path::new);
+        points.filter(|point| point.starts_with(self.models())).try_for_each(e2e::scratch::unmount)
+    }
+
+    /// Gives the machine the OSS Connector's configuration file.
+    pub(super) fn configure(&self, config: &serde_json::Value) -> anyhow::Result<()> {
+        fs::create_dir_all("/run/etc/oss-connector")?;
+        fs::write("/run/etc/oss-connector/config.json", config.to_string())?;
+        Ok(mount(Some("etc"), "/etc", Some("overlay"), MsFlags::empty(), Some("lowerdir=/run/etc:/etc"))?)
+    }
+
+    /// A command of this user, with the keys of the source.
+    pub(super) fn command(&self, user: User, program: &str) -> Command {
+        let mut command = if user == User::Root { Command::new(program) } else { user::command(program) };
+        command.env_clear().envs(self.source.variables()).current_dir(home(user)).env("HOME", home(user));
+        command.env("PATH", format!("{SITE}/bin:/usr/bin:/bin")).env("PYTHONPATH", SITE);
+        command.env("OSSC_CACHE_DIR", self.url_cache()).env("HF_HUB_CACHE", self.hub_cache());
+        // Reading ahead changes no byte, and has its own tests.
+        command.env("OSSC_WARM", "false").env("HF_HUB_DISABLE_PROGRESS_BARS", "1");
+        command
+    }
+
+    pub(super) fn spawn(&self, command: &mut Command) -> anyhow::Result<Running> {
+        let mut process =
+            Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        let output = EventLog::read_from(process.child().stdout.take().context("no standard output")?);
+        let log = EventLog::read_from(process.child().stderr.take().context("no standard error")?);
+        let words = [command.get_program()].into_iter().chain(command.get_args());
+        let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
+        let mut logs = self.logs.borrow_mut();
+        // Of a command that is repeated until it succeeds, only the last try stays.
+        logs.pop_if(|(earlier, _)| *earlier == line && command.get_args().any(|word| word == "--json"));
+        logs.push((line, log.clone()));
+        Ok(Running { process, output, log })
+    }
+
+    /// Runs a subcommand of ossc to its end.
+    pub(super) fn ask(&self, user: User, words: &[&str]) -> anyhow::Result<Ended> {
+        let mut running = self.spawn(self.command(user, "ossc-agent").args(words))?;
+        let status = running.process.wait(TIME_LIMIT)?;
+        running.log.wait_for_end(TIME_LIMIT);
+        Ok(Ended { status, output: text(&running.output.wait_for_end(TIME_LIMIT)) })
+    }
+
+    /// All commands so far, each with its standard error.
+    pub(super) fn transcript(&self) -> String {
+        let describe = |(line, log): &(String, EventLog)| format!("$ {line}\n{}", text(&log.snapshot()));
+        Vec::from_iter(self.logs.borrow().iter().map(describe)).join("\n")
+    }
+
+    /// The processes of this machine, with their names.
+    pub(super) fn processes(&self) -> anyhow::Result<Vec<(Pid, String)>> {
+        let network = fs::read_link("/proc/thread-self/ns/net")?;
+        let of_node = |entry: fs::DirEntry| {
+            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
+            let is_of_node = fs::read_link(entry.path().join("ns/net")).ok()? == network;
+            is_of_node.then(|| Some((pid, fs::read_to_string(entry.path().join("comm")).ok()?)))?
+        };
+        Ok(fs::read_dir("/proc")?.flatten().filter_map(of_node).collect())
+    }
+
+    /// Kills the processes of this machine whose names begin with `start`, so that none sees the end of another.
+    pub(super) fn kill(&self, start: &str) -> anyhow::Result<()> {
+        loop {
+            let named = self.processes()?.into_iter().filter(|(_, name)| name.starts_with(start));
+            match &Vec::from_iter(named.map(|(pid, _)| pid))[..] {
+                [] => return wait_for_exiting(),
+                pids => kill_together(pids)?,
+            }
+        }
+    }
+
+    pub(super) fn wait_until_idle(&self) -> anyhow::Result<()> {
+        retry(TIME_LIMIT, || {
+            let left = self.processes()?;
+            ensure!(left.is_empty(), "processes are left: {left:?}");
+            Ok(())
+        })?;
+        wait_for_exiting()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if let Err(error) = self.kill("") {
+            eprintln!("cannot end the processes of a cell: {error:#}");
+        }
+    }
+}
+
+/// Repeats a check until it succeeds. After `limit`, returns its last error.
+pub(super) fn retry<T>(limit: Duration, mut check: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        match check() {
+            // A check may start a process, so the pauses grow.
+            Err(_) if began.elapsed() < limit => std::thread::sleep(POLL_INTERVAL + began.elapsed() / 10),
+            result => return result.with_context(|| format!("after {limit:?}")),
+        }
+    }
+}
+
+fn home(user: User) -> &'static Path {
+    Path::new(if user == User::Root { "/run/home/root" } else { "/run/home/user" })
+}
+
+/// Moves this thread to a machine with only a loopback interface and no state, on which all users reach these directories.
+fn isolate(directories: &[PathBuf]) -> anyhow::Result<()> {
+    hide_bpf_file_system()?;
+    let mut holder = Command::new("sleep");
+    user::expose(holder.arg("infinity"), directories)?;
+    let holder = Process::spawn(&mut holder)?;
+    setns(File::open(format!("/proc/{}/ns/mnt", holder.pid()?))?, CloneFlags::CLONE_NEWNS)?;
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    for point in ["/run", "/var/lib"] {
+        mount(Some("state"), point, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    }
+    run(Command::new("ip").args(["link", "set", "lo", "up"]))
+}
+
+/// Installs ossc, its Python package, and the program as the engine `vllm` and as `server`, which ossc does not know.
+fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
+    let site = Path::new(SITE);
+    for folder in ["bin", "ossc_agent-0.dist-info"] {
+        fs::create_dir_all(site.join(folder))?;
+    }
+    fs::write(site.join("ossc_agent-0.dist-info/METADATA"), "Name: ossc-agent\n")?;
+    symlink(agent, site.join("bin/ossc-agent"))?;
+    run(Command::new("cp").arg("-r").arg(package).arg(site.join("ossc_agent")))?;
+    let script = format!("#!{} -B\n{}", python::interpreter()?.display(), include_str!("program.py"));
+    // A file that this process has open for writing could reach the child of another cell, and execve(2) would fail.
+    fs::write(site.join("program.py"), script)?;
+    fs::set_permissions(site.join("program.py"), Permissions::from_mode(0o755))?;
+    run(Command::new("sh")
+        .args(["-ec", "cp program.py bin/vllm; cp program.py bin/server"])
+        .current_dir(site))
+}

@@ -1,0 +1,283 @@
+//! The promises that each start keeps, whatever its entrance.
+//!
+//! 1. The program reads whole files of one version, the named one, or gets an error in time.
+//! 2. Nothing that is here is fetched again.
+//! 3. `status`, its `--ready`, `cancel`, `verify` and `cache ls` agree with what the program sees.
+//!
+//! A first start also does what its row in the manual's table says.
+
+use std::cell::RefCell;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use e2e::agent::exit;
+use e2e::events::Event;
+use serde_json::Value;
+
+use super::cell::{Cell, Entrance};
+use super::entrance::wanted_files;
+use super::model::{SHARD_BYTES, SHARDS, Version};
+use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
+use super::table::Folder;
+use super::volume;
+
+/// Exit statuses of `verify` for a file that differs or is incomplete, and of a load that is absent, not ready or refuses.
+const DIFFERS: i32 = 7;
+const INCOMPLETE: i32 = 8;
+const NOT_YET: i32 = 9;
+/// What ossc may read of a shard that it has: its header, or a byte that proves the key.
+const PROBE_BYTES: u64 = 128 << 10;
+/// The time within which a command reports what the program has already seen.
+pub(super) const REPORT_LIMIT: Duration = Duration::from_secs(10);
+
+/// What the program must get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expected {
+    Model(Version),
+    Error,
+    /// The client of a hub does without ossc what it can.
+    ModelOrError(Version),
+}
+
+/// Judges the starts of one cell.
+pub(super) struct Oracle<'a> {
+    node: &'a Node,
+    /// The broken promises after which the history can go on.
+    findings: RefCell<Vec<String>>,
+}
+
+impl<'a> Oracle<'a> {
+    pub(super) fn new(node: &'a Node) -> Self {
+        Self { node, findings: RefCell::default() }
+    }
+
+    /// Notes a broken promise.
+    pub(super) fn note(&self, result: anyhow::Result<()>) {
+        self.findings.borrow_mut().extend(result.err().map(|error| format!("{error:#}")));
+    }
+
+    pub(super) fn verdict(self) -> anyhow::Result<()> {
+        let findings = self.findings.into_inner();
+        ensure!(findings.is_empty(), "{}\n{}", findings.join("; also: "), self.node.transcript());
+        Ok(())
+    }
+
+    /// Judges the report of the server or its worker, or the lack of one. Returns the folder if it has read the model.
+    pub(super) fn reading(
+        &self,
+        cell: Cell,
+        report: Option<Event>,
+        expected: Expected,
+    ) -> anyhow::Result<Option<String>> {
+        let error =
+            report.as_ref().map_or("it has not started, or was killed", |report| report.str_field("error"));
+        match (report.as_ref().filter(|_| error.is_empty()), expected) {
+            (None, Expected::Model(_)) => bail!("the program has no model: {error}"),
+            (None, _) => Ok(None),
+            (Some(report), Expected::Error) => {
+                bail!("the program got no error, but {:?}", versions(cell, report))
+            }
+            (Some(report), Expected::Model(version) | Expected::ModelOrError(version)) => {
+                let found = versions(cell, report);
+                let is_whole = found.iter().all(|(_, versions)| versions.contains(&version));
+                ensure!(is_whole, "{} is not version {version:?}: {found:?}", report.name());
+                Ok(Some(report.str_field("folder").to_owned()))
+            }
+        }
+    }
+
+    /// Judges where the program has found its first shard.
+    pub(super) fn place(
+        &self,
+        report: &Event,
+        folder: Folder,
+        is_in_memory: bool,
+    ) -> anyhow::Result<()> {
+        let (found, node) = (Path::new(report.str_field("folder")), self.node);
+        let is_right = match folder {
+            Folder::ModelDir => found == node.model_dir(),
+            Folder::UrlCache => found.starts_with(node.url_cache()),
+            Folder::HubCache => found.starts_with(node.hub_cache()),
+            Folder::Volume => found.starts_with(volume::PODS),
+        };
+        ensure!(is_right, "the files are in {}, but the manual has {folder:?}", found.display());
+        let is_on_disk =
+            report.field("device").and_then(Value::as_u64) == Some(node.disk().metadata()?.dev());
+        ensure!(
+            is_in_memory != is_on_disk,
+            "files on the disk: {is_on_disk}, but the manual has the opposite"
+        );
+        Ok(())
+    }
+
+    /// Judges what the source has sent since the last call. `here` are the shards that the node had, and others come once.
+    pub(super) fn traffic(&self, here: &[&str]) -> anyhow::Result<()> {
+        for (shard, sent) in SHARDS.iter().zip(self.node.source.take_sent()?) {
+            ensure!(
+                !here.contains(shard) || sent <= PROBE_BYTES,
+                "{sent} bytes of {shard} were fetched again"
+            );
+            ensure!(sent < 2 * SHARD_BYTES as u64, "{shard} was fetched twice: {sent} bytes");
+        }
+        Ok(())
+    }
+
+    /// The words by which a user names the load to `status` and `cancel`.
+    fn load_name(&self, cell: Cell) -> anyhow::Result<String> {
+        Ok(match cell.entrance {
+            Entrance::Volume => format!("--model-dir={}", volume::copy()?.0),
+            _ if cell.has_model_dir() => format!("--model-dir={}", self.node.model_dir().display()),
+            _ => self.node.source.url(),
+        })
+    }
+
+    fn ask_load(&self, cell: Cell, words: &[&str]) -> anyhow::Result<Ended> {
+        self.node.ask(cell.user, &[words, &[&self.load_name(cell)?]].concat())
+    }
+
+    /// The status of a load that lacks its last byte.
+    pub(super) fn status_of_running_load(&self, cell: Cell) -> anyhow::Result<Value> {
+        let ask = || {
+            let status = self.ask_load(cell, &["status", "--json"])?;
+            ensure!(status.status.success(), "status finds no load: {}", status.status);
+            Ok(serde_json::from_str::<Value>(&status.output)?)
+        };
+        let status = retry(REPORT_LIMIT, ask)?;
+        let [ready, total] = ["ready", "total"].map(|field| status["bytes"][field].as_u64());
+        ensure!(
+            status["state"] == "loading" && ready < total,
+            "status is {} with {ready:?} of {total:?} bytes",
+            status["state"]
+        );
+        Ok(status)
+    }
+
+    /// Judges the commands while the load lacks its last byte. Returns a `status` that waits for the end of the load.
+    pub(super) fn running_load(&self, cell: Cell, has_program: bool) -> anyhow::Result<Running> {
+        let is_agent = self.status_of_running_load(cell)?["agent"]["kind"] == "agent";
+        let ready =
+            |state| Ok::<_, anyhow::Error>(self.ask_load(cell, &["status", "--ready", state])?.status.code());
+        ensure!(ready("complete")? == Some(NOT_YET), "status --ready complete succeeds during the load");
+        // A download is ready only at its end, also if the preloaded library serves its program.
+        let visible = if is_agent && has_program { exit::OK } else { NOT_YET };
+        ensure!(ready("visible")? == Some(visible), "status --ready visible does not end with {visible}");
+        self.note(self.verify(cell, &[INCOMPLETE, exit::LOCAL], Duration::ZERO).context("during the load"));
+        self.note(self.no_complete_entry(cell).context("during the load"));
+        let mut wait = self.node.command(cell.user, "ossc-agent");
+        let wait = self.node.spawn(wait.args([
+            "status",
+            "--ready",
+            "complete",
+            "--wait",
+            &self.load_name(cell)?,
+        ]))?;
+        wait.log.wait_for("waiting", TIME_LIMIT, |line| line.line().contains("waiting"))?;
+        Ok(wait)
+    }
+
+    /// Judges the `status` of [`Self::running_load`] when the program has the model.
+    pub(super) fn awaited_load(&self, mut wait: Running) -> anyhow::Result<()> {
+        let status = wait.process.wait(REPORT_LIMIT).context("status --wait goes on after the load")?;
+        ensure!(status.success(), "status --wait has ended with {status}, but the program has the model");
+        Ok(())
+    }
+
+    /// Runs `cancel`. Returns whether it has ended the load. Only an agent with a program may refuse.
+    pub(super) fn cancel(&self, cell: Cell) -> anyhow::Result<bool> {
+        let may_refuse = self.status_of_running_load(cell)?["agent"]["kind"] == "agent" && cell.is_run();
+        match self.ask_load(cell, &["cancel"])?.status.code() {
+            Some(exit::OK) => Ok(true),
+            Some(NOT_YET) if may_refuse => Ok(false),
+            status => bail!("cancel has ended with {status:?}"),
+        }
+    }
+
+    /// Judges the commands while a program has the source's version in this folder. They report on the disk's copy, if there is one.
+    pub(super) fn whole_model(&self, cell: Cell, folder: &str, is_stored: bool) {
+        let statuses: &[_] = if is_stored { &[exit::OK] } else { &[exit::OK, INCOMPLETE] };
+        self.note(self.verify(cell, statuses, REPORT_LIMIT).context("the program has the model"));
+        if cell.is_in_url_cache() {
+            self.note(retry(REPORT_LIMIT, || {
+                let entries = self.cache_entries(cell)?;
+                let entry = entries.iter().find(|entry| entry["model_dir"] == folder);
+                let entry =
+                    entry.with_context(|| format!("cache ls lacks the program's {folder}: {entries:?}"))?;
+                ensure!(
+                    entry["complete"] == true || !is_stored,
+                    "cache ls has the program's model as incomplete"
+                );
+                // The command has ended before its program starts.
+                let is_in_use = cell.entrance != Entrance::DownloadCache;
+                ensure!(entry["in_use"] == is_in_use, "cache ls has in_use: {}", entry["in_use"]);
+                Ok(())
+            }));
+        }
+    }
+
+    /// Judges the commands while a program has an earlier version than the source.
+    pub(super) fn outdated_model(&self, cell: Cell) {
+        self.note(
+            self.verify(cell, &[DIFFERS, INCOMPLETE], Duration::ZERO).context("the source has a new version"),
+        );
+    }
+
+    /// Judges the commands after a first start that has failed.
+    pub(super) fn no_model(&self, cell: Cell) {
+        let statuses = [INCOMPLETE, DIFFERS, exit::LOCAL];
+        self.note(self.verify(cell, &statuses, Duration::ZERO).context("no program has got the model"));
+        self.note(self.no_complete_entry(cell).context("no program has got the model"));
+    }
+
+    fn verify(&self, cell: Cell, statuses: &[i32], limit: Duration) -> anyhow::Result<()> {
+        let (url, folder) = (self.node.source.url(), self.node.model_dir().display().to_string());
+        let model: &[&str] = match cell.entrance {
+            // The manual has no `verify` for the driver's copies.
+            Entrance::Volume => return Ok(()),
+            _ if cell.has_model_dir() => &["--from", &url, "--model-dir", &folder],
+            _ => &[&url],
+        };
+        let ask = || self.node.ask(cell.user, &[&["verify", "--json"], model].concat());
+ let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
+ // The program can have its files before ossc has stored them.
+ let settled = || Some(ask()?).filter(|ended| is_right(ended) || ended.status.code() != Some(INCOMPLETE)).context("incomplete");
+ let ended = retry(limit, settled).or_else(|_| ask())?;
+ ensure!(is_right(&ended), "verify has ended with {}, not with one of {statuses:?}: {}", ended.status, first_finding(&ended.output));
+ Ok(())
+    }
+
+    fn no_complete_entry(&self, cell: Cell) -> anyhow::Result<()> {
+        let entries = if cell.is_in_url_cache() { self.cache_entries(cell)? } else { Vec::new() };
+        ensure!(
+            entries.iter().all(|entry| entry["complete"] == false),
+            "cache ls has a complete model: {entries:?}"
+        );
+        Ok(())
+    }
+
+    fn cache_entries(&self, cell: Cell) -> anyhow::Result<Vec<Value>> {
+        let listed = self.node.ask(cell.user, &["cache", "ls", "--json"])?;
+        serde_json::from_str(&listed.output)
+            .with_context(|| format!("cache ls has printed {}", listed.output))
+    }
+}
+
+/// The versions that have the bytes which the program has read of each file.
+fn versions(cell: Cell, report: &Event) -> Vec<(&'static str, Vec<Version>)> {
+    let of_file = |name| {
+        let sum = report.field("sums").and_then(|sums| sums[name].as_u64());
+        let has_bytes = |version: &Version| {
+            version.files().iter().any(|file| file.name == name && Some(file.crc32.into()) == sum)
+        };
+        (name, [Version::One, Version::Two].into_iter().filter(has_bytes).collect())
+    };
+    wanted_files(cell).map(of_file).collect()
+}
+
+/// What the JSON of `verify` says of the first file that is not in order.
+fn first_finding(output: &str) -> String {
+    let report: Value = serde_json::from_str(output).unwrap_or_default();
+    let file = report["files"].as_array().into_iter().flatten().find(|file| file["status"] != "ok");
+    file.map(|file| format!("{} {}", file["name"], file["findings"][0]["what"])).unwrap_or_default()
+}

@@ -1,0 +1,269 @@
+//! The five sources of the model, each with the same faults.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Context;
+use e2e::origin::{PREFIX, REPOSITORY};
+use nix::errno::Errno;
+use oss_server::{
+    ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Fault, HubConfig, Object, Operation, Rule, RuleHandle,
+    Server,
+};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::cell::SourceKind;
+use super::model::{LAST_SHARD, SHARDS, Version};
+use super::share::Share;
+
+/// Where a node mounts the share.
+pub(super) const SHARE_PATH: &str = "/run/share/name";
+/// Offset of the byte that a damaged object has inverted.
+const DAMAGED_BYTE: u64 = 300_000;
+
+/// A source that has one version.
+pub(super) struct Source {
+    kind: SourceKind,
+    version: std::cell::Cell<Version>,
+    backend: Backend,
+}
+
+enum Backend {
+    Server(Server),
+    Share(Share),
+}
+
+/// What is wrong with a source.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Trouble {
+    /// A server refuses connections, and a share has lost its server.
+    Down,
+    RefusesKey,
+    /// A byte of the last shard is wrong. A share has no checksums, so there the shard is shorter than its header says.
+    Damaged,
+}
+
+/// Keeps the last byte of the last shard from all clients, until it is dropped.
+pub(super) enum Hold<'a> {
+    Server(RuleHandle<'a>),
+    Share(&'a Share),
+}
+
+/// An object of a server.
+struct Stored {
+    /// The file that it has, or the first one of a layer.
+    file: &'static str,
+    key: String,
+    object: Object,
+}
+
+impl Source {
+    /// Starts a source with the first version.
+    pub(super) fn start(kind: SourceKind) -> anyhow::Result<Self> {
+        let repository = |dialect| Config { dialect, bucket: REPOSITORY.to_owned(), ..Config::default() };
+        let serve = |config| Server::start(config).map(Backend::Server);
+        let backend = match kind {
+            SourceKind::Bucket => serve(Config::default())?,
+            SourceKind::Hub => serve(repository(Dialect::HuggingFace))?,
+            SourceKind::Share => Backend::Share(Share::mount(Path::new(SHARE_PATH))?),
+            SourceKind::Artifact => serve(repository(Dialect::Registry))?,
+            // The manifest of an image is a fixed answer, which cannot ask for a token.
+            SourceKind::Modelcar => {
+                let hub = HubConfig { mirror: true, ..HubConfig::default() };
+                serve(Config { public: true, hub, ..repository(Dialect::Registry) })?
+            }
+        };
+        let source = Self { kind, version: Version::One.into(), backend };
+        source.publish(Version::One).map(|()| source)
+    }
+
+    pub(super) fn url(&self) -> String {
+        match (&self.backend, self.kind) {
+            (Backend::Share(_), _) => format!("file://{SHARE_PATH}"),
+            (Backend::Server(server), SourceKind::Bucket) => format!("oss://{}/{PREFIX}", server.bucket()),
+            (Backend::Server(_), SourceKind::Hub) => format!("hf://{REPOSITORY}"),
+            (Backend::Server(server), _) => format!("oci://{}/{REPOSITORY}:latest", server.address()),
+        }
+    }
+
+    pub(super) fn endpoint(&self) -> Option<String> {
+        if let Backend::Server(server) = &self.backend { Some(server.endpoint()) } else { None }
+    }
+
+    /// The variables with the address and the keys.
+    pub(super) fn variables(&self) -> Vec<(&'static str, String)> {
+        let Some(endpoint) = self.endpoint() else { return Vec::new() };
+        match self.kind {
+            SourceKind::Bucket => vec![
+                ("OSS_ENDPOINT", endpoint),
+                ("OSS_REGION", Config::default().region),
+                ("OSS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
+                ("OSS_ACCESS_KEY_SECRET", ACCESS_KEY_SECRET.to_owned()),
+            ],
+            SourceKind::Hub => vec![("HF_ENDPOINT", endpoint), ("HF_TOKEN", ACCESS_KEY_SECRET.to_owned())],
+            _ => {
+                let keys = json!({"username": ACCESS_KEY_ID, "password": ACCESS_KEY_SECRET});
+                vec![("DOCKER_AUTH_CONFIG", json!({"auths": {endpoint: keys}}).to_string())]
+            }
+        }
+    }
+
+    /// Replaces the model at once, and ends any trouble.
+    pub(super) fn publish(&self, version: Version) -> anyhow::Result<()> {
+        self.version.set(version);
+        let server = match &self.backend {
+            Backend::Server(server) => server,
+            Backend::Share(share) => {
+                let mut state = share.state();
+                (state.version, state.error, state.is_truncated) = (version, None, false);
+                return Ok(());
+            }
+        };
+        server.faults().clear();
+        let objects = self.objects()?;
+        objects.iter().for_each(|stored| server.put(&stored.key, stored.object.clone()));
+        if self.kind == SourceKind::Modelcar {
+            let layer = |Stored { key, object, .. }: &Stored| {
+                let kind = "application/vnd.oci.image.layer.v1.tar+gzip";
+                json!({"mediaType": kind, "digest": format!("sha256:{key}"), "size": object.size()})
+            };
+            let config = json!({"mediaType": "application/vnd.oci.image.config.v1+json"});
+            let text =
+                json!({"config": config, "layers": Vec::from_iter(objects.iter().map(layer))}).to_string();
+            server.faults().add(Rule::new(Fault::Document { status: 200, text }).operation(Operation::List));
+        }
+        Ok(())
+    }
+
+    pub(super) fn cause(&self, trouble: Trouble) -> anyhow::Result<()> {
+        match (&self.backend, trouble) {
+            (Backend::Share(share), Trouble::Down) => share.state().error = Some(Errno::ENOTCONN),
+            (Backend::Share(share), Trouble::RefusesKey) => share.state().error = Some(Errno::EACCES),
+            (Backend::Share(share), Trouble::Damaged) => share.state().is_truncated = true,
+            (Backend::Server(server), Trouble::Down) => server.set_refusing(true)?,
+            (Backend::Server(server), Trouble::RefusesKey) => {
+                server.faults().add(Rule::new(Fault::Error { status: 403, code: "AccessDenied".into() }));
+            }
+            (Backend::Server(server), Trouble::Damaged) => {
+                let flip = Rule::new(Fault::Flip { offset: DAMAGED_BYTE }).at(DAMAGED_BYTE);
+                server.faults().add(flip.key(&self.object_of(LAST_SHARD)?.key));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn hold(&self) -> anyhow::Result<Hold<'_>> {
+        Ok(match &self.backend {
+            Backend::Share(share) => {
+                share.state().hold();
+                Hold::Share(share)
+            }
+            Backend::Server(server) => {
+                let Stored { key, object, .. } = self.object_of(LAST_SHARD)?;
+                let last = object.size() - 1;
+                let stall = Rule::new(Fault::Stall { after: Some(last), time: None }).at(last).key(&key);
+                Hold::Server(server.faults().add(stall))
+            }
+        })
+    }
+
+    /// The bytes that were sent of each shard of the present version since the last call.
+    pub(super) fn take_sent(&self) -> anyhow::Result<Vec<u64>> {
+        let server = match &self.backend {
+            Backend::Server(server) => server,
+            Backend::Share(share) => {
+                let sent = std::mem::take(&mut share.state().sent);
+                return Ok(SHARDS.iter().map(|name| sent.get(name).copied().unwrap_or(0)).collect());
+            }
+        };
+        let sent = |name: &&str| {
+            let key = self.object_of(name)?.key;
+            Ok(server.log().bytes_sent(|entry| entry.key == key && entry.range.is_some()))
+        };
+        let sent = SHARDS.iter().map(sent).collect();
+        server.log().clear();
+        sent
+    }
+
+    /// The key at the server of the object that has this shard. That of a layer is its digest.
+    pub(super) fn key_of(&self, shard: &str) -> anyhow::Result<String> {
+        Ok(self.object_of(shard)?.key)
+    }
+
+    fn object_of(&self, shard: &str) -> anyhow::Result<Stored> {
+        self.objects()?.into_iter().find(|stored| stored.file == shard).context("no such shard")
+    }
+
+    /// The objects of the present version. Their digests are computed once for all cells.
+    fn objects(&self) -> anyhow::Result<Vec<Stored>> {
+        static FILES: LazyLock<[Vec<Stored>; 2]> = LazyLock::new(|| [Version::One, Version::Two].map(files));
+        static LAYERS: LazyLock<[Option<Vec<Stored>>; 2]> =
+            LazyLock::new(|| [Version::One, Version::Two].map(|version| layers(version).ok()));
+        let version = self.version.get() as usize;
+        let (prefix, objects) = match self.kind {
+            SourceKind::Modelcar => ("", LAYERS[version].as_ref().context("cannot pack the layers")?),
+            SourceKind::Bucket => (PREFIX, &FILES[version]),
+            _ => ("", &FILES[version]),
+        };
+        let copy = |it: &Stored| Stored {
+            file: it.file,
+            key: format!("{prefix}{}", it.key),
+            object: it.object.clone(),
+        };
+        Ok(objects.iter().map(copy).collect())
+    }
+}
+
+impl Hold<'_> {
+    /// Whether a client waits for the byte.
+    pub(super) fn is_reached(&self) -> bool {
+        match self {
+            Self::Server(rule) => rule.wait_held(1, Duration::ZERO),
+            Self::Share(share) => share.state().is_holding(),
+        }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        match self {
+            Self::Server(rule) => rule.release(),
+            Self::Share(share) => share.state().release(),
+        }
+    }
+}
+
+fn files(version: Version) -> Vec<Stored> {
+    let stored = |file: &super::model::File| {
+        let object =
+            Object::bytes(file.bytes.clone()).last_modified(UNIX_EPOCH + Duration::from_secs(file.modified));
+        Stored { file: file.name, key: file.name.to_owned(), object }
+    };
+    version.files().iter().map(stored).collect()
+}
+
+/// The layers of a Containerfile that copies the small files onto a base image, and then each shard.
+fn layers(version: Version) -> anyhow::Result<Vec<Stored>> {
+    let layer = |folder: &str, files: &[(&'static str, &[u8])]| {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (name, bytes) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(bytes.len() as u64);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, format!("{folder}/{name}"), *bytes)?;
+        }
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&archive.into_inner()?)?;
+        let bytes = encoder.finish()?;
+        let key =
+            Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        Ok(Stored { file: files[0].0, key, object: Object::bytes(bytes) })
+    };
+    let all = version.files().iter().map(|file| (file.name, &file.bytes[..]));
+    let (shards, small): (Vec<_>, Vec<_>) = all.partition(|(name, _)| SHARDS.contains(name));
+    let first = [layer("bin", &[("busybox", b"a shell")]), layer("models", &small)];
+    first.into_iter().chain(shards.chunks(1).map(|shard| layer("models", shard))).collect()
+}
