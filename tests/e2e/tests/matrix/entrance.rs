@@ -28,7 +28,7 @@ pub(super) struct Start<'a> {
     /// The service or the driver, which runs before the program does.
     daemon: Option<Running>,
     systemd: Option<FakeSystemd>,
- mount: Option<Mount>,
+    mount: Option<Mount>,
     /// The program, with the commands that lead to it.
     program: Option<Running>,
     /// The daemon has ended or refused the volume, so that no program starts.
@@ -129,12 +129,13 @@ fn find(log: &EventLog, name: &str) -> Option<Event> {
 impl<'a> Start<'a> {
     /// Begins a start, and returns at once.
     pub(super) fn begin(node: &'a Node, cell: Cell) -> anyhow::Result<Self> {
-        let mut start = Self { node, cell, daemon: None, systemd: None, mount: None, program: None, is_refused: false };
+        let mut start =
+            Self { node, cell, daemon: None, systemd: None, mount: None, program: None, is_refused: false };
         match cell.entrance {
             Entrance::Service => {
                 let mut service = node.command(User::Root, "ossc-agent");
- service.env("NOTIFY_SOCKET", start.systemd.insert(FakeSystemd::start()?).socket());
- start.daemon = Some(node.spawn(service.args(options(node, cell)))?);
+                service.env("NOTIFY_SOCKET", start.systemd.insert(FakeSystemd::start()?).socket());
+                start.daemon = Some(node.spawn(service.args(options(node, cell)))?);
             }
             Entrance::Volume => (start.daemon, start.mount) = Some(Mount::begin(node, cell)?).unzip(),
             _ => start.program = Some(node.spawn(&mut program_command(node, cell, None))?),
@@ -152,7 +153,8 @@ impl<'a> Start<'a> {
             };
             self.is_refused = answer == Some(false);
             if answer == Some(true) {
-                self.program = Some(self.node.spawn(&mut program_command(self.node, self.cell, self.mount.as_ref()))?);
+                self.program =
+                    Some(self.node.spawn(&mut program_command(self.node, self.cell, self.mount.as_ref()))?);
             }
         }
         self.program.as_mut().map_or(Ok(self.is_refused), |program| Ok(!program.process.is_running()?))
@@ -208,10 +210,13 @@ impl<'a> Start<'a> {
             has_succeeded = program.process.wait(TIME_LIMIT)?.success();
         }
         self.mount.take().map_or(Ok(()), Mount::delete_pod)?;
-        if let Some(daemon) = &mut self.daemon && daemon.process.is_running()? {
+        if let Some(daemon) = &mut self.daemon
+            && daemon.process.is_running()?
+        {
             if has_succeeded {
                 daemon.process.signal(Signal::SIGTERM)?;
-                has_succeeded = daemon.process.wait(TIME_LIMIT)?.success();} else if self.cell.entrance == Entrance::Volume {
+                has_succeeded = daemon.process.wait(TIME_LIMIT)?.success();
+            } else if self.cell.entrance == Entrance::Volume {
                 // After SIGTERM, the keeper of an incomplete copy waits for the next driver. The pod's end takes it along.
                 self.node.kill("")?;
             } else {

@@ -8,7 +8,7 @@ use super::cell::{Cell, Entrance, History, Place, SourceKind, User};
 use super::entrance::{self, FIRST_SHARD_READ, SERVER_DONE, Start};
 use super::model::{SHARD_BYTES, SHARDS, Version};
 use super::node::{Node, TIME_LIMIT, retry};
-use super::oracle::{Expected, Oracle, REPORT_LIMIT};
+use super::oracle::{Expected, Oracle};
 use super::source::{Hold, Trouble};
 use super::table::{Outcome, Row};
 use super::volume;
@@ -58,12 +58,16 @@ impl Play<'_> {
             }
             History::Outage => {
                 self.whole_start(cell, One, &[])?;
-                if cell.has_copy_dir() {
+                // `--copy-dir` does not replace a registry with compressed layers (docs/reference/configuration.md).
+                let needs_registry = cell.has_copy_dir() && cell.source == SourceKind::Modelcar;
+                if cell.has_copy_dir() && !needs_registry {
                     self.node.empty_memory()?;
                 }
                 source.cause(Trouble::Down)?;
                 // `download` into a directory promises the source's version, which nobody knows during an outage.
-                let starts_on_copy = self.has_copy() && cell.entrance != Entrance::Download;
+                let starts_on_copy = self.has_copy()
+                    && cell.entrance != Entrance::Download
+                    && !(needs_registry && cell.is_run());
                 self.troubled_start(if starts_on_copy { Expected::Model(One) } else { Expected::Error })
             }
             History::RefusedKey => {
@@ -71,9 +75,10 @@ impl Play<'_> {
                 source.cause(Trouble::RefusesKey)?;
                 self.troubled_start(self.error_of_ossc())
             }
+            History::DamagedObject if cell.entrance == Entrance::RunHub => self.damaged_start_of_hub_client(),
             History::DamagedObject => {
                 source.cause(Trouble::Damaged)?;
-                
+
                 self.troubled_start(Expected::Error)?;
                 source.publish(One)?;
                 self.oracle.no_model(cell);
@@ -170,6 +175,19 @@ impl Play<'_> {
         Ok(())
     }
 
+    /// The client of a hub fetches what ossc has given up, and compares no checksum (docs/reference/hubs.md).
+    fn damaged_start_of_hub_client(&self) -> anyhow::Result<()> {
+        self.node.source.cause(Trouble::Damaged)?;
+        let mut start = Start::begin(self.node, self.cell)?;
+        let report = start.wait_for_report(SERVER_DONE)?;
+        self.oracle.logged(&start, "the source is damaged")?;
+        self.node.source.publish(Version::One)?;
+        if report.is_some_and(|report| report.str_field("error").is_empty()) {
+            self.oracle.damaged_copy(self.cell);
+        }
+        start.end().map(drop)
+    }
+
     fn unserved_start(&self) -> anyhow::Result<()> {
         let mut start = Start::begin(self.node, self.cell)?;
         let report = start.wait_for_report(SERVER_DONE)?;
@@ -179,15 +197,7 @@ impl Play<'_> {
     }
 
     fn expect_message(&self, start: &Start<'_>) -> anyhow::Result<()> {
-        let Some(message) = self.row.message else { return Ok(()) };
-        let check = || {
-            start
-                .log()
-                .contains(message)
-                .then_some(())
-                .with_context(|| format!("no \"{message}\" in the log"))
-        };
-        retry(REPORT_LIMIT, check)
+        self.row.message.map_or(Ok(()), |message| self.oracle.logged(start, message))
     }
 
     /// Begins a first start, and returns while its load lacks the last byte. A program that starts at once has read a shard by then.
@@ -293,7 +303,11 @@ impl Play<'_> {
             }
             node.source.take_sent()?;
             // The service runs on a machine, whose image is its disk.
-            return if cell.history == History::Image { node.pack_image(cell.entrance != Entrance::Service) } else { Ok(()) };
+            return if cell.history == History::Image {
+                node.pack_image(cell.entrance != Entrance::Service)
+            } else {
+                Ok(())
+            };
         }
         let (entrance, user) = match (cell.entrance, cell.source) {
             (Entrance::Download, _) => (Entrance::Service, User::Root),

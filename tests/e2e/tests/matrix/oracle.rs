@@ -17,7 +17,7 @@ use e2e::events::Event;
 use serde_json::Value;
 
 use super::cell::{Cell, Entrance};
-use super::entrance::wanted_files;
+use super::entrance::{Start, wanted_files};
 use super::model::{SHARD_BYTES, SHARDS, Version};
 use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
@@ -30,7 +30,7 @@ const NOT_YET: i32 = 9;
 /// What ossc may read of a shard that it has: its header, or a byte that proves the key.
 const PROBE_BYTES: u64 = 128 << 10;
 /// The time within which a command reports what the program has already seen.
-pub(super) const REPORT_LIMIT: Duration = Duration::from_secs(10);
+const REPORT_LIMIT: Duration = Duration::from_secs(10);
 
 /// What the program must get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,13 +88,15 @@ impl<'a> Oracle<'a> {
         }
     }
 
+    /// Fails unless ossc prints these words during a start.
+    pub(super) fn logged(&self, start: &Start<'_>, words: &str) -> anyhow::Result<()> {
+        retry(REPORT_LIMIT, || {
+            start.log().contains(words).then_some(()).with_context(|| format!("no \"{words}\" in the log"))
+        })
+    }
+
     /// Judges where the program has found its first shard.
-    pub(super) fn place(
-        &self,
-        report: &Event,
-        folder: Folder,
-        is_in_memory: bool,
-    ) -> anyhow::Result<()> {
+    pub(super) fn place(&self, report: &Event, folder: Folder, is_in_memory: bool) -> anyhow::Result<()> {
         let (found, node) = (Path::new(report.str_field("folder")), self.node);
         let is_right = match folder {
             Folder::ModelDir => found == node.model_dir(),
@@ -230,6 +232,14 @@ impl<'a> Oracle<'a> {
         self.note(self.no_complete_entry(cell).context("no program has got the model"));
     }
 
+    /// Judges the commands while a program has wrong bytes that the client of its hub has fetched.
+    pub(super) fn damaged_copy(&self, cell: Cell) {
+        self.note(
+            self.verify(cell, &[DIFFERS, INCOMPLETE], Duration::ZERO)
+                .context("the program has a damaged shard"),
+        );
+    }
+
     fn verify(&self, cell: Cell, statuses: &[i32], limit: Duration) -> anyhow::Result<()> {
         let (url, folder) = (self.node.source.url(), self.node.model_dir().display().to_string());
         let model: &[&str] = match cell.entrance {
@@ -238,13 +248,22 @@ impl<'a> Oracle<'a> {
             _ if cell.has_model_dir() => &["--from", &url, "--model-dir", &folder],
             _ => &[&url],
         };
-        let ask = || self.node.ask(cell.user, &[&["verify", "--json"], model].concat());
- let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
- // The program can have its files before ossc has stored them.
- let settled = || Some(ask()?).filter(|ended| is_right(ended) || ended.status.code() != Some(INCOMPLETE)).context("incomplete");
- let ended = retry(limit, settled).or_else(|_| ask())?;
- ensure!(is_right(&ended), "verify has ended with {}, not with one of {statuses:?}: {}", ended.status, first_finding(&ended.output));
- Ok(())
+        let ask = || self.node.ask(cell.user, &[&["verify", "--deep", "--json"], model].concat());
+        let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
+        // The program can have its files before ossc has stored them.
+        let settled = || {
+            Some(ask()?)
+                .filter(|ended| is_right(ended) || ended.status.code() != Some(INCOMPLETE))
+                .context("incomplete")
+        };
+        let ended = retry(limit, settled).or_else(|_| ask())?;
+        ensure!(
+            is_right(&ended),
+            "verify has ended with {}, not with one of {statuses:?}: {}",
+            ended.status,
+            first_finding(&ended.output)
+        );
+        Ok(())
     }
 
     fn no_complete_entry(&self, cell: Cell) -> anyhow::Result<()> {

@@ -69,9 +69,10 @@ impl Mount {
         let api_server = Server::start(Config { tls: true, ..Config::default() })?;
         api_server.faults().add(Rule::new(Fault::Document { status: 500, text: String::new() }));
         for folder in [PODS, "/run/kubelet/plugins_registry", SERVICE_ACCOUNT, CREDENTIALS] {
- fs::create_dir_all(folder)?; }
- let pod = tempfile::tempdir_in(PODS)?;
- fs::create_dir_all(pod.path().join(VOLUME))?;
+            fs::create_dir_all(folder)?;
+        }
+        let pod = tempfile::tempdir_in(PODS)?;
+        fs::create_dir_all(pod.path().join(VOLUME))?;
         fs::write(format!("{SERVICE_ACCOUNT}/ca.crt"), api_server.ca_pem().context("no authority")?)?;
         fs::write(format!("{SERVICE_ACCOUNT}/token"), "token")?;
         let request = PublishRequest { target_path: target(pod.path()), ..write_settings(node, cell)? };
@@ -94,10 +95,13 @@ impl Mount {
     /// Whether the volume is mounted, once when the driver has answered.
     pub(super) fn answer(&mut self) -> Option<bool> {
         let call = self.call.take_if(|call| call.is_finished())?;
-        Some(matches!(call.join(), Ok(Ok(true)))) }
+        Some(matches!(call.join(), Ok(Ok(true))))
+    }
 
     /// Where the pod finds the model.
-    pub(super) fn target(&self) -> String { target(self.pod.path()) }
+    pub(super) fn target(&self) -> String {
+        target(self.pod.path())
+    }
 
     /// Removes the volume and its pod.
     pub(super) fn delete_pod(self) -> anyhow::Result<()> {
@@ -112,7 +116,9 @@ impl Mount {
     }
 }
 
-fn target(pod: &Path) -> String { format!("{}/{VOLUME}/mount", pod.display()) }
+fn target(pod: &Path) -> String {
+    format!("{}/{VOLUME}/mount", pod.display())
+}
 
 /// The model directory of the node's only copy, and how many percent of it the driver knows to be ready.
 pub(super) fn copy() -> anyhow::Result<(String, u64)> {
