@@ -16,7 +16,7 @@ use e2e::agent::exit;
 use e2e::events::Event;
 use serde_json::Value;
 
-use super::cell::{Cell, Entrance};
+use super::cell::{Cell, Entrance, History};
 use super::entrance::{Start, wanted_files};
 use super::model::{SHARD_BYTES, SHARDS, Version};
 use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
@@ -248,7 +248,10 @@ impl<'a> Oracle<'a> {
             _ if cell.has_model_dir() => &["--from", &url, "--model-dir", &folder],
             _ => &[&url],
         };
-        let ask = || self.node.ask(cell.user, &[&["verify", "--deep", "--json"], model].concat());
+        // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next start does.
+        let options: &[_] =
+            if cell.history == History::DamagedObject { &["--json", "--deep"] } else { &["--json"] };
+        let ask = || self.node.ask(cell.user, &[&["verify"], options, model].concat());
         let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
         // The program can have its files before ossc has stored them.
         let settled = || {
