@@ -33,6 +33,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
     ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same an_engine_reads_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
+    ("xtask test --release matrix::every_cell", STARTS),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),
     ("xtask test --release llama_server_behind_a_start_script", &[":preload", "ossc-agent/src/run/preload"]),
@@ -53,6 +54,16 @@ const RULES: &[(&str, &[&str])] = &[
 ];
 const RUN: &[&str] =
     &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub", ":spec"];
+/// What decides which version a program gets, and where.
+const STARTS: &[&str] = &[
+    ":driver",
+    ":load",
+    ":preload",
+    "ossc-agent/src/agent/startup",
+    "ossc-agent/src/run",
+    "packaging/python",
+    "tests/e2e/tests/matrix",
+];
 /// What holds readers, or decides what they find after a stop.
 const PROTECTION: &[&str] = &[
     ":bpf",

@@ -73,13 +73,14 @@ impl Play<'_> {
             History::RefusedKey => {
                 self.whole_start(cell, One, &[])?;
                 source.cause(Trouble::RefusesKey)?;
-                self.troubled_start(self.error_of_ossc())
+                // The client of a hub decides by itself whether it takes its cache.
+                let has_client = cell.entrance == Entrance::RunHub;
+                self.troubled_start(if has_client { Expected::ModelOrError(One) } else { Expected::Error })
             }
             History::DamagedObject if cell.entrance == Entrance::RunHub => self.damaged_start_of_hub_client(),
             History::DamagedObject => {
                 source.cause(Trouble::Damaged)?;
-
-                self.troubled_start(Expected::Error)?;
+                self.damaged_start()?;
                 source.publish(One)?;
                 self.oracle.no_model(cell);
                 source.take_sent()?;
@@ -111,15 +112,6 @@ impl Play<'_> {
         let is_tmpfs_empty =
             self.cell.is_run() || matches!(self.cell.history, History::OtherEntrance | History::Image);
         if !self.has_copy() || self.cell.has_copy_dir() && is_tmpfs_empty { &[] } else { shards }
-    }
-
-    /// What the program gets if ossc gives up.
-    fn error_of_ossc(&self) -> Expected {
-        if self.cell.entrance == Entrance::RunHub {
-            Expected::ModelOrError(Version::One)
-        } else {
-            Expected::Error
-        }
     }
 
     /// Waits until the server has read this version, and returns when ossc has stored what it is going to store.
@@ -171,6 +163,21 @@ impl Play<'_> {
         if self.oracle.reading(self.cell, report, expected)?.is_some() {
             return self.finish(start, Version::One);
         }
+        ensure!(!start.end()?, "the program has no model, but the start has succeeded");
+        Ok(())
+    }
+
+    /// Behind the kernel's gate, a reader can use bytes before their file is verified (docs/concepts/guarantees.md). No later one can.
+    fn damaged_start(&self) -> anyhow::Result<()> {
+        let cell = self.cell;
+        let has_gate = cell.user == User::Root && !(cell.is_run() && cell.place == Place::MemoryWithoutRoom);
+        let mut start = Start::begin(self.node, cell)?;
+        let mut report = start.wait_for_report(SERVER_DONE)?;
+        if has_gate && report.as_ref().is_some_and(|report| report.str_field("error").is_empty()) {
+            self.oracle.logged(&start, "the source is damaged")?;
+            report = start.run_worker()?;
+        }
+        self.oracle.reading(cell, report, Expected::Error).context("with a damaged object")?;
         ensure!(!start.end()?, "the program has no model, but the start has succeeded");
         Ok(())
     }
@@ -247,7 +254,10 @@ impl Play<'_> {
             self.node.kill(if cell.user == User::Root { "" } else { "ossc" }).map(|()| true)?
         };
         drop(hold);
-        let expected = if is_ended { self.error_of_ossc() } else { Expected::Model(Version::One) };
+        // The client of a hub fetches the rest itself, unless it has been killed, too.
+        let has_client =
+            cell.entrance == Entrance::RunHub && (cell.user != User::Root || cell.history == History::Cancel);
+        let expected = if is_ended && !has_client { Expected::Error } else { Expected::Model(Version::One) };
         self.conclude(start, expected).with_context(|| format!("after the {:?}", cell.history))?;
         if expected == Expected::Error {
             self.oracle.no_model(cell);
