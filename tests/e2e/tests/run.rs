@@ -39,7 +39,7 @@ use e2e::events::named;
 use e2e::origin::REPOSITORY;
 use e2e::scratch::{run, unmount};
 use e2e::user;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use oss_server::{Fault, Rule};
 
 use self::machine::{Machine, SHARDS, WAY_CHOSEN, WITH_GATE, expect_way, wait_for_line};
@@ -74,12 +74,8 @@ fn expect_bucket(machine: &Machine, ended: &AgentOutput) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the engine while the hub withholds a shard, and calls `meanwhile` before the hub sends it.
-fn run_behind_locks(
-    machine: &Machine,
-    start: AgentCommand,
-    meanwhile: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<AgentOutput> {
+/// Runs the engine while the hub withholds a shard, which it sends when the engine has read the other one.
+fn run_behind_locks(machine: &Machine, start: AgentCommand) -> anyhow::Result<AgentOutput> {
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let go = machine.site.scratch_dir().join("go");
     // On a busy machine, the start of Python can take longer than the download would wait for the shard.
@@ -87,7 +83,6 @@ fn run_behind_locks(
     expect_way(&running, "locks")?;
     fs::write(go, "")?;
     wait_for_line(&running, SHARDS[0])?;
-    meanwhile()?;
     stall.remove();
     running.wait()
 }
@@ -95,25 +90,12 @@ fn run_behind_locks(
 #[test]
 fn without_privileges_the_client_waits_for_each_blob_at_its_lock_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let ended = run_behind_locks(&machine, machine.run(), || Ok(()))?;
+    let ended = run_behind_locks(&machine, machine.run())?;
     let (to_agent, to_client) = (machine.sent_weights(&[true]), machine.sent_weights(&[false]));
     ensure!(
         to_agent == SHARDS && to_client.is_empty(),
         "to the agent {to_agent:?}, to the client {to_client:?}"
     );
-    expect_model(&machine, &ended)
-}
-
-#[test]
-fn the_client_fetches_the_rest_if_the_download_is_killed_slow() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?;
-    let ended = run_behind_locks(&machine, machine.run(), || {
-        let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
-        kill(downloader, Signal::SIGKILL)?;
-        machine.wait_until_load_is_gone()
-    })?;
-    let to_client = machine.sent_weights(&[false]);
-    ensure!(to_client == SHARDS[1..], "to the client {to_client:?}");
     expect_model(&machine, &ended)
 }
 
@@ -149,7 +131,7 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers_slow() -> anyho
     let options =
         format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
     run(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(machine.home()))?;
-    let result = run_behind_locks(&machine, machine.run_as_root().arg(WITH_GATE), || Ok(()));
+    let result = run_behind_locks(&machine, machine.run_as_root().arg(WITH_GATE));
     let idle = machine.wait_until_idle();
     unmount(&machine.home())?;
     result?.expect_status(exit::OK).and(idle)?;

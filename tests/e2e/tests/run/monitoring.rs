@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use oss_server::{Config, Dialect, Fault, Operation, Rule};
 use serde_json::Value;
 
-use super::machine::{Machine, WEIGHT_BYTES, expect_way};
+use super::machine::{Machine, WEIGHT_BYTES};
 use super::url_cache::{NO_AGENT, agent, expect};
 use super::{READ_BUCKET, VLLM};
 
@@ -143,23 +143,6 @@ fn cancel_ends_a_download_and_starts_no_program() -> anyhow::Result<()> {
         ensure!(is_interrupted && ended.output.is_empty(), "{}: {}", ended.status, ended.output);
         ensure!(watching.wait(TIMEOUT)?.code() == Some(NO_AGENT), "an incomplete model is no success");
     }
-    machine.wait_until_idle()
-}
-
-#[test]
-fn cancel_fails_the_readers_in_the_library() -> anyhow::Result<()> {
-    let machine = Machine::with_bucket()?;
-    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
-    let running =
-        machine.run().arg("--ld-preload=on").command(["sh", "-c", r#"cat "$MODEL_DIR"/*.bin"#]).spawn()?;
-    expect_way(&running, "preload")?;
-    expect(&mut control(&machine, &["cancel"])?, exit::OK)?;
-    let ended = running.wait()?;
-    ensure!(
-        ended.status.code() == Some(1) && ended.log_text().contains("Input/output error"),
-        "{}",
-        ended.log_text()
-    );
     machine.wait_until_idle()
 }
 

@@ -146,7 +146,7 @@ fn snapshot(machine: &Machine) -> anyhow::Result<PathBuf> {
 fn the_cache_has_the_times_and_the_links_that_the_client_gives_it_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let start = machine.run().env("HF_HUB_DISABLE_SYMLINKS", "1");
-    run_behind_locks(&machine, start, || Ok(()))?.expect_status(exit::OK)?;
+    run_behind_locks(&machine, start)?.expect_status(exit::OK)?;
     machine.wait_until_idle()?;
     for name in SHARDS {
         let about = fs::symlink_metadata(snapshot(&machine)?.join(name))?;
@@ -200,7 +200,7 @@ fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited_slow() -> any
         // The hub keeps files of this size outside of git.
         machine.site.origin().server().put(name, Object::synthetic(seed, crate::MIB));
     }
-    run_behind_locks(&machine, machine.run(), || Ok(()))?.expect_status(exit::OK)?;
+    run_behind_locks(&machine, machine.run())?.expect_status(exit::OK)?;
     machine.wait_until_idle()?;
     let script = format!(
         "cd .cache/huggingface/hub; mv models--org--name models--org--copy; echo edit 1<> $(echo models--org--copy/snapshots/*/{})",
@@ -209,7 +209,7 @@ fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited_slow() -> any
     ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no other repository");
     idle_log(&machine)?.clear();
     fs::remove_file(machine.site.scratch_dir().join("go"))?;
-    let ended = run_behind_locks(&machine, machine.run().env_remove("HF_HUB_DISABLE_XET"), || Ok(()))?;
+    let ended = run_behind_locks(&machine, machine.run().env_remove("HF_HUB_DISABLE_XET"))?;
     let sent = machine.sent_weights(&[true, false]);
     ensure!(sent == SHARDS[1..], "{sent:?}");
     super::expect_model(&machine, &ended)

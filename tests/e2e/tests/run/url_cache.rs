@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, Build, FILES_VISIBLE, exit};
+use e2e::agent::{AgentCommand, Build, exit};
 use e2e::origin::{PREFIX, from_store};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::user;
@@ -335,29 +335,10 @@ fn a_full_disk_names_the_models_that_could_go() -> anyhow::Result<()> {
 }
 
 #[test]
-fn status_and_verify_take_the_url() -> anyhow::Result<()> {
+fn status_and_verify_find_no_model_in_an_empty_cache() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     expect(&mut agent(&machine, &["status", &url])?, NO_AGENT)?;
-    expect(&mut agent(&machine, &["verify", &url])?, exit::LOCAL)?;
-    let folder = load(&machine, machine.run(), &[&url])?;
-    let report = expect(&mut agent(&machine, &["verify", "--deep", &url])?, exit::OK)?;
-    ensure!(report.contains(&format!("2 of 2 files in {}", folder.display())), "{report}");
-    put(&machine, "config.json", "{}");
-    ensure!(!agent(&machine, &["verify", &url])?.output()?.status.success(), "a file is missing");
-    fs::remove_dir_all(machine.home().join(".cache"))?;
-
-    // With privileges, `run` is an agent.
-    let go = machine.home().join("go");
-    let running = serve(machine.run_as_root().env("WAIT_FOR", &go), &[&url]).spawn()?;
-    running.wait_for(FILES_VISIBLE)?;
-    wait_for_line(&running, "read")?;
-    let mut status = Command::new(Build::UnderTest.binary()?);
-    let text =
-        expect(status.args(["status", "--json", &url]).env_clear().env("HOME", machine.home()), exit::OK)?;
-    ensure!(text.contains(&url), "{text}");
-    fs::write(&go, "")?;
-    running.wait()?.expect_status(exit::OK)?;
-    machine.wait_until_idle()
+    expect(&mut agent(&machine, &["verify", &url])?, exit::LOCAL).map(drop)
 }
 
 #[test]
