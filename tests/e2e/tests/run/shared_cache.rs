@@ -1,7 +1,7 @@
 //! Tests of a directory that several nodes fill, whose locks hold only within a node.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::ensure;
@@ -62,6 +62,56 @@ fn engines_read_right_bytes_while_another_node_loads_the_same_blobs_slow() -> an
     ensure!(first.output == second.output, "{}\nis not\n{}", first.output, second.output);
     expect_model(&machine, &first)?;
     unmount(&machine.home())
+}
+
+#[test]
+fn three_nodes_fill_one_cache_through_mounts_whose_locks_are_local_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    // Each FUSE mount of the home directory has its own locks and its own cached names, as an NFS client with `nolock` has.
+    let start = |node: usize| {
+        let (point, boot_id) =
+            ["mount", "boot_id"].map(|name| machine.site.scratch_dir().join(format!("{name}{node}"))).into();
+        fs::create_dir(&point)?;
+        fs::write(&boot_id, format!("00000000-0000-4000-8000-00000000000{node}\n"))?;
+        run(Command::new("bindfs").arg(machine.home()).arg(&point))?;
+        let (mount, boot_id) = (Mount(point.clone()), boot_id.display());
+        let script = format!(
+            "mount --bind {} ~ && mount --bind {boot_id} /proc/sys/kernel/random/boot_id && exec \"$@\"",
+            point.display()
+        );
+        let wrapper = [&["unshare", "--mount", "sh", "-c", &script, "sh"][..], &user::SETPRIV].concat();
+        anyhow::Ok((
+            machine
+                .run()
+                .arg("--no-warm")
+                .arg("--reader-timeout=3600")
+                .wrapped_by(wrapper)
+                .command(VLLM)
+                .spawn()?,
+            mount,
+        ))
+    };
+    let (nodes, _mounts): (Vec<_>, Vec<_>) =
+        (1..=3).map(start).collect::<anyhow::Result<Vec<_>>>()?.into_iter().unzip();
+    // Each node has a load of its own, because it sees no lock of the others.
+    nodes.iter().try_for_each(|node| node.wait_for("files_laid_out").map(drop))?;
+    stall.remove();
+    let ended: Vec<_> = nodes.into_iter().map(Agent::wait).collect::<anyhow::Result<_>>()?;
+    for node in &ended {
+        node.expect_status(exit::OK)?;
+        ensure!(node.output == ended[0].output, "{}\nis not\n{}", node.output, ended[0].output);
+    }
+    expect_model(&machine, &ended[0])
+}
+
+/// A FUSE mount, whose server ends only when it is unmounted.
+struct Mount(PathBuf);
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        unmount(&self.0).ok();
+    }
 }
 
 /// Starts a download on two nodes. The first one runs to its end while the second one, which has laid out the same files, is stopped.
