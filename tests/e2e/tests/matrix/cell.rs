@@ -151,6 +151,9 @@ impl Cell {
                 "the driver's folder is its own, so no other entrance or image has a copy in it"
             }
             E::Volume if history == H::Cancel => "a pod has no command to cancel its volume",
+            E::Connector if history == H::ExpiredFile && source == S::Hub => {
+                "only the configuration file has the time to expire, and that key is not read for a hub's model"
+            }
             _ if is_copied && place == P::MemoryWithoutRoom => "a disk with a copy has had room",
             _ if history == H::ExpiredFile && place == P::Disk => {
                 "a file on a disk expires only from the page cache"
