@@ -107,6 +107,10 @@ fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bo
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
 /// for the file. Fails if the eviction would destroy what the user has made of it.
 pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
+    // The files of a model in memory have never left the model directory.
+    if is_mounted(cache) {
+        return Ok(());
+    }
     let take_back = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, staged, opened) =
