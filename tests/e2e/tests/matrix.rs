@@ -1,8 +1,9 @@
 //! Holds each way to start a model to the same promises.
 //!
-//! A cell is an entrance, a source, a place, a user and a history (`cell`). It runs on a `node` of its own, with a `source`.
-//! `history` says what happens, `entrance` starts the program, and `oracle` judges what the program and the commands
-//! of ossc report. `table` is the manual's table of starts, which the oracle takes as its rule for a first start.
+//! A cell is an entrance, a source, a place, a user and a history (`cell`). It runs on a `node` of its own, with a
+//! `source`. `history` says what happens, `entrance` starts the program, and `oracle` judges what the program and the
+//! commands of ossc report. `table` is the manual's table of starts, which the oracle takes as its rule for a first
+//! start.
 //!
 //! `OSSC_TEST_CELLS=run-url/modelcar,python/update cargo xtask test every_cell` runs the cells that have all values
 //! of one entry. The whole name of a cell selects only that cell.

@@ -129,7 +129,8 @@ impl Cell {
         cells
     }
 
-    /// Why no user can ask for this. What a user can ask for and ossc cannot serve is a row of the manual's table instead.
+    /// Why no user can ask for this. What a user can ask for and ossc cannot serve is a row of the manual's table
+    /// instead.
     fn why_impossible(self) -> Option<&'static str> {
         use {Entrance as E, History as H, Place as P, SourceKind as S};
         let Self { entrance, source, place, user, history, .. } = self;

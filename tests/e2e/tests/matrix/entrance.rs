@@ -16,7 +16,8 @@ use super::model::{TRAINER_FILE, Version};
 use super::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, retry};
 use super::volume::Mount;
 
-/// The program's reports: it has read the configuration and one shard; it has read the model or failed; so has its worker.
+/// The program's reports: it has read the configuration and one shard; it has read the model or failed; so has its
+/// worker.
 pub(super) const FIRST_SHARD_READ: &str = "first_shard_read";
 pub(super) const SERVER_DONE: &str = "serve_done";
 const WORKER_DONE: &str = "worker_done";
@@ -143,7 +144,8 @@ impl<'a> Start<'a> {
         Ok(start)
     }
 
-    /// Starts the program if its daemon has become ready, as systemd and the kubelet do. Returns whether the start has ended.
+    /// Starts the program if its daemon has become ready, as systemd and the kubelet do. Returns whether the start has
+    /// ended.
     fn advance(&mut self) -> anyhow::Result<bool> {
         if let (Some(daemon), None, false) = (&mut self.daemon, &self.program, self.is_refused) {
             let answer = match &mut self.mount {
@@ -217,7 +219,8 @@ impl<'a> Start<'a> {
                 daemon.process.signal(Signal::SIGTERM)?;
                 has_succeeded = daemon.process.wait(TIME_LIMIT)?.success();
             } else if self.cell.entrance == Entrance::Volume {
-                // After SIGTERM, the keeper of an incomplete copy waits for the next driver. The pod's end takes it along.
+                // After SIGTERM, the keeper of an incomplete copy waits for the next driver. The pod's end takes it
+                // along.
                 self.node.kill("")?;
             } else {
                 daemon.process.signal(Signal::SIGINT)?;

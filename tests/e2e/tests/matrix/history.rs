@@ -167,7 +167,8 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Behind the kernel's gate, a reader can use bytes before their file is verified (docs/concepts/guarantees.md). No later one can.
+    /// Behind the kernel's gate, a reader can use bytes before their file is verified (docs/concepts/guarantees.md). No
+    /// later one can.
     fn damaged_start(&self) -> anyhow::Result<()> {
         let cell = self.cell;
         let has_gate = cell.user == User::Root && !(cell.is_run() && cell.place == Place::MemoryWithoutRoom);
@@ -207,7 +208,8 @@ impl Play<'_> {
         self.row.message.map_or(Ok(()), |message| self.oracle.logged(start, message))
     }
 
-    /// Begins a first start, and returns while its load lacks the last byte. A program that starts at once has read a shard by then.
+    /// Begins a first start, and returns while its load lacks the last byte. A program that starts at once has read a
+    /// shard by then.
     fn held_start(&self) -> anyhow::Result<(Start<'_>, Hold<'_>, bool)> {
         let hold = self.node.source.hold()?;
         let mut start = Start::begin(self.node, self.cell)?;
@@ -263,7 +265,8 @@ impl Play<'_> {
             self.oracle.no_model(cell);
         }
         self.node.source.take_sent()?;
-        // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays (docs/reference/memory.md).
+        // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays
+        // (docs/reference/memory.md).
         let is_in_memory = matches!(self.row.outcome, Outcome::Served { is_in_memory: true, .. });
         let has_tmpfs =
             cell.history == History::Kill && matches!(cell.entrance, Entrance::Service | Entrance::Volume);
@@ -293,7 +296,8 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Puts the model where the entrance of the cell looks for it: by a neighbouring entrance, or as the build of an image does.
+    /// Puts the model where the entrance of the cell looks for it: by a neighbouring entrance, or as the build of an
+    /// image does.
     fn make_copy(&self) -> anyhow::Result<()> {
         let (cell, node) = (self.cell, self.node);
         if cell.history == History::Image || cell.has_copy_dir() {

@@ -220,7 +220,8 @@ fn home(user: User) -> &'static Path {
     Path::new(if user == User::Root { "/run/home/root" } else { "/run/home/user" })
 }
 
-/// Moves this thread to a machine with only a loopback interface and no state, on which all users reach these directories.
+/// Moves this thread to a machine with only a loopback interface and no state, on which all users reach these
+/// directories.
 fn isolate(directories: &[PathBuf]) -> anyhow::Result<()> {
     hide_bpf_file_system()?;
     let mut holder = Command::new("sleep");
@@ -244,7 +245,6 @@ fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     symlink(agent, site.join("bin/ossc-agent"))?;
     run(Command::new("cp").arg("-r").arg(package).arg(site.join("ossc_agent")))?;
     let script = format!("#!{} -B\n{}", python::interpreter()?.display(), include_str!("program.py"));
-    // A file that this process has open for writing could reach the child of another cell, and execve(2) would fail.
     fs::write(site.join("program.py"), script)?;
     fs::set_permissions(site.join("program.py"), Permissions::from_mode(0o755))?;
     run(Command::new("sh")

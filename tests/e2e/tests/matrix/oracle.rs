@@ -23,7 +23,8 @@ use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
 use super::volume;
 
-/// Exit statuses of `verify` for a file that differs or is incomplete, and of a load that is absent, not ready or refuses.
+/// Exit statuses of `verify` for a file that differs or is incomplete, and of a load that is absent, not ready or
+/// refuses.
 const DIFFERS: i32 = 7;
 const INCOMPLETE: i32 = 8;
 const NOT_YET: i32 = 9;
@@ -114,7 +115,8 @@ impl<'a> Oracle<'a> {
         Ok(())
     }
 
-    /// Judges what the source has sent since the last call. `here` are the shards that the node had, and others come once.
+    /// Judges what the source has sent since the last call. `here` are the shards that the node had, and others come
+    /// once.
     pub(super) fn traffic(&self, here: &[&str]) -> anyhow::Result<()> {
         for (shard, sent) in SHARDS.iter().zip(self.node.source.take_sent()?) {
             ensure!(
@@ -196,7 +198,8 @@ impl<'a> Oracle<'a> {
         }
     }
 
-    /// Judges the commands while a program has the source's version in this folder. They report on the disk's copy, if there is one.
+    /// Judges the commands while a program has the source's version in this folder. They report on the disk's copy, if
+    /// there is one.
     pub(super) fn whole_model(&self, cell: Cell, folder: &str, is_stored: bool) {
         let statuses: &[_] = if is_stored { &[exit::OK] } else { &[exit::OK, INCOMPLETE] };
         self.note(self.verify(cell, statuses, REPORT_LIMIT).context("the program has the model"));
@@ -248,7 +251,8 @@ impl<'a> Oracle<'a> {
             _ if cell.has_model_dir() => &["--from", &url, "--model-dir", &folder],
             _ => &[&url],
         };
-        // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next start does.
+        // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next
+        // start does.
         let options: &[_] =
             if cell.history == History::DamagedObject { &["--json", "--deep"] } else { &["--json"] };
         let ask = || self.node.ask(cell.user, &[&["verify"], options, model].concat());

@@ -16,7 +16,8 @@ pub(super) fn select(cells: &[Cell]) -> Vec<Cell> {
     let mut missing: BTreeSet<_> = cells.iter().copied().flat_map(pairs).collect();
     let mut selected = Vec::new();
     while !missing.is_empty() {
-        // Of equal cells the first one wins, so each search begins elsewhere. 37 shares no factor with a dimension's size.
+        // Of equal cells the first one wins, so each search begins elsewhere. 37 shares no factor with a dimension's
+        // size.
         let (before, after) = cells.split_at(selected.len() * 37 % cells.len());
         let gain = |cell: &&Cell| Reverse(pairs(**cell).filter(|pair| missing.contains(pair)).count());
         let Some(&best) = after.iter().chain(before).min_by_key(gain) else { break };

@@ -1,4 +1,4 @@
-//! A share with the model: a read-only FUSE file system that counts, holds and refuses reads.
+//! A share with the model: a FUSE file system that counts, holds and refuses reads.
 //!
 //! Messages and their fields are those of include/uapi/linux/fuse.h, version 7.31. The kernel caches nothing of it.
 
@@ -181,7 +181,8 @@ impl State {
 
     fn answer(&mut self, request: &Request) -> Result<Vec<u8>, Errno> {
         match (request.opcode, self.error) {
-            // The version, no read-ahead and no flags; the limits of background requests and of writes are the least ones.
+            // The version, no read-ahead and no flags; the limits of background requests and of writes are the least
+            // ones.
             (INIT, _) => Ok([pack(&[], &[7, 31, 0, 0, 0, 4096]), vec![0; 40]].concat()),
             (FLUSH | RELEASE | RELEASEDIR, _) => Ok(Vec::new()),
             (_, Some(errno)) => Err(errno),

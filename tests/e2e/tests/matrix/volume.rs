@@ -1,4 +1,4 @@
-//! Stands for the kubelet: starts the CSI driver, and asks it for the volume of a pod.
+//! Stands for the kubelet: starts the CSI driver, and asks it for a volume.
 //!
 //! Methods and field numbers are those of csi.proto (github.com/container-storage-interface/spec). The API server
 //! answers each request with an error, because a volume does not depend on it.
@@ -159,7 +159,8 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<PublishRequest> {
     Ok(PublishRequest { target_path: String::new(), readonly: true, secrets, volume_context })
 }
 
-/// Makes a call of gRPC. Returns whether it has succeeded, which only then has a message. The driver logs the reason of a failure.
+/// Makes a call of gRPC. Returns whether it has succeeded, which only then has a message. The driver logs the reason of
+/// a failure.
 fn call(mut socket: UnixStream, method: &str, request: &impl Message) -> anyhow::Result<bool> {
     let frame = |kind, flags, stream: u32, payload: &[u8]| {
         let length = payload.len().to_be_bytes();
