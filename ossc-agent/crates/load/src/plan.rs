@@ -332,7 +332,8 @@ impl<'a> Planner<'a> {
                 recorded::complete_listing(spec, &destination)?
             }
             (_, Basis::Pinned) => recorded::pinned_listing(spec)
-                .map(|listing| Listing { excluded: excluded.to_vec(), ..listing }),
+                .map(|listing| Listing { excluded: excluded.to_vec(), ..listing })
+                .or_else(|| recorded::pinned_copy(spec, &destination)),
             _ if !is_takeover && let Some(objects) = destination.version_before_abandoned_update(spec) => {
                 return Ok(Some(Candidate {
                     listing: Listing::recorded(objects),

@@ -34,6 +34,12 @@ pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
         .then(|| Listing { objects, ..Listing::default() })
 }
 
+/// The version to which the load is bound, if its copy on a disk is complete. A reboot leaves nothing else of a model in memory.
+pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
+    let copy = complete_listing(spec, destination).ok()??;
+    (spec.version.is_some() && is_pinned_version(spec, &copy.objects)).then_some(copy)
+}
+
 /// The complete model of an earlier load, if the load names a version that cannot change: that of a volume, or a commit of a hub.
 pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     if spec.volume.is_some() {
