@@ -21,7 +21,7 @@ use crate::error::{Error, LoadError};
 use ossc_base::Object;
 use ossc_config::{Config, HubClient};
 use ossc_load::download::DownloadObserver;
-use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
+use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user, is_unfinished};
 use ossc_load::version::Basis;
 use ossc_load::{Listing, Plan, Purpose};
 use ossc_modeldir::{Error as DirError, is_essential};
@@ -51,19 +51,26 @@ pub(super) fn download_or_join(
     block_on(async {
         let (mut stop, of_download) = (StopSignals::listen()?, StopSignals::listen()?);
         let work = async {
-            let advice = match library {
+            let advice = match &library {
                 // An agent shows its files at once, and no library can wait for it.
                 Ok(_) if is_served(config).await? => BUSY.to_owned(),
-                Ok(variables) => match preload::start(config).await {
-                    Report::Ready => return Ok(Provided::Files(variables)),
-                    Report::Interrupted => return Ok(Provided::Interrupted(Signal::SIGINT)),
-                    Report::Failed(status) => return Ok(Provided::Failed(status)),
-                    Report::Declined(reason) => reason,
+                Ok(variables) => match start_library(config, variables).await {
+                    Ok(provided) => return Ok(provided),
+                    Err(reason) => reason,
                 },
-                Err(reason) => reason,
+                Err(reason) => reason.clone(),
             };
-            provide(config, &mut Listed { advice: Some(&advice), objects: Vec::new(), stop: of_download })
-                .await?;
+            let mut listed = Listed { advice: Some(&advice), objects: Vec::new(), stop: of_download };
+            while !provide(config, &mut listed).await? {
+                // The other load has left no model, as one in memory does, so this is a first load.
+                if let Ok(variables) = &library
+                    && is_unfinished(&config.files.model_dir)
+                    && !is_served(config).await?
+                    && let Ok(provided) = start_library(config, variables).await
+                {
+                    return Ok(provided);
+                }
+            }
             // The program inherits the descriptor.
             std::mem::forget(join_load(&config.files.model_dir));
             Ok(Provided::Files(Vec::new()))
@@ -79,39 +86,49 @@ pub(super) fn download_or_join(
     })
 }
 
-async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> {
-    let (url, model_dir) = (config.url(), config.files.model_dir.clone());
-    loop {
-        if is_served(config).await? {
-            // The directory of a chosen version has no other.
-            if config.hub_client() == HubClient::None && config.version.is_none() {
-                check_served_version(config).await?;
-            }
-            StartMode::announce_other_load(&url);
-            return Ok(());
-        }
-        match with_monitor(config, listed).await {
-            Ok(_) => return Ok(()),
-            Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
-                compare_served_files(config, &listed.objects, &[])?;
-                StartMode::announce_other_load(&url);
-                return Ok(());
-            }
-            // The program reports the shards that it needs, as it does behind a gate.
-            Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
-                tracing::warn!(event = "shards_missing", "{error}");
-                return Ok(());
-            }
-            Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {}
-            Err(error) => return Err(error),
-        }
-        let is_busy = || {
-            matches!(ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO), Err(DirError::Busy { .. }))
-        };
-        while is_busy() && !is_served(config).await? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+/// Starts the downloader of the preloaded library. The error says why the program has to wait for a download instead.
+async fn start_library(config: &Config, variables: &Variables) -> Result<Provided, String> {
+    match preload::start(config).await {
+        Report::Ready => Ok(Provided::Files(variables.clone())),
+        Report::Interrupted => Ok(Provided::Interrupted(Signal::SIGINT)),
+        Report::Failed(status) => Ok(Provided::Failed(status)),
+        Report::Declined(reason) => Err(reason),
     }
+}
+
+/// Downloads the model, unless an agent serves it. Returns false after it has waited for another load instead.
+async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<bool, Error> {
+    let (url, model_dir) = (config.url(), &config.files.model_dir);
+    if is_served(config).await? {
+        // The directory of a chosen version has no other.
+        if config.hub_client() == HubClient::None && config.version.is_none() {
+            check_served_version(config).await?;
+        }
+        StartMode::announce_other_load(&url);
+        return Ok(true);
+    }
+    match with_monitor(config, listed).await {
+        Ok(_) => {}
+        Err(_) if is_loaded_by_other_user(model_dir) && listed.is_visible(model_dir) => {
+            compare_served_files(config, &listed.objects, &[])?;
+            StartMode::announce_other_load(&url);
+        }
+        // The program reports the shards that it needs, as it does behind a gate.
+        Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
+            tracing::warn!(event = "shards_missing", "{error}");
+        }
+        Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {
+            let is_busy = || {
+                matches!(ossc_modeldir::check_unlocked(model_dir, Duration::ZERO), Err(DirError::Busy { .. }))
+            };
+            while is_busy() && !is_served(config).await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            return Ok(false);
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(true)
 }
 
 /// Whether an agent serves the model directory. Fails if that agent has another model.

@@ -171,9 +171,11 @@ impl Coordinator {
             };
             run.env(ChosenVersion::VARIABLE, serde_json::to_string(&chosen)?);
         }
-        // With this lock of a standby, waiting readers ask the next downloader.
-        let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR));
-        let _standby = hidden_files.and_then(|folder| folder.lock_shared().map(|()| folder));
+        // With this lock of a standby, the waiting readers of an earlier start ask the next downloader. The lock also
+        // keeps the downloader of another tree alive, for whose end a first start may have to wait.
+        let hidden_files =
+            earlier.and_then(|_| File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok());
+        let _standby = hidden_files.filter(|folder| folder.lock_shared().is_ok());
         stop_children();
         let downloader = match wait_for_launcher(run, connection)? {
             Ok(downloader) => downloader,

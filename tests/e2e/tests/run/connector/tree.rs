@@ -98,6 +98,19 @@ subprocess.Popen(["sh", "-c", "{worker}", str(os.getpid())])'"#,
 }
 
 #[test]
+fn a_new_version_follows_a_model_in_memory_when_its_tree_has_ended_slow() -> anyhow::Result<()> {
+    let machine = machine()?;
+    fill_disk(&machine)?;
+    let script = format!(
+        "env -u OSSC_TREE sh -c 'cat $MODEL_DIR/{FIRST} $MODEL_DIR/{SECOND} >/dev/null; {AWAIT_UPLOAD}
+            until grep -qs another ~/log; do sleep 0.02; done' &
+        until test -e ~/uploaded; do sleep 0.02; done
+        timeout 60 env -u OSSC_TREE sh -c 'cat $MODEL_DIR/{SECOND}' 2>~/log | wc -c"
+    );
+    expect_output(&shell_across_upload(&machine, &script)?, &(SHARD_BYTES + 1).to_string()).map(drop)
+}
+
+#[test]
 fn an_engine_reads_the_model_after_its_script_has_emptied_the_folder() -> anyhow::Result<()> {
     let machine = machine()?;
     put(&machine, "config.json", Object::bytes("{}"));
