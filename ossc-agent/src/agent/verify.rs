@@ -82,6 +82,7 @@ pub struct Report {
 
 pub(super) const ADVICE_LOAD: &str = "run ossc-agent to load it";
 const ADVICE_RESUME: &str = "let ossc-agent continue the load, or run it again";
+const ADVICE_COPY: &str = "wait for its copy, if the disk has room for one";
 const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the version in the source";
 const ADVICE_COMPARE: &str =
     "run ossc-agent again: it compares the file with the object, and sets it aside if they differ";
@@ -117,11 +118,17 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let present =
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
     let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
+    let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
     let is_read_only = !is_writable(model_dir);
     for (object, found) in &inspection.files {
         let copy = (is_read_only && found.as_ref().is_err_and(may_be_copy))
             .then(|| check_copy(model_dir, object, &on_read));
         let mut file = copy.flatten().unwrap_or_else(|| check_metadata(object, found));
+        if is_in_memory && file.status == Status::Incomplete {
+            let what =
+                "it is whole in memory, where programs of `run` read it, and not on the disk".to_owned();
+            file.findings = vec![Finding { what, advice: ADVICE_COPY }];
+        }
         if let Ok(found) = found
             && let Some(current) = heads.next()
         {
@@ -167,6 +174,11 @@ pub fn is_loaded(model_dir: &Path) -> bool {
         HubFiles::new(&cache, cache.revision.clone()).exclude_downloaded(&mut objects, &mut Vec::new());
     }
     has_records && recorded::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
+}
+
+/// Whether a running load has the whole model of this directory, and some of its files only in memory.
+pub async fn is_whole_in_memory(model_dir: &Path) -> bool {
+    ossc_status::Client::of_any_load(model_dir).status().await.is_ok_and(|status| status.is_whole_in_memory())
 }
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.

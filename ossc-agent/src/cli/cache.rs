@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::exit::{self, Exit};
 use super::message::{print_all, print_result};
+use crate::agent::is_whole_in_memory;
 use crate::run::cache_entries::{self, Entry};
 use ossc_base::ByteSize;
 use ossc_config::{Environment, UrlCache};
@@ -107,6 +108,13 @@ fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     exit
 }
 
+/// Whether the programs of an entry have its whole model, although the disk has not.
+fn is_in_memory(entry: &Entry) -> bool {
+    let ask =
+        || ossc_load::runtime().is_ok_and(|runtime| runtime.block_on(is_whole_in_memory(&entry.model_dir)));
+    !entry.is_complete && entry.is_in_use && ask()
+}
+
 fn as_json(entry: &Entry) -> Value {
     json!({
         "url": entry.url,
@@ -114,6 +122,7 @@ fn as_json(entry: &Entry) -> Value {
         "bytes": entry.bytes,
         "last_used": format!("{:.0}", entry.last_used),
         "complete": entry.is_complete,
+        "in_memory": is_in_memory(entry),
         "in_use": entry.is_in_use,
     })
 }
@@ -125,7 +134,11 @@ fn print_table(entries: &[Entry]) {
     };
     print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
     for entry in entries {
-        let state = if entry.is_complete { "complete" } else { "incomplete" };
+        let state = match entry.is_complete {
+            true => "complete",
+            false if is_in_memory(entry) => "in memory",
+            false => "incomplete",
+        };
         let usage = if entry.is_in_use { ", in use" } else { "" };
         print_row([
             &entry.url,

@@ -302,9 +302,9 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     }
     // A download may still have to give the files their names.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
+    let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
     // The download of a model in memory lasts as long as its copy or its programs, which do not wait for that.
-    let shows_files = is_agent || snapshot.files_in_memory > 0;
-    if shows_files && snapshot.state == LoadState::Complete || is_agent && ready == ReadyCondition::Visible {
+    if is_ready || snapshot.is_whole_in_memory() {
         return None;
     }
     let mut why = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));

@@ -383,6 +383,14 @@ pub struct FileStatus {
     pub blocks: String,
 }
 
+impl Snapshot {
+    /// Whether all files are complete, and some of them only in memory.
+    #[must_use]
+    pub fn is_whole_in_memory(&self) -> bool {
+        self.state == LoadState::Complete && self.files_in_memory > 0
+    }
+}
+
 pub(super) fn as_f64(bytes: u64) -> f64 {
     bytes as f64
 }

@@ -210,7 +210,8 @@ impl<'a> Oracle<'a> {
                 let entry =
                     entry.with_context(|| format!("cache ls lacks the program's {folder}: {entries:?}"))?;
                 ensure!(
-                    entry["complete"] == true || !is_stored,
+                    entry["complete"] == true
+                        || !is_stored && (entry["in_memory"] == true || cell.history == History::ExpiredFile),
                     "cache ls has the program's model as incomplete"
                 );
                 // The command has ended before its program starts.
@@ -264,6 +265,10 @@ impl<'a> Oracle<'a> {
                 .context("incomplete")
         };
         let ended = retry(limit, settled).or_else(|_| ask())?;
+        if statuses.contains(&exit::OK) && cell.history != History::ExpiredFile && !ended.status.success() {
+            let finding = first_finding(&ended.output);
+            ensure!(finding.contains("whole in memory"), "verify has ended with {}: {finding}", ended.status);
+        }
         ensure!(
             is_right(&ended),
             "verify has ended with {}, not with one of {statuses:?}: {}",
