@@ -91,14 +91,16 @@ pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
 }
 
 /// Checks the free space for the next file of a layer. The figures of an error include the bytes that are `unpacked` already.
-pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64) -> Result<()> {
+/// Some of those may have no space yet, so the error names no more free bytes than there were `at_start`.
+pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at_start: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
     needed.add_file(size.saturating_add(unpacked));
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
-    needed.check(
-        FreeSpace { bytes: space.bytes.map(|free| free.saturating_add(unpacked)), ..space },
-        model.path(),
-    )
+    let check = |most: u64| {
+        let bytes = space.bytes.map(|free| free.saturating_add(unpacked).min(most));
+        needed.check(FreeSpace { bytes, ..space }, model.path())
+    };
+    check(u64::MAX).or_else(|_| check(at_start))
 }
 
 /// Checks the free space for a plan, and removes files if it is too small.

@@ -64,8 +64,10 @@ pub struct UnpackedFiles {
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
-    /// Of the files that were begun.
+    /// Bytes of the files that were begun.
     bytes: AtomicU64,
+    /// Free bytes before the first of these files.
+    free_at_start: u64,
 }
 
 impl UnpackedFiles {
@@ -82,6 +84,7 @@ impl UnpackedFiles {
             !name.ends_with(&suffix) || name.contains(&format!(".{:?}.", Part::Unverified))
         })?;
         Ok(Self {
+            free_at_start: file::FreeSpace::bytes_in(model.path()).unwrap_or(u64::MAX),
             rollback: Mutex::new(rollback),
             directories: Directories { model, state },
             cache_epoch,
@@ -138,7 +141,12 @@ impl UnpackedFiles {
         };
         if is_kept {
             let model = &self.directories.model;
-            reclaim::check_room_for_file(model, size, self.bytes.fetch_add(size, Ordering::Relaxed))?;
+            reclaim::check_room_for_file(
+                model,
+                size,
+                self.bytes.fetch_add(size, Ordering::Relaxed),
+                self.free_at_start,
+            )?;
             let file = self.create_part(&unpacked.etag, Part::Unverified)?;
             if size > 0 && model.is_on_disk() {
                 file::preallocate(&file, size).context("reserve space in", model.path())?;
