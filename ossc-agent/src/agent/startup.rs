@@ -57,7 +57,7 @@ pub(super) async fn prepare(
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
     let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
-    let (mut load, order, probes, is_recorded) = loop {
+    let (mut load, order, probes) = loop {
         let plan = trace.step("list", ossc_load::plan(config, Purpose::Agent(agent), observers.clone()));
         let started = match unless_stopped(&mut early_signals, plan).await? {
             Ok(plan) if !is_takeover && launcher.takes_plan.is_some_and(|takes| takes(&plan)) => {
@@ -65,10 +65,9 @@ pub(super) async fn prepare(
             }
             Ok(plan) => {
                 let probes = observe::start(config);
-                let (gated, is_recorded) =
-                    (Gated { config, inherited: inherited.as_ref() }, plan.listing.is_recorded);
+                let gated = Gated { config, inherited: inherited.as_ref() };
                 let started = start(plan, &gated, &trace, &mut monitor, &mut early_signals).await;
-                started.map(|(load, order)| (load, order, probes, is_recorded))
+                started.map(|(load, order)| (load, order, probes))
             }
             Err(error) => Err(error.into()),
         };
@@ -81,7 +80,7 @@ pub(super) async fn prepare(
         }
     };
     let report = load.model.report();
-    let source = (!is_recorded && report.new.files + report.resumed.files > 0).then(|| load.client.clone());
+    let source = load.source.clone().filter(|_| report.new.files + report.resumed.files > 0);
     let show = || {
         // From here on, a signal must not end the process before it has dealt with its readers.
         let signals = early_signals.map_or_else(Signals::listen, Ok);

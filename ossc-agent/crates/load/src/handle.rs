@@ -39,8 +39,8 @@ pub struct Load {
     pub pending: PendingFiles,
     /// To be run when every file is complete.
     pub shards: ShardCheck,
-    /// Has listed the source.
-    pub client: Client,
+    /// Lists the source again before an update is final. None = the objects are those of an earlier load.
+    pub source: Option<Client>,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
     /// Gets the spans of files.

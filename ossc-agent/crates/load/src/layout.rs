@@ -132,6 +132,8 @@ pub(crate) struct FetchOptions {
     pub(crate) observers: Observers,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
     pub(crate) is_takeover: bool,
+    /// The objects are those of an earlier load.
+    pub(crate) is_recorded: bool,
     /// The medium of the plan.
     pub(crate) medium: Medium,
 }
@@ -194,7 +196,7 @@ impl Layout {
         }
         let pending = PendingFiles::of(&model);
         let (event_sender, events) = unbounded_channel();
-        let (requests, source) = (client.metrics(), client.clone());
+        let (requests, source) = (client.metrics(), (!options.is_recorded).then(|| client.clone()));
         let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
         let fetcher = Fetcher::start(
             &ossc_fetch::Config { has_copy, ..options.settings },
@@ -218,7 +220,7 @@ impl Layout {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Load {
-            client: source,
+            source,
             requests,
             layer_bytes,
             trace: LoadTrace::start(&options.observers),

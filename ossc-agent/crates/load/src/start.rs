@@ -77,7 +77,7 @@ pub async fn start<R: Readers>(
         reader_timeout: of_client.or(spec.fetch.reader_timeout),
         ..spec.fetch.clone()
     };
-    let options = FetchOptions { settings, peers, observers, is_takeover, medium };
+    let options = FetchOptions { settings, peers, observers, is_takeover, is_recorded, medium };
     layout.start(spec, client, options).map(ControlFlow::Continue)
 }
 

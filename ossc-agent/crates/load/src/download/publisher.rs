@@ -63,13 +63,17 @@ impl Publisher {
     pub(super) async fn finish(&mut self, load: &Load, spec: &LoadSpec) -> Result<Vec<Arc<File>>> {
         let mut awaited = Vec::new();
         if self.missing_weights.is_some() && !self.is_update {
-            update::check_shown(spec, &load.client, &load.model).await?;
+            if let Some(source) = &load.source {
+                update::check_shown(spec, source, &load.model).await?;
+            }
             awaited = self.show_waiting(load)?;
         }
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
-            update::check_unchanged(spec, &load.client, &load.model).await?;
+            if let Some(source) = &load.source {
+                update::check_unchanged(spec, source, &load.model).await?;
+            }
             if let Some(hub) = &load.placement.hub {
                 load.model.sync_update()?;
                 hub.remove_outdated(&load.model)?;
