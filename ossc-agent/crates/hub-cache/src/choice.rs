@@ -17,7 +17,6 @@ pub(super) use self::repository::is_setting;
 use self::repository::{CONSOLIDATED_INDEX, Repository, is_consolidated};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, SourceId};
-use ossc_modeldir::is_weights;
 use ossc_origin::{Client, Listing};
 use ossc_spec::{LoadSpec, Weights};
 
@@ -46,19 +45,6 @@ pub(super) async fn exclude_unread(
         if *weights == Weights::AllSafetensors && chosen.iter().any(|name| is_consolidated(name)) {
             chosen.insert(CONSOLIDATED_INDEX.to_owned());
         }
-    }
-    let has_weights = |is_chosen| {
-        listing
-            .objects
-            .iter()
-            .any(|it| is_weights(&it.name, it.size) && chosen.contains(&it.name) == is_chosen)
-    };
-    if spec.hub_cache.is_none() && has_weights(false) && !has_weights(true) {
-        tracing::warn!(
-            event = "all_weights_skipped",
-            "all weights of {} are in folders that engines do not read; add such a folder to the URL, or use --include '*'",
-            spec.url()
-        );
     }
     if let Some((files, bytes)) = skip(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(

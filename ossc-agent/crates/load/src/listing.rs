@@ -17,7 +17,7 @@ use crate::destination::Destination;
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::Location;
+use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::LoadSpec;
 
@@ -48,7 +48,7 @@ impl Listing {
     }
 
     /// Logs a listing that was requested at `started`.
-    pub(crate) fn log(&self, destination: &Destination, started: Instant) {
+    pub(crate) fn log(&self, spec: &LoadSpec, destination: &Destination, started: Instant) {
         let (objects, bytes) = self.totals();
         tracing::info!(
             event = "objects_listed",
@@ -58,6 +58,15 @@ impl Listing {
             ms = millis(started.elapsed()),
             "objects listed"
         );
+        let is_chosen = spec.weights.is_some() && spec.sources.iter().all(|source| source.exclude.is_empty());
+        let has_weights = |objects: &[Object]| objects.iter().any(|it| is_weights(&it.name, it.size));
+        if is_chosen && self.hub.is_none() && has_weights(&self.excluded) && !has_weights(&self.objects) {
+            tracing::warn!(
+                event = "all_weights_skipped",
+                "all weights of {} are in folders that engines do not read; add such a folder to the URL, or use --include '*'",
+                spec.url()
+            );
+        }
     }
 
     /// Whether layers of a registry stand for files of the model (`unpack`).

@@ -122,7 +122,7 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
     let choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
     let plan = planner.adopt(choice);
     if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
-        plan.listing.log(&plan.destination, started);
+        plan.listing.log(spec, &plan.destination, started);
     }
     Ok(plan)
 }
