@@ -119,9 +119,14 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
     let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
     let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
-    let is_read_only = !is_writable(model_dir);
+    // A start may use a copy where it is, without new ready files.
+    let has_other_inode = |(_, found): &(_, Result<_, _>)| {
+        matches!(found, Err(InvalidReason::ForeignFile { .. } | InvalidReason::InodeChanged))
+    };
+    let has_records = || ossc_modeldir::recorded_objects(model_dir).is_ok_and(|objects| !objects.is_empty());
+    let is_copy = !is_writable(model_dir) || inspection.files.iter().all(has_other_inode) && has_records();
     for (object, found) in &inspection.files {
-        let copy = (is_read_only && found.as_ref().is_err_and(may_be_copy))
+        let copy = (is_copy && found.as_ref().is_err_and(may_be_copy))
             .then(|| check_copy(model_dir, object, &on_read));
         let mut file = copy.flatten().unwrap_or_else(|| check_metadata(object, found));
         if is_in_memory && file.status == Status::Incomplete {
@@ -263,7 +268,7 @@ fn may_be_copy(reason: &InvalidReason) -> bool {
     matches!(reason, ForeignFile { .. } | InodeChanged | Modified | Unsynced)
 }
 
-/// Reads a file whose ready file no load can renew, as each start does. `None` if it differs.
+/// Reads the file of a copied directory, as each start does. `None` if it differs.
 fn check_copy(model_dir: &Path, object: &Object, on_read: impl Fn(&Object)) -> Option<FileReport> {
     on_read(object);
     let unverified = ossc_modeldir::compare_read_only(model_dir, std::slice::from_ref(object))?;
