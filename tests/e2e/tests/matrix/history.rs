@@ -67,7 +67,9 @@ impl Play<'_> {
                 // `download` into a directory promises the source's version, which nobody knows during an outage.
                 let starts_on_copy = self.has_copy()
                     && cell.entrance != Entrance::Download
-                    && !(needs_registry && cell.is_run());
+                    && !(needs_registry && cell.is_run())
+                    // The copy does not name its commit (docs/reference/starts.md).
+                    && !(cell.has_copy_dir() && cell.entrance == Entrance::RunHub);
                 self.troubled_start(if starts_on_copy { Expected::Model(One) } else { Expected::Error })
             }
             History::RefusedKey => {
@@ -259,7 +261,12 @@ impl Play<'_> {
         // The client of a hub fetches the rest itself, unless it has been killed, too.
         let has_client =
             cell.entrance == Entrance::RunHub && (cell.user != User::Root || cell.history == History::Cancel);
-        let expected = if is_ended && !has_client { Expected::Error } else { Expected::Model(Version::One) };
+        let expected = match cell.entrance {
+            // The next call of its tree starts the load again (docs/reference/memory.md).
+            Entrance::Connector if cell.history == History::Kill => Expected::ModelOrError(Version::One),
+            _ if is_ended && !has_client => Expected::Error,
+            _ => Expected::Model(Version::One),
+        };
         self.conclude(start, expected).with_context(|| format!("after the {:?}", cell.history))?;
         if expected == Expected::Error {
             self.oracle.no_model(cell);
