@@ -475,7 +475,7 @@ pub enum RunProcess {
     Launcher,
     /// Makes the readers wait in the kernel.
     Agent,
-    /// The same behind sudo.
+    /// An agent that sudo has started for an ordinary user.
     ElevatedAgent,
     /// Loads a hub's model beside the program, or serves a model to peers.
     Downloader,

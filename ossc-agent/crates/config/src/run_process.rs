@@ -17,7 +17,8 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
         RunProcess::ElevatedAgent => {
             load.caller = env.sudo_caller();
             load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
-            // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
+            // `run` cannot start another agent, because sudo has forgotten the password. Readers therefore wait only
+            // for this agent, if it executes itself again for a changed object.
             if settings.takeover_deadline_sec.is_none() {
                 let restarts = agent.on_change == OnChange::Restart;
                 agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
@@ -39,8 +40,10 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
     }
 }
 
-/// How the program waits for the load of a process. An agent prefers the locks of a client, because a kill then leaves no link to an
-/// incomplete file. No lock covers a file that becomes incomplete again.
+/// How the program waits for the load of a process.
+///
+/// An agent prefers the locks of a hub's client, because a kill then leaves no link to an incomplete file. An agent that
+/// unloads files cannot use them: no lock covers a file that becomes incomplete again.
 fn wait_mode(process: RunProcess, client: HubClient, unloads_files: bool) -> WaitMode {
     match (process, client) {
         (RunProcess::Agent | RunProcess::ElevatedAgent, HubClient::Locking) if !unloads_files => {

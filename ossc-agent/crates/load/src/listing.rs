@@ -91,7 +91,7 @@ impl Listing {
 pub enum Preconnect {
     /// No load follows.
     None,
-    /// Those with which a load begins.
+    /// A load follows, and begins with these connections.
     ForLoad,
 }
 

@@ -108,8 +108,10 @@ pub struct Choice<V, E> {
     pub cause: Option<E>,
 }
 
-/// Chooses the version. `ask` gets that of the source, and `silence` returns the time after which a silent source counts as down. `find_copy` returns the
-/// version that this machine can give on a basis.
+/// Chooses the version of a start.
+///
+/// `ask` gets the version of the source. `silence` returns the time after which a silent source counts as down.
+/// `find_copy` returns the version that this machine can give on a basis.
 ///
 /// # Errors
 /// That of `ask`, if the rules accept no copy or none exists. Before the source is asked, also those of `find_copy`.

@@ -23,7 +23,8 @@ pub trait DownloadObserver {
     fn completed(&mut self, _object: &Object) {}
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
-    /// Returns when the download has to end although it needs no program: it copies a model from memory to the disk. Cancel safe.
+    /// Returns when the copying of a model from memory to the disk has to stop. That copying may outlast the program.
+    /// Cancel safe.
     async fn stopped(&mut self) {
         while self.next_demand().await.is_some() {}
     }

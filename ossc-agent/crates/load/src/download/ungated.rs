@@ -115,7 +115,8 @@ async fn unverified_if_complete(
     on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The number of unverified files, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.
+/// The number of unverified files, if the ready files prove that every object has its complete file under its name.
+/// With `--fsync`, each file must also be durable.
 fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
     let count = |(object, file): (Object, Result<InspectedFile, _>)| {
