@@ -22,8 +22,9 @@ use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
 use ossc_config::{Config, Environment, Flags, HubClient, RunProcess};
-use ossc_load::{Destination, Plan};
+use ossc_load::{Plan, Purpose};
 use ossc_modeldir::UsageLock;
+use ossc_origin::Observers;
 use ossc_status::Terminal;
 use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
@@ -187,7 +188,8 @@ impl Launch<'_> {
         }
         match way {
             Unprivileged::Offline => {
-                Destination::of(config).check_offline(config)?;
+                let plan = ossc_load::plan(config, Purpose::LocalFiles, Observers::default());
+                ossc_load::runtime()?.block_on(plan)?.use_local_files()?;
                 StartMode::announce_local_files(config);
             }
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),

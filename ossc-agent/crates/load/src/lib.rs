@@ -15,6 +15,7 @@ mod error;
 mod handle;
 mod layout;
 pub mod listing;
+mod local_files;
 pub mod medium;
 pub mod other_users;
 mod peer_bridge;

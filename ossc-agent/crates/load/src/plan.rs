@@ -11,6 +11,7 @@ use std::time::Instant;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
+use crate::local_files;
 use crate::medium::{Medium, MemoryFacts};
 use crate::recorded;
 use crate::target::{self, Target};
@@ -35,6 +36,8 @@ pub enum Purpose<'a> {
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
+    /// A program reads the files that its directory has, offline and without an agent.
+    LocalFiles,
 }
 
 /// What an agent knows before its plan.
@@ -102,7 +105,12 @@ struct Candidate {
 /// # Errors
 /// If the source gives no version that the purpose accepts, and no copy can take its place.
 pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Observers) -> Result<Plan<'a>> {
-    let (started, client) = (Instant::now(), listing::connect(spec, observers.clone())?);
+    let started = Instant::now();
+    let client = match purpose {
+        // An image for offline use may lack root certificates.
+        Purpose::LocalFiles => Client::for_sources([], observers.clone())?,
+        _ => listing::connect(spec, observers.clone())?,
+    };
     let planner = Planner { spec, purpose, client, observers, started };
     let (excluded, is_listed) = (RefCell::default(), Cell::new(false));
     // On the heap, because the futures of a download would nest deeper than the compiler allows.
@@ -216,6 +224,7 @@ impl<'a> Planner<'a> {
         };
         let rules = match self.purpose {
             Purpose::DryRun(_) | Purpose::Comparison => return strict,
+            Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
             Purpose::Join => return Rules { is_in_use: true, ..strict },
             Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
             Purpose::Cache(_) => lenient,
@@ -238,7 +247,7 @@ impl<'a> Planner<'a> {
     fn preconnect(&self) -> Preconnect {
         match self.purpose {
             Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
-            Purpose::DryRun(_) | Purpose::Join | Purpose::Cache(_) | Purpose::Comparison => Preconnect::None,
+            _ => Preconnect::None,
         }
     }
 
@@ -293,7 +302,7 @@ impl<'a> Planner<'a> {
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
         let loader = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison => return Ok(candidate),
+            Purpose::DryRun(_) | Purpose::Comparison | Purpose::LocalFiles => return Ok(candidate),
             Purpose::Download(_) => Loader::Download,
             Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
             Purpose::Agent(_) | Purpose::Join | Purpose::Cache(_) => Loader::Agent,
@@ -326,6 +335,7 @@ impl<'a> Planner<'a> {
                     needs_rollback: false,
                 }));
             }
+            (Purpose::LocalFiles, _) => local_files::listing(spec, &destination),
             // The other agent has the objects, and its records may be closed to this user.
             (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {

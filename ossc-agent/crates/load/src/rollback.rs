@@ -4,16 +4,12 @@
 //! ([`Destination::release`]). A directory has both versions under the same names, so a program that is still reading the new one would get
 //! a mixture. A snapshot of ModelScope has no rollback.
 
-use std::collections::HashSet;
-
 use ossc_base::{Object, error_chain};
-use ossc_modeldir::{ModelFiles, NewFiles, all_files, loaded_files, roll_back_update, series_of};
+use ossc_modeldir::{ModelFiles, NewFiles, loaded_files, roll_back_update};
 use ossc_spec::LoadSpec;
 
 use crate::destination::Destination;
-use crate::error::{Error, Result};
-use crate::other_users::is_unfinished;
-use crate::{listing, recorded};
+use crate::listing;
 
 impl Destination {
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -65,42 +61,6 @@ impl Destination {
     /// Shows that version again, and discards the files of the update.
     pub(crate) fn roll_back_abandoned(&self, spec: &LoadSpec) {
         log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Discard).map(drop));
-    }
-
-    /// Prepares the files for a program that starts offline, without an agent. Fails if they are not those of a complete load of this URL, or have
-    /// only some shards of a series.
-    pub fn check_offline(&self, spec: &LoadSpec) -> Result<()> {
-        let Self::Directory(model_dir) = self else { return Ok(()) };
-        let objects = recorded::objects(spec, model_dir, None).unwrap_or_default();
-        let loaded = loaded_files(model_dir, &listing::locations(spec), &objects).unwrap_or_default();
-        let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
-        // Another program may have filled a directory that has no records.
-        let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
-        if loaded.iter().any(|file| file.is_superseded) || !has_own_files && !is_of_other_program {
-            return Err(Error::NothingRecorded { model_dir: model_dir.clone() });
-        }
-        // The state may be another user's, or that of a running update.
-        let Ok(false) = roll_back_update(model_dir, spec.key_prefix(), NewFiles::Keep) else {
-            return Ok(());
-        };
-        // A copy of the directory has other inodes, and a user may have edited a file.
-        let (there, missing): (Vec<_>, Vec<_>) =
-            objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
-        let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
-        let is_begun = |name: &str| series_of(name).is_some_and(|series| begun.contains(&series));
-        let Some(&name) = missing.iter().min_by_key(|name| !is_begun(name)) else { return Ok(()) };
-        let error = Error::MissingOffline {
-            name: name.clone(),
-            missing: missing.len(),
-            files: objects.len(),
-            model_dir: model_dir.clone(),
-        };
-        if is_begun(name) || there.is_empty() || is_unfinished(model_dir) {
-            return Err(error);
-        }
-        // The program may need only the others, and notices a file that is missing.
-        tracing::warn!(event = "offline_files_missing", "{error}");
-        Ok(())
     }
 }
 

@@ -1,0 +1,61 @@
+//! Starts a program on the files of a directory, offline and without a load.
+//!
+//! The directory may be read-only, a copy, or filled by another program, so only its names count.
+
+use std::collections::HashSet;
+
+use crate::destination::Destination;
+use crate::error::{Error, Result};
+use crate::listing::{self, Listing};
+use crate::other_users::is_unfinished;
+use crate::plan::Plan;
+use crate::recorded;
+use ossc_modeldir::{NewFiles, all_files, loaded_files, roll_back_update, series_of};
+use ossc_spec::LoadSpec;
+
+/// The objects that earlier loads of this URL have recorded. `None` if the directory is empty, or has another model.
+/// The client of a hub examines its cache by itself.
+pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
+    let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
+    let objects = recorded::objects(spec, model_dir, None).unwrap_or_default();
+    let loaded = loaded_files(model_dir, &listing::locations(spec), &objects).unwrap_or_default();
+    let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
+    // Another program may have filled a directory that has no records.
+    let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
+    let is_superseded = loaded.iter().any(|file| file.is_superseded);
+    (!is_superseded && (has_own_files || is_of_other_program)).then(|| Listing::recorded(objects))
+}
+
+impl Plan<'_> {
+    /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles): rolls an unfinished update back.
+    ///
+    /// # Errors
+    /// If the load of the files is unfinished, or they have only some shards of a series.
+    pub fn use_local_files(self) -> Result<()> {
+        let (Destination::Directory(model_dir), objects) = (&self.destination, &self.listing.objects) else {
+            return Ok(());
+        };
+        // The state may be another user's, or that of a running update.
+        let Ok(false) = roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) else {
+            return Ok(());
+        };
+        // A copy of the directory has other inodes, and a user may have edited a file.
+        let (there, missing): (Vec<_>, Vec<_>) =
+            objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
+        let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
+        let is_begun = |name: &str| series_of(name).is_some_and(|series| begun.contains(&series));
+        let Some(&name) = missing.iter().min_by_key(|name| !is_begun(name)) else { return Ok(()) };
+        let error = Error::MissingOffline {
+            name: name.clone(),
+            missing: missing.len(),
+            files: objects.len(),
+            model_dir: model_dir.clone(),
+        };
+        if is_begun(name) || there.is_empty() || is_unfinished(model_dir) {
+            return Err(error);
+        }
+        // The program may need only the others, and notices a file that is missing.
+        tracing::warn!(event = "offline_files_missing", "{error}");
+        Ok(())
+    }
+}
