@@ -12,7 +12,7 @@ use super::message::{one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
 use crate::run::cached_model;
 use ossc_base::{ByteSize, Object};
-use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel};
+use ossc_config::{AccessFlags, Config, Environment, Flags, LoadSpec, LogLevel, VolumeLayout};
 
 /// Arguments of `ossc-agent verify`.
 #[derive(Debug, Args)]
@@ -48,7 +48,10 @@ impl Verify {
                 print_message(format_args!("reading {} ({})", object.name, ByteSize(object.size)));
             }
         };
-        match cached_model::newest(&config).and_then(|spec| agent::verify(&spec, self.deep, on_read)) {
+        let volume = ossc_driver::subfolder_of(&config.files.model_dir)
+            .map(|folder| VolumeLayout { folder: Some(folder.to_owned()) });
+        let verify = |spec| agent::verify(&LoadSpec { volume, ..spec }, self.deep, on_read);
+        match cached_model::newest(&config).and_then(verify) {
             Ok(report) => print_report(&report, self.json),
             Err(error) => exit::report(&error, true),
         }

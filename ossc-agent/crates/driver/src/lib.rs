@@ -28,6 +28,7 @@ pub mod uninstall;
 mod usage;
 
 pub use self::error::Error;
+pub use self::model_copy::subfolder_of;
 pub use self::settings::Settings;
 
 use std::convert::Infallible;

@@ -49,6 +49,12 @@ pub(super) struct Record {
     pub(super) namespaces: BTreeMap<PathBuf, String>,
 }
 
+/// The folder that has the files, if this is the model directory of one of the driver's copies.
+#[must_use]
+pub fn subfolder_of(model_dir: &Path) -> Option<&'static str> {
+    model_dir.parent()?.ends_with(COPIES).then_some(FILES)
+}
+
 impl Record {
     /// The folder of the model directory that has the files.
     pub(super) fn subfolder(&self) -> Option<&'static str> {

@@ -245,13 +245,12 @@ impl<'a> Oracle<'a> {
     }
 
     fn verify(&self, cell: Cell, statuses: &[i32], limit: Duration) -> anyhow::Result<()> {
-        let (url, folder) = (self.node.source.url(), self.node.model_dir().display().to_string());
-        let model: &[&str] = match cell.entrance {
-            // The manual has no `verify` for the driver's copies.
-            Entrance::Volume => return Ok(()),
-            _ if cell.has_model_dir() => &["--from", &url, "--model-dir", &folder],
-            _ => &[&url],
-        };
+        // The driver has no copy after a refusal.
+        let copy = volume::copy().ok().filter(|_| cell.entrance == Entrance::Volume);
+        let folder = copy.map_or_else(|| self.node.model_dir().display().to_string(), |(folder, _)| folder);
+        let (url, has_folder) =
+            (self.node.source.url(), cell.has_model_dir() || cell.entrance == Entrance::Volume);
+        let model: &[&str] = if has_folder { &["--from", &url, "--model-dir", &folder] } else { &[&url] };
         // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next
         // start does.
         let options: &[_] =

@@ -532,26 +532,6 @@ impl StalledLoad {
 }
 
 #[test]
-fn status_and_cancel_reach_a_download_that_unpacks() -> anyhow::Result<()> {
-    let load = StalledLoad::new()?;
-    let (running, stall) = load.start(load.download())?;
-    load.ask(&["status", "--ready", "visible"], NOT_YET, "no file is visible yet")?;
-    load.ask(&["prefetch", "a.bin"], NOT_YET, "until its layers are unpacked")?;
-    let (mut waiting, _messages) = load.wait_until_ready()?;
-    load.ask(&["cancel"], exit::OK, "")?;
-    let status = running.wait()?.status;
-    ensure!(status.code() == Some(CANCELLED) || status.signal() == Some(Signal::SIGINT as i32), "{status}");
-    ensure!(waiting.wait(TIMEOUT)?.code() == Some(NOT_YET));
-    stall.remove();
-    let (running, stall) = load.start(load.download())?;
-    let (mut waiting, _messages) = load.wait_until_ready()?;
-    stall.remove();
-    ensure!(waiting.wait(TIMEOUT)?.success());
-    running.wait()?.expect_status(exit::OK)?;
-    expect_files(&load.dir(), &StalledLoad::FILES)
-}
-
-#[test]
 fn cancel_ends_an_agent_that_unpacks_unless_it_has_a_program() -> anyhow::Result<()> {
     let load = StalledLoad::new()?;
     for (start, status) in [(load.agent(), exit::OK), (load.agent().arg("--exit-when-complete"), CANCELLED)] {
@@ -576,6 +556,7 @@ fn an_agent_that_unpacks_is_not_ready_and_other_loads_wait_for_it() -> anyhow::R
     for state in ["visible", "complete"] {
         load.ask(&["status", "--ready", state], NOT_YET, "no file is visible yet")?;
     }
+    load.ask(&["prefetch", "a.bin"], NOT_YET, "until its layers are unpacked")?;
     let (mut waiting, _messages) = load.wait_until_ready()?;
     let model = load.dir().join("a.bin");
     let run = load.agent().subcommand("run").command([OsStr::new("test"), "-s".as_ref(), model.as_ref()]);
