@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use ossc_base::ByteSize;
 use ossc_config::{ChosenVersion, LoadSpec, PEERS_KEY_VARIABLE};
+use ossc_load::Load;
 use ossc_load::medium::{Medium, MemoryFacts};
 
 /// Target of the log lines that `run` shows at every log level.
@@ -58,9 +59,13 @@ impl StartMode {
     }
 
     /// The same for a model in anonymous files.
-    pub fn announce_memory_load(spec: &LoadSpec, bytes: u64, has_room: bool) {
+    pub fn announce_memory_load(spec: &LoadSpec, bytes: u64, load: &Load) {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
-        let copy = if has_room { "gets a copy afterwards" } else { "has no room for a copy" };
+        let copy = match load.no_copy {
+            Some(reason) => reason.to_string(),
+            None if load.is_stored() => "has a copy on a disk that is slower than the network".to_owned(),
+            None => "gets a copy afterwards".to_owned(),
+        };
         Self::Preload.announce(format_args!(
             "downloading {size} of {url} into memory while the program starts; it finds the files in {folder}, which {copy}"
         ));

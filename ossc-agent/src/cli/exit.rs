@@ -165,6 +165,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::IncompleteOffline { .. }
         | Error::MissingOffline { .. }
         | Error::NotEnoughMemory { .. }
+        | Error::NoCopy { .. }
         | Error::TmpfsBeyondLimit { .. }
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,

@@ -44,7 +44,7 @@ const GROUPS: [Group; 8] = [
     Group {
         heading: "Files",
         shown: "exit_when_complete fsync keep_edited force_update in_memory",
-        hidden: "copy_dir state_dir no_warm expire_time_sec memory_budget block_size",
+        hidden: "copy_dir disk_copy state_dir no_warm expire_time_sec memory_budget block_size",
     },
     Group { heading: "Observed processes", shown: "pids cgroups", hidden: "no_observe" },
     Group {

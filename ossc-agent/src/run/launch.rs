@@ -10,7 +10,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
 use super::abandoned_load::withdraw_abandoned_load;
-use super::other_load::{Provided, download_or_join};
+use super::other_load::{Provided, download_or_join, start_in_memory};
 use super::preload::connector;
 use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
@@ -169,9 +169,14 @@ impl Launch<'_> {
     /// Returns when the program may start, or with the signal that keeps it from starting.
     fn without_agent(&self, way: Unprivileged, advice: &str) -> Result<Next, Error> {
         let config = self.config;
+        // The downloader of the library serves only the first model.
+        let is_first_of_hub = config.hub_cache.is_some() && self.flags.model_index == 0;
         let library = match way {
             Unprivileged::Preload => {
                 self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
+            }
+            Unprivileged::Locks | Unprivileged::Download if is_first_of_hub => {
+                self.ld_preload.prepare(config)
             }
             _ => Err(advice.to_owned()),
         };
@@ -193,8 +198,17 @@ impl Launch<'_> {
                 StartMode::announce_local_files(config);
             }
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),
-            Unprivileged::Locks => {}
-            Unprivileged::Preload | Unprivileged::Download => return self.wait_for_files(library),
+            Unprivileged::Locks => {
+                let variables = library.ok().filter(|_| ossc_load::may_need_library(config));
+                if let Some(provided) = variables.as_ref().map(start_in_memory).transpose()?.flatten() {
+                    return Ok(self.after(provided));
+                }
+            }
+            Unprivileged::Preload | Unprivileged::Download => {
+                Terminal::set_shared(false);
+                let provided = download_or_join(config, library, advice);
+                return provided.map(|provided| self.after(provided)).or_else(|error| self.fall_back(error));
+            }
         }
         // The program inherits the descriptor. It comes before the downloader, which does not count as another load.
         std::mem::forget(join_load(&config.files.model_dir));
@@ -206,16 +220,14 @@ impl Launch<'_> {
         Ok(Next::Execute(Vec::new()))
     }
 
-    /// Waits until the preloaded library can serve the program, or else until the model is downloaded.
-    fn wait_for_files(&self, library: Result<Variables, String>) -> Result<Next, Error> {
-        Terminal::set_shared(false);
-        match download_or_join(self.config, library) {
-            Ok(Provided::Files(variables)) => Ok(Next::Execute(variables)),
-            Ok(Provided::Interrupted(signal)) => {
-                Ok(Next::Exit(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))))
+    /// What follows the wait for the preloaded library, or for a download.
+    fn after(&self, provided: Provided) -> Next {
+        match provided {
+            Provided::Files(variables) => Next::Execute(variables),
+            Provided::Interrupted(signal) => {
+                Next::Exit(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
             }
-            Ok(Provided::Failed(status)) => Ok(self.without_source(status)),
-            Err(error) => self.fall_back(error),
+            Provided::Failed(status) => self.without_source(status),
         }
     }
 

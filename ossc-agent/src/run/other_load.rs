@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 
 use super::preload::{
     self,
-    downloader::{BUSY, Report},
+    downloader::{BUSY, Report, UPDATE},
     library::Variables,
 };
 use crate::agent::StartMode;
@@ -39,56 +39,83 @@ pub(super) enum Provided {
     Failed(u8),
 }
 
-/// Returns when a program can read the model: it is downloaded, or an agent or a downloader serves it. `library` has the variables of
-/// the preloaded library, or the end of the line that announces a download.
+/// Returns when a program can read the model: it is downloaded, or an agent or a downloader serves it. `library` has the
+/// variables of the preloaded library, or why it cannot serve. `advice` ends the line that announces a hub's download.
 ///
 /// # Errors
 /// Those of a download.
 pub(super) fn download_or_join(
     config: &Config,
     library: Result<Variables, String>,
+    advice: &str,
 ) -> Result<Provided, Error> {
-    block_on(async {
-        let (mut stop, of_download) = (StopSignals::listen()?, StopSignals::listen()?);
-        let work = async {
-            let advice = match &library {
-                // An agent shows its files at once, and no library can wait for it.
-                Ok(_) if is_served(config).await? => BUSY.to_owned(),
-                Ok(variables) => match start_library(config, variables).await {
-                    Ok(provided) => return Ok(provided),
-                    Err(reason) => reason,
-                },
-                Err(reason) => reason.clone(),
-            };
-            let mut listed = Listed { advice: Some(&advice), objects: Vec::new(), stop: of_download };
-            while !provide(config, &mut listed).await? {
-                // The other load has left no model, as one in memory does, so this is a first load.
-                if let Ok(variables) = &library
-                    && is_unfinished(&config.files.model_dir)
-                    && !is_served(config).await?
-                    && let Ok(provided) = start_library(config, variables).await
-                {
-                    return Ok(provided);
-                }
-            }
-            // The program inherits the descriptor.
-            std::mem::forget(join_load(&config.files.model_dir));
-            Ok(Provided::Files(Vec::new()))
+    let (model_dir, is_of_hub) = (&config.files.model_dir, config.hub_cache.is_some());
+    unless_stopped(async {
+        let stop = StopSignals::listen()?;
+        let (advice, may_use_library) = match &library {
+            _ if is_of_hub => (advice.to_owned(), library.is_ok()),
+            // An agent shows its files at once, and no library can wait for it.
+            Ok(_) if is_served(config).await? => (BUSY.to_owned(), false),
+            // A start on a loaded model needs only one listing.
+            Ok(_) if has_earlier_weights(model_dir) => (UPDATE.to_owned(), true),
+            Ok(variables) => match start_library(variables).await {
+                Ok(provided) => return Ok(Some(provided)),
+                Err(reason) => (reason, false),
+            },
+            Err(reason) => (reason.clone(), false),
         };
+        let mut listed = Listed {
+            advice: Some(&advice),
+            objects: Vec::new(),
+            stop,
+            may_use_library,
+            needs_library: false,
+        };
+        while !provide(config, &mut listed).await? {
+            // Another load may have left no model, as one in memory does, so that this is a first load.
+            let needs_library = std::mem::take(&mut listed.needs_library)
+                || !is_of_hub && is_unfinished(model_dir) && !is_served(config).await?;
+            if let (true, Ok(variables)) = (needs_library, &library)
+                && let Ok(provided) = start_library(variables).await
+            {
+                return Ok(Some(provided));
+            }
+        }
+        // The program inherits the descriptor.
+        std::mem::forget(join_load(model_dir));
+        Ok(Some(Provided::Files(Vec::new())))
+    })
+    .map(|provided| provided.unwrap_or(Provided::Files(Vec::new())))
+}
+
+/// Returns when the preloaded library can give a hub's model from memory. `None` if the model goes to the disk.
+///
+/// # Errors
+/// If this process cannot wait.
+pub(super) fn start_in_memory(variables: &Variables) -> Result<Option<Provided>, Error> {
+    unless_stopped(async { Ok(start_library(variables).await.ok()) })
+}
+
+/// Does `work` until SIGINT or SIGTERM arrives.
+fn unless_stopped(
+    work: impl Future<Output = Result<Option<Provided>, Error>>,
+) -> Result<Option<Provided>, Error> {
+    block_on(async {
+        let mut stop = StopSignals::listen()?;
         // A running download gets the signal first, and ends in order.
         let result = tokio::select! {
             biased;
             result = work => result,
-            _ = stop.next_demand() => Ok(Provided::Files(Vec::new())),
+            _ = stop.next_demand() => Ok(None),
         };
         // Also after an error, because the program would start without the load.
-        stop.finish().await.map_or(result, |signal| Ok(Provided::Interrupted(signal)))
+        stop.finish().await.map_or(result, |signal| Ok(Some(Provided::Interrupted(signal))))
     })
 }
 
 /// Starts the downloader of the preloaded library. The error says why the program has to wait for a download instead.
-async fn start_library(config: &Config, variables: &Variables) -> Result<Provided, String> {
-    match preload::start(config).await {
+async fn start_library(variables: &Variables) -> Result<Provided, String> {
+    match preload::start().await {
         Report::Ready => Ok(Provided::Files(variables.clone())),
         Report::Interrupted => Ok(Provided::Interrupted(Signal::SIGINT)),
         Report::Failed(status) => Ok(Provided::Failed(status)),
@@ -96,7 +123,8 @@ async fn start_library(config: &Config, variables: &Variables) -> Result<Provide
     }
 }
 
-/// Downloads the model, unless an agent serves it. Returns false after it has waited for another load instead.
+/// Downloads the model, unless an agent serves it. Returns false after it has waited for another load
+/// instead, or if the model needs the library.
 async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<bool, Error> {
     let (url, model_dir) = (config.url(), &config.files.model_dir);
     if is_served(config).await? {
@@ -108,6 +136,7 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<bool, Error
         return Ok(true);
     }
     match with_monitor(config, listed).await {
+        Ok(_) if listed.needs_library => return Ok(false),
         Ok(_) => {}
         Err(_) if is_loaded_by_other_user(model_dir) && listed.is_visible(model_dir) => {
             compare_served_files(config, &listed.objects, &[])?;
@@ -195,6 +224,10 @@ struct Listed<'a> {
     advice: Option<&'a str>,
     objects: Vec<Object>,
     stop: StopSignals,
+    /// Whether the download gives way to the library, once, if the model belongs in memory.
+    may_use_library: bool,
+    /// Whether it has given way.
+    needs_library: bool,
 }
 
 impl Listed<'_> {
@@ -211,6 +244,10 @@ impl DownloadObserver for Listed<'_> {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         let (spec, objects) = (plan.spec(), &plan.listing.objects);
         self.objects.clone_from(objects);
+        self.needs_library = std::mem::take(&mut self.may_use_library) && plan.needs_library();
+        if self.needs_library {
+            return Ok(());
+        }
         let Some(advice) = self.advice.take() else { return Ok(()) };
         let (url, model_dir) = (spec.url(), &spec.files.model_dir);
         if is_loaded_by_other_user(model_dir) {
@@ -240,6 +277,6 @@ impl DownloadObserver for Listed<'_> {
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
-        self.stop.next_demand().await
+        if self.needs_library { None } else { self.stop.next_demand().await }
     }
 }

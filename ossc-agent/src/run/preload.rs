@@ -19,16 +19,9 @@ use tokio::io::AsyncReadExt;
 use self::downloader::Report;
 use super::program::keep_for_program;
 use super::role::{self, Role, spawn_beside};
-use ossc_config::Config;
-use ossc_load::other_users::has_earlier_weights;
 
 /// Returns when the program finds all names of the model, or cannot start before the download.
-pub(super) async fn start(config: &Config) -> Report {
-    let model_dir = &config.files.model_dir;
-    // Saves a start on a loaded model a listing.
-    if has_earlier_weights(model_dir) {
-        return Report::Declined(downloader::UPDATE.to_owned());
-    }
+pub(super) async fn start() -> Report {
     spawn().await.unwrap_or_else(|error| Report::Declined(format!("its downloader has failed: {error}")))
 }
 

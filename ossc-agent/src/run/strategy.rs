@@ -2,7 +2,6 @@
 
 use ossc_config::{Config, HubClient, OnChange, Targets};
 use ossc_load::Plan;
-use ossc_load::medium::Medium;
 use ossc_load::other_users::is_loaded_by_other_user;
 
 /// What the launcher does before it starts the program.
@@ -95,9 +94,7 @@ impl LaunchFacts {
     pub(super) fn of(config: &Config) -> Self {
         let given = || settings(config).filter(|setting| setting.is_set);
         Self {
-            may_use_library: config.hub_client() == HubClient::None
-                && config.hub_cache.is_none()
-                && given().all(|setting| setting.works_with_library),
+            may_use_library: given().all(|setting| setting.works_with_library),
             client: config.hub_client(),
             demand: given().map(|setting| setting.demand).max().unwrap_or(Demand::Download),
             is_offline: config.offline,
@@ -105,9 +102,9 @@ impl LaunchFacts {
         }
     }
 
-    /// Whether the preloaded library carries out the plan of an agent, because the model belongs in memory. An update keeps its gate.
+    /// Whether the preloaded library carries out the plan of an agent, because the model belongs in memory.
     pub(super) fn prefers_library(self, plan: &Plan<'_>) -> bool {
-        self.may_use_library && plan.is_first_load() && matches!(plan.medium(), Ok(Medium::Memory { .. }))
+        self.may_use_library && plan.needs_library()
     }
 
     /// The strategy that starts the program soonest on whole files.

@@ -7,6 +7,7 @@ mod commands;
 mod conda;
 mod connector;
 mod differential;
+mod disk_copy;
 mod engines;
 mod first_minute;
 mod in_memory;

@@ -9,8 +9,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tempfile::TempDir;
 
 use super::contenders::Tool;
 use super::engines::{self, Engine};
@@ -21,7 +23,7 @@ use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
 use super::{PREFIX, agent, first_token, machine, quotes};
 use crate::cmd::{self, ChildGuard};
-use crate::server::{Dialect, Server, Settings};
+use crate::server::{Dialect, REPOSITORY, Server, Settings};
 use crate::setup;
 
 const LINK_SECONDS: u64 = 10;
@@ -30,19 +32,56 @@ const DIRTY_PERCENT: u64 = 30;
 const DISKS: [(&str, u32, u64); 3] =
     [("a sixth of the link", 4, 6), ("a thirtieth", 4, 30), ("smaller than the model", 1, 6)];
 const AS_USER: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
-/// The title of each start, whether root makes it, and the words in front of the engine. The last one runs only on the first disk.
-/// The READMEs quote it, and the first one.
-const STARTS: [(&str, bool, &str); 4] = [
-    ("`run` as a user", false, "ossc-agent run"),
-    ("`run` as root", true, "ossc-agent run"),
-    ("the Connector's line as a user", false, "env LD_PRELOAD=$BIN/libossc_preload.so ENABLE_CONNECTOR=1"),
+const RUN: &str = "ossc-agent run";
+/// The title of each start, whether root makes it, the words in front of the engine, and its kind. The READMEs quote the
+/// first one and the last one.
+const STARTS: [(&str, bool, &str, Kind); 7] = [
+    ("`run` as a user", false, RUN, Kind::First),
+    ("`run` as root", true, RUN, Kind::First),
+    (
+        "the Connector's line as a user",
+        false,
+        "env LD_PRELOAD=$BIN/libossc_preload.so ENABLE_CONNECTOR=1",
+        Kind::First,
+    ),
+    ("`run` as a user, with a hub's name", false, RUN, Kind::Hub),
+    ("`run` as a user, a second start with a cold page cache", false, RUN, Kind::Cold),
+    ("`run` as a user, an update of all shards", false, RUN, Kind::Update),
     (
         "download first, s5cmd",
         false,
         r#"sh -c 's5cmd --endpoint-url $AWS_ENDPOINT_URL cp "$OSSC_FROM*" $MODEL_DIR/ && exec "$@"' sh"#,
+        Kind::S5cmd,
     ),
 ];
+/// The keys of the second version.
+const UPDATE_PREFIX: &str = "update/";
+/// GiB of the disk for later starts, which has room for both versions.
+const LATER_DISK_GIB: u32 = 8;
 const POLL: Duration = Duration::from_millis(10);
+
+/// What a start finds, and where its model is from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    First,
+    Hub,
+    /// This kind and the following ones run only at the speed of the first disk.
+    Cold,
+    Update,
+    S5cmd,
+}
+
+/// One start of llama-server.
+struct Start<'a> {
+    /// The words in front of the engine.
+    line: &'a str,
+    /// The option that names its model.
+    model: &'a str,
+    variables: &'a [(&'a str, String)],
+    home: &'a Path,
+    /// What the processes of ossc get after the first token. Without a signal, they complete the copy.
+    signal: Option<Signal>,
+}
 
 /// The machine's dirty limit, until this is dropped.
 struct DirtyLimit {
@@ -89,42 +128,82 @@ pub(super) fn report(
             .arg(bin.join("libossc_preload.so")),
     )?;
     let rate = engine.bytes / LINK_SECONDS;
-    let start_server = |dialect| {
-        let server = Server::start(&Settings {
-            directory: Some(engine.bucket.clone()),
+    write_update(&engine)?;
+    let start_server = |dialect, directory| {
+        let (directory, public) = (Some(directory), dialect == Dialect::HuggingFace);
+        let build = agent.map(|_| "debug");
+        Server::start(&Settings {
+            directory,
             rate: Some(rate),
             dialect,
-            build: agent.map(|_| "debug"),
+            public,
+            build,
             ..Settings::default()
-        })?;
-        // The server computes the checksums of the files for their first load.
-        let mut first = Command::new(bin.join("ossc-agent"));
-        cmd::run(
-            first
-                .envs(server.environment(PREFIX))
-                .args(["download", &server.url(PREFIX)])
-                .arg(scratch.join("first")),
-        )?;
-        fs::remove_dir_all(scratch.join("first"))?;
-        anyhow::Ok(server)
+        })
     };
-    let (oss, s3) = (start_server(Dialect::Oss)?, start_server(Dialect::S3)?);
+    let oss = start_server(Dialect::Oss, engine.bucket.clone())?;
+    let s3 = start_server(Dialect::S3, engine.bucket.clone())?;
+    let hub = start_server(Dialect::HuggingFace, engine.bucket.join(PREFIX))?;
+    let variables = |kind| match kind {
+        Kind::First | Kind::Cold => oss.environment(PREFIX).to_vec(),
+        Kind::Update => oss.environment(UPDATE_PREFIX).to_vec(),
+        Kind::S5cmd => s3.environment(PREFIX).to_vec(),
+        Kind::Hub => vec![("HF_ENDPOINT", hub.endpoint().to_owned())],
+    };
+    // A server computes the checksums of the files for their first load.
+    for (kind, url) in [
+        (Kind::First, oss.url(PREFIX)),
+        (Kind::Update, oss.url(UPDATE_PREFIX)),
+        (Kind::S5cmd, s3.url(PREFIX)),
+        (Kind::Hub, format!("hf://{REPOSITORY}")),
+    ] {
+        let mut first = Command::new(bin.join("ossc-agent"));
+        cmd::run(first.envs(variables(kind)).args(["download", &url]).arg(scratch.join("first")))?;
+        fs::remove_dir_all(scratch.join("first"))?;
+    }
     let start_disk = |(index, (_, gib, divisor))| {
         SlowDisk::start(&bin.join(format!("disk{index}")), gib, Some(rate * 8 / divisor))
     };
     let disks: Vec<_> = DISKS.into_iter().enumerate().map(start_disk).collect::<Result<_>>()?;
     let _limit = DirtyLimit::set(engine.bytes / 100 * DIRTY_PERCENT)?;
+    let later_disk = start_disk((DISKS.len(), ("", LATER_DISK_GIB, DISKS[0].2)))?;
+    let later_home = new_home(&later_disk.path(), false)?;
+    let (as_user, of_bucket) = (format!("{AS_USER} {RUN}"), variables(Kind::First));
+    let in_folder = format!("-m $MODEL_DIR/{}", engine.files.first().context("no shard")?);
+    // The first load, and after an update the return to its version.
+    let loaded = Start {
+        line: &as_user,
+        model: &in_folder,
+        variables: &of_bucket,
+        home: later_home.path(),
+        signal: None,
+    };
     let mut samples = STARTS.map(|_| DISKS.map(|_| Vec::new()));
     for round in 0..rounds {
         for (column, disk) in disks.iter().enumerate() {
-            for (row, ((title, is_root, words), samples)) in STARTS.iter().zip(&mut samples).enumerate() {
-                let is_last = row + 1 == STARTS.len();
-                let is_quoted = column == 0 && (row == 0 || is_last);
-                if !is_quoted && (only_quoted || is_last) {
+            for (row, ((title, is_root, words, kind), samples)) in STARTS.iter().zip(&mut samples).enumerate()
+            {
+                let is_quoted = column == 0 && (row == 0 || *kind == Kind::S5cmd);
+                if only_quoted && !is_quoted || column > 0 && !matches!(kind, Kind::First | Kind::Hub) {
                     continue;
                 }
-                let line = format!("{} {words}", if *is_root { "" } else { AS_USER });
-                let times = measure(&line, &engine, if is_last { &s3 } else { &oss }, bin, &disk.path())?;
+                let (home, by_name) = (new_home(&disk.path(), *is_root)?, format!("-hf {REPOSITORY}"));
+                let mut start = Start {
+                    line: &format!("{} {words}", if *is_root { "" } else { AS_USER }),
+                    model: if *kind == Kind::Hub { &by_name } else { &in_folder },
+                    variables: &variables(*kind),
+                    home: home.path(),
+                    // The copy to the disk would take minutes.
+                    signal: Some(Signal::SIGKILL),
+                };
+                if matches!(kind, Kind::Cold | Kind::Update) {
+                    if *kind == Kind::Cold {
+                        measure(&loaded, &engine, bin)?;
+                    }
+                    drop_page_cache(&later_home.path().join("model"), &engine)?;
+                    (start.home, start.signal) = (later_home.path(), Some(Signal::SIGTERM));
+                }
+                let times = measure(&start, &engine, bin)?;
                 eprintln!("round {round}, {}, {title}: {times:.2?}", DISKS[column].0);
                 samples[column].push(times);
             }
@@ -153,7 +232,7 @@ pub(super) fn report(
         _ if all.is_empty() => String::new(),
         [mapped, token] => format!("{:.2} ({token:.1} s)", mapped / LINK_SECONDS as f64),
     };
-    let row = |((title, ..), samples): (&(&str, bool, &str), &[_; 3])| {
+    let row = |((title, ..), samples): (&(&str, bool, &str, Kind), &[_; 3])| {
         format!("| {title} | {} |\n", samples.each_ref().map(cell).join(" | "))
     };
     Ok(format!(
@@ -169,26 +248,49 @@ pub(super) fn report(
     ))
 }
 
-/// Returns the seconds until llama-server has mapped its shards, and until its first token.
-fn measure(line: &str, engine: &Engine, server: &Server, bin: &Path, disk: &Path) -> Result<[f64; 2]> {
+/// Writes a second version of the model, in which the last weight of each shard differs.
+fn write_update(engine: &Engine) -> Result<()> {
+    fs::create_dir(engine.bucket.join(UPDATE_PREFIX))?;
+    for name in &engine.files {
+        let mut bytes = fs::read(engine.bucket.join(PREFIX).join(name))?;
+        *bytes.last_mut().context("an empty shard")? ^= 1;
+        fs::write(engine.bucket.join(UPDATE_PREFIX).join(name), bytes)?;
+    }
+    Ok(())
+}
+
+fn new_home(disk: &Path, is_root: bool) -> Result<TempDir> {
     let home = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in(disk)?;
-    if line.starts_with(AS_USER) {
+    if !is_root {
         std::os::unix::fs::chown(home.path(), Some(65534), Some(65534))?;
     }
+    Ok(home)
+}
+
+/// Fails unless the folder has all shards.
+fn drop_page_cache(folder: &Path, engine: &Engine) -> Result<()> {
+    for name in &engine.files {
+        let shard =
+            File::open(folder.join(name)).with_context(|| format!("the disk has no copy of {name}"))?;
+        shard.sync_all()?;
+        posix_fadvise(&shard, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    }
+    Ok(())
+}
+
+/// Returns the seconds until llama-server has mapped its shards, and until its first token.
+fn measure(start: &Start<'_>, engine: &Engine, bin: &Path) -> Result<[f64; 2]> {
+    let &Start { line, model, variables, home, signal } = start;
     let (port, log) = (first_token::free_port()?, File::create(bin.join("log"))?);
-    let first = engine.files.first().context("no shard")?;
     let mut command = cmd::die_with_parent("sh");
     command.args([
         "-c",
-        &format!(
-            "exec {line} llama-server -m $MODEL_DIR/{first} --host 127.0.0.1 --port {port} --ctx-size 512"
-        ),
+        &format!("exec {line} llama-server {model} --host 127.0.0.1 --port {port} --ctx-size 512"),
     ]);
-    command
-        .env_clear()
-        .envs(server.environment(PREFIX))
-        .env("HOME", home.path())
-        .env("MODEL_DIR", home.path().join("model"));
+    command.env_clear().envs(variables.iter().cloned()).env("HOME", home);
+    if model.contains("MODEL_DIR") {
+        command.env("MODEL_DIR", home.join("model"));
+    }
     command
         .env("BIN", bin)
         .env("PATH", format!("{0}:{0}/llama/bin:/usr/bin:/bin", bin.display()))
@@ -201,13 +303,20 @@ fn measure(line: &str, engine: &Engine, server: &Server, bin: &Path, disk: &Path
         thread::sleep(POLL);
     }
     let mapped = began.elapsed();
+    // A cold file is mapped at once, and read later.
+    let maps = fs::read_to_string(format!("/proc/{}/maps", process.child().id()))?;
+    let is_timed = signal.is_some() && !line.contains("s5cmd");
+    ensure!(
+        !is_timed || !maps.contains(".gguf"),
+        "a shard is not in memory: {}",
+        fs::read_to_string(bin.join("log"))?
+    );
     first_token::wait(process.child(), port, "")?;
     let token = began.elapsed();
     drop(process);
-    // The copy to the disk would take minutes.
-    while let Some(left) = engines::process_with(&[format!("HOME={}\0", home.path().display())]) {
+    while let Some(left) = engines::process_with(&[format!("HOME={}\0", home.display())]) {
         let pid = left.file_name().and_then(|name| name.to_str()?.parse().ok()).context("no process id")?;
-        kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
+        kill(Pid::from_raw(pid), signal).ok();
         thread::sleep(POLL);
     }
     Ok([mapped, token].map(|time| time.as_secs_f64()))
@@ -215,7 +324,10 @@ fn measure(line: &str, engine: &Engine, server: &Server, bin: &Path, disk: &Path
 
 fn mapped_shards(pid: u32) -> usize {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    let shards = maps.lines().filter(|line| line.contains("memfd:ossc-model") || line.ends_with(".gguf"));
+    let is_shard = |line: &&str| {
+        line.contains("memfd:ossc-model") || line.ends_with(".gguf") || line.contains("/blobs/")
+    };
+    let shards = maps.lines().filter(is_shard);
     // The fifth field is the inode (proc_pid_maps(5)).
     shards.filter_map(|line| line.split_whitespace().nth(4)).collect::<HashSet<_>>().len()
 }

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use super::layer::settings;
 use super::lenient::{self, patterns, size};
-use super::{Addressing, LogFormat, LogLevel, OnChange};
+use super::{Addressing, DiskCopy, LogFormat, LogLevel, OnChange};
 use ossc_base::text::{normalize_key, unquote};
 use ossc_base::{ByteSize, Nic};
 use ossc_origin::KINDS;
@@ -36,6 +36,7 @@ pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSSC_FORCE_UPDATE", "forceUpdate"),
     ("OSSC_IN_MEMORY", "inMemory"),
     ("OSSC_COPY_DIR", "copyDir"),
+    ("OSSC_DISK_COPY", "diskCopy"),
     ("OSSC_WARM", "warm"),
     ("OSSC_FSYNC", "fsync"),
     ("OSSC_HTTP", "http"),
@@ -241,6 +242,10 @@ pub struct Flags {
     /// the next start fills memory from it and from the store at the same time
     #[arg(long, value_name = "DIR")]
     pub copy_dir: Option<PathBuf>,
+
+    /// Whether `run` copies a model from memory into its directory [default: auto]
+    #[arg(long, value_name = "WHEN")]
+    pub disk_copy: Option<DiskCopy>,
 
     /// Do not read ahead from a disk: neither complete files of the model, nor with `run` those of the program [env: OSSC_WARM=false]
     #[arg(long)]

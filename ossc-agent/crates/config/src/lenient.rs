@@ -259,6 +259,7 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
         let word = match self.json {
             Json::String(text) => unquote(text).to_ascii_lowercase(),
             Json::Number(number) => number.to_string(),
+            Json::Bool(value) => value.to_string(),
             _ => String::new(),
         };
         self.named(visitor.visit_enum(word.into_deserializer()))

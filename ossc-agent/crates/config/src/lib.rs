@@ -32,8 +32,8 @@ pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, 
 pub use peers::PEERS_KEY_VARIABLE;
 pub use resolve::{DEFAULT_STATE_DIR, model_dir, resolve, resolve_json, state_dir, warmup};
 pub use settings::{
-    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, EvictionLimits, Log, LogFormat, LogLevel,
-    OnChange, RunSettings, SecretVariables, Targets, Volume,
+    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DiskCopy, EvictionLimits, Log, LogFormat,
+    LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,
 };
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;

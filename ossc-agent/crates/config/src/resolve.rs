@@ -12,14 +12,14 @@ use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
 use super::{
-    AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags,
-    HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
+    AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
+    Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
     Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, run_process, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
 use ossc_origin::{CredentialSource, SettingError, Variables as _};
-use ossc_spec::VolumeLayout;
+use ossc_spec::{CopyRule, VolumeLayout};
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -217,6 +217,13 @@ fn load_spec(
         in_memory: settings.in_memory && !flags.on_disk,
         on_disk: flags.on_disk,
         copy_dir: settings.copy_dir.clone(),
+        copy_rule: match settings.disk_copy.unwrap_or_default() {
+            // The kubelet gives each container this variable, also with `enableServiceLinks: false`.
+            DiskCopy::Auto if env.get("KUBERNETES_SERVICE_HOST").is_some() => CopyRule::InPod,
+            DiskCopy::Auto => CopyRule::AboveReserve,
+            DiskCopy::On => CopyRule::Always,
+            DiskCopy::Off => CopyRule::Never,
+        },
         sync_at_exit: settings.fsync,
         ..LoadSpec::default()
     };

@@ -33,7 +33,7 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
         RunProcess::Launcher | RunProcess::Agent | RunProcess::Downloader => {}
     }
     // A detached process has no standard output.
-    if matches!(load.wait_mode, WaitMode::DownloadLocks | WaitMode::Preload)
+    if matches!(load.wait_mode, WaitMode::DownloadLocks | WaitMode::Preload(_))
         && let Some(path) = audit_path.as_mut().filter(|path| **path == *"/dev/stdout")
     {
         *path = "/dev/stderr".into();
@@ -52,7 +52,7 @@ fn wait_mode(process: RunProcess, client: HubClient, unloads_files: bool) -> Wai
         (RunProcess::Agent | RunProcess::ElevatedAgent, _) => WaitMode::Kernel(client),
         (RunProcess::Downloader, HubClient::Locking) => WaitMode::DownloadLocks,
         (RunProcess::Launcher | RunProcess::Downloader, _) => WaitMode::Launcher(client),
-        (RunProcess::PreloadDownloader, _) => WaitMode::Preload,
+        (RunProcess::PreloadDownloader, _) => WaitMode::Preload(client),
     }
 }
 

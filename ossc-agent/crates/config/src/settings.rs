@@ -145,6 +145,21 @@ pub enum OnChange {
     Restart,
 }
 
+/// Whether the model directory gets a copy of a model that `run` has loaded into memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskCopy {
+    /// If 16 % of the disk stay free, and not in the writable layer of a pod.
+    #[default]
+    Auto,
+    /// If it fits.
+    #[serde(alias = "true", alias = "yes", alias = "1")]
+    On,
+    /// Never.
+    #[serde(alias = "false", alias = "no", alias = "0")]
+    Off,
+}
+
 /// Where requests have the name of the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]

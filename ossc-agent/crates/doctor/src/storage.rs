@@ -31,7 +31,7 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
     let mut checks = vec![model_directory(model_dir, dir)];
     if config.in_memory && is_on_disk(dir) {
         checks.push(Check::ok("file system", "tmpfs, which will be mounted: the model takes memory"));
-        let memory = FreeSpace { bytes: memory::available_bytes(), inodes: None, is_memory: true };
+        let memory = FreeSpace { bytes: memory::available_bytes(), total: 0, inodes: None, is_memory: true };
         checks.extend(objects.map(|objects| free_space(memory, missing_bytes(model_dir, objects))));
         return checks;
     }
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_model_that_does_not_fit_fails() {
-        let space = |bytes| FreeSpace { bytes: Some(bytes), inodes: None, is_memory: false };
+        let space = |bytes| FreeSpace { bytes: Some(bytes), total: 0, inodes: None, is_memory: false };
         for (free, missing, verdict) in [
             (1000, 1001, Verdict::Fail),
             (1000, 1000, Verdict::Warn),
@@ -167,7 +167,7 @@ mod tests {
             assert_eq!(free_space(space(free), missing).verdict, verdict, "{free} {missing}");
         }
         assert_eq!(
-            free_space(FreeSpace { bytes: None, inodes: None, is_memory: false }, 1).verdict,
+            free_space(FreeSpace { bytes: None, total: 0, inodes: None, is_memory: false }, 1).verdict,
             Verdict::Ok
         );
     }

@@ -8,7 +8,7 @@ use ossc_sys::memory::{MEMINFO, meminfo_field};
 
 /// What no copy may take of a disk that the kubelet watches, unless the settings say otherwise. By default, it evicts pods below
 /// 15 % of free disk (`imagefs.available`; kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
-const KUBELET_FLOOR: Budget = Budget::Percent(16);
+const KUBELET_FLOOR: Budget = Budget::Percent(ossc_load::disk_copy::RESERVE_PERCENT);
 /// Percent that stay free while unused copies can go.
 const DISK_RESERVE: u64 = 20;
 const MEMORY_RESERVE: u64 = 10;

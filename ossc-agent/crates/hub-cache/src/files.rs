@@ -315,7 +315,7 @@ impl HubFiles {
         })
     }
 
-    /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
+    /// Shows all files of the load in the cache. The incomplete ones have placeholders, or are behind a gate or the
     /// locks that this returns if the load `holds_locks`.
     pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>> {
         let is_complete = model.is_complete();
@@ -332,7 +332,7 @@ impl HubFiles {
         files.sort_by_key(|file| FileRole::of(file.name()));
         let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
         for file in files {
-            if file.is_complete() {
+            if file.is_complete() && file.is_visible() {
                 placement::show_complete(&self.cache, file)?;
             } else if locks.is_none() {
                 links::link_staged(&self.cache, file.object())?;

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
+
 use super::folder::Folder;
 use super::paths::{self, BLOBS, LOADED, cached_commit, change};
 use crate::error::Result;
@@ -17,12 +19,17 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     })
 }
 
+/// Whether a path leads to a file, or to a placeholder, which is a loop of links for this process.
+fn leads_to_file(path: &Path) -> bool {
+    path.metadata().map_or_else(|error| error.raw_os_error() == Some(Errno::ELOOP as i32), |_| true)
+}
+
 /// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
         let at = parent.path_of(name);
         match kind.is_symlink().then(|| folder.target_of(name)).flatten() {
-            Some(target) if is_unwanted(name, &target, !at.exists()) => std::fs::remove_file(at),
+            Some(target) if is_unwanted(name, &target, !leads_to_file(&at)) => std::fs::remove_file(at),
             _ => Ok(()),
         }
     })
@@ -97,7 +104,10 @@ pub(crate) fn link_snapshot<'a>(
                 (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
             let at = folder.path().join(&name);
             let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
-            if name != blob && (is_outdated || !at.exists()) && folder.path().join(&blob).exists() {
+            if name != blob
+                && (is_outdated || !leads_to_file(&at))
+                && leads_to_file(&folder.path().join(&blob))
+            {
                 if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
                     link_without_symlink(folder, &name, &blob)?;
                 } else {

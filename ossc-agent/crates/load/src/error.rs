@@ -20,6 +20,9 @@ pub enum Error {
     /// An operator has cancelled the load before its files were laid out.
     #[error("the load was cancelled; start again to continue it")]
     Cancelled,
+    /// The disk has lost the room for the copy of a model in memory.
+    #[error("{} {reason}", model_dir.display())]
+    NoCopy { model_dir: PathBuf, reason: crate::disk_copy::NoCopy },
     /// The model directory cannot be used.
     #[error(transparent)]
     ModelDir(#[from] ossc_modeldir::Error),

@@ -9,6 +9,7 @@ use std::time::Instant;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Interval;
 
+use crate::disk_copy::NoCopy;
 use crate::end::End;
 use crate::error::Result;
 use crate::medium::Medium;
@@ -29,6 +30,8 @@ pub struct Load {
     pub model: Arc<ModelFiles>,
     /// Where the bytes go.
     pub medium: Medium,
+    /// Why files in memory will get no copy on the disk.
+    pub no_copy: Option<NoCopy>,
     /// Puts them into their destination.
     pub placement: Placement,
     /// Fetches their bytes.
@@ -87,6 +90,12 @@ impl Load {
     pub fn progress(&self) -> LoadProgress {
         let progress = self.fetcher.load_progress();
         LoadProgress { fetched: progress.fetched + self.layer_bytes, ..progress }
+    }
+
+    /// Whether the disk has all files, so that the load only fills memory.
+    #[must_use]
+    pub fn is_stored(&self) -> bool {
+        self.placement.model.is_complete()
     }
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.

@@ -1,5 +1,6 @@
 //! Lays out the files of a listing, and starts the threads that fetch them.
 
+use std::collections::HashSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -18,11 +19,11 @@ use crate::placement::Placement;
 use crate::runtime::{TICK, on_thread};
 use crate::shards::ShardCheck;
 use crate::trace::LoadTrace;
-use crate::{bottlenecks, peer_bridge, update};
+use crate::{bottlenecks, disk_copy, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, StartOptions};
+use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, OpenReport, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_spec::LoadSpec;
 
@@ -36,6 +37,7 @@ pub(crate) async fn lay_out(
     destination: &Destination,
     mut listing: Listing,
     start: StartOptions,
+    cold_files: &HashSet<String>,
     started: Instant,
 ) -> Result<Layout> {
     if listing.has_layers() {
@@ -96,7 +98,7 @@ pub(crate) async fn lay_out(
     }
     log_report(model.report(), started);
     Ok(Layout {
-        stand_in: in_memory.then(|| model.stand_in()).transpose()?.flatten(),
+        stand_in: in_memory.then(|| model.stand_in(cold_files)).transpose()?.flatten(),
         model: Arc::new(model),
         destination: destination.clone(),
         shards,
@@ -212,9 +214,13 @@ impl Layout {
             }));
         }
         if let Some(hub) = &hub {
-            hub.withdraw(&model)?;
+            hub.withdraw(&stored)?;
         }
         let policy = spec.wait_mode.policy();
+        let OpenReport { replaced, unlisted, .. } = stored.report();
+        let size_of = |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |about| about.len());
+        let no_copy =
+            disk_copy::check(spec.copy_rule, &stored, replaced.iter().chain(unlisted).map(size_of).sum());
         let placement = Placement { destination, model: stored, hub, policy, locks: None };
         let (cancel_sender, cancellations) = unbounded_channel();
         let mut tick = interval(TICK);
@@ -228,6 +234,7 @@ impl Layout {
             initial_bytes_ready: fetcher.progress().bytes_ready,
             model,
             medium,
+            no_copy: no_copy.err(),
             placement,
             fetcher,
             peers,
@@ -274,7 +281,7 @@ fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>, in_me
 }
 
 /// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.
-fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
+fn log_report(report: &OpenReport, started: Instant) {
     tracing::info!(
         event = "files_laid_out",
         new = report.new.files,

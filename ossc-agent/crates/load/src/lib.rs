@@ -9,6 +9,7 @@
 
 pub mod bottlenecks;
 mod destination;
+pub mod disk_copy;
 pub mod download;
 mod end;
 mod error;
@@ -17,6 +18,7 @@ mod layout;
 pub mod listing;
 mod local_files;
 pub mod medium;
+mod memory_load;
 pub mod other_users;
 mod peer_bridge;
 mod pending_files;
@@ -40,6 +42,7 @@ pub use self::error::Error;
 pub use self::handle::{Load, LoadEvent};
 pub use self::layout::{count_unverified, unverified_note};
 pub use self::listing::Listing;
+pub use self::memory_load::may_need_library;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
 pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan};

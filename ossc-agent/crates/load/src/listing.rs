@@ -74,6 +74,12 @@ impl Listing {
         self.objects.iter().any(Object::is_layer)
     }
 
+    /// The name of its version, whichever of its files the cache of a hub has.
+    #[must_use]
+    pub fn version(&self) -> String {
+        ossc_base::version_of(&Vec::from_iter(self.all_objects().cloned()))
+    }
+
     /// Number and size of all objects of the model, also of those that need no load.
     pub fn totals(&self) -> (usize, u64) {
         (self.all_objects().count(), total_size(self.all_objects()))

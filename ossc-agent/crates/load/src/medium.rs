@@ -104,6 +104,12 @@ impl MemoryFacts {
         }
     }
 
+    /// The same load, which also fills memory with so many bytes of complete files.
+    #[must_use]
+    pub(crate) fn with_cold_bytes(self, bytes: u64) -> Self {
+        Self { missing: self.missing.saturating_add(bytes), ..self }
+    }
+
     /// A tmpfs may be larger than the limit of the cgroup that its files count against, and the kernel would kill the load.
     ///
     /// # Errors

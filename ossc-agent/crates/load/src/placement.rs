@@ -2,8 +2,10 @@
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
-use std::fs;
+use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::{fs, io};
 
 use crate::destination::Destination;
 use crate::end::{End, Rest, Version};
@@ -11,6 +13,7 @@ use crate::error::{Error, Result};
 use ossc_base::error_chain;
 use ossc_hub_cache::{BlobLocks, HubFiles};
 use ossc_modeldir::{File, ModelFiles};
+use ossc_preload::protocol::ColdFile;
 use ossc_spec::Policy;
 
 /// The destination of a load whose files are laid out.
@@ -33,6 +36,34 @@ impl Placement {
             self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
         }
         Ok(())
+    }
+
+    /// Lets the preloaded library find all files of `load`, which may stand in for these. `program` reads them from here
+    /// on. Returns the files by the names with which the library asks for them.
+    ///
+    /// # Errors
+    /// If the folder takes no symbolic link.
+    pub fn show_placeholders(
+        &self,
+        load: &ModelFiles,
+        program: u32,
+    ) -> io::Result<HashMap<Vec<u8>, Arc<File>>> {
+        self.destination.add_readers(&self.model, &[program]);
+        let mut ids = self.model.show_placeholders()?;
+        for file in self.model.files().iter().filter(|file| file.is_visible() && file.keeps_descriptor()) {
+            let about = file.open()?.metadata()?;
+            let modified = [about.mtime(), about.mtime_nsec()];
+            ids.insert(
+                ColdFile { device: about.dev(), inode: about.ino(), modified }.to_string().into(),
+                file.id(),
+            );
+        }
+        if let Some(hub) = &self.hub {
+            hub.show_all(&self.model, false).map_err(io::Error::other)?;
+        }
+        let of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));
+        let is_needed = |(_, file): &(_, Arc<File>)| !file.is_visible();
+        Ok(ids.into_iter().filter_map(of_load).filter(is_needed).collect())
     }
 
     /// Whether the client of the program waits at its locks.
@@ -100,6 +131,10 @@ impl Placement {
             Version::Confirm => self.confirm(),
             Version::Keep => {}
             Version::RollBack => destination.roll_back(model, readers),
+        }
+        // The tools of a hub fail on placeholders. A running program must not take the other files for the model, though.
+        if destination.moves_files() && readers.is_empty() {
+            model.remove_placeholders();
         }
         destination.release(Some(model));
         match (destination.target(), rest) {

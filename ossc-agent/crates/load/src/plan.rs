@@ -4,6 +4,7 @@
 //! carries the plan out. Further processes of a start get the version of its first plan ([`LoadSpec::version`]), and load no other.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
 use std::future::pending;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -12,7 +13,6 @@ use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
 use crate::local_files;
-use crate::medium::{Medium, MemoryFacts};
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
@@ -70,6 +70,8 @@ pub struct Plan<'a> {
     pub basis: Basis,
     /// Where programs find their files.
     pub destination: Destination,
+    /// Complete files that also go into memory. The start chooses them.
+    pub(crate) cold_files: HashSet<String>,
     /// The rest of the plan is that of the version before an abandoned update, which is still hidden.
     pub(crate) rollback: Option<Rollback>,
     pub(crate) planner: Planner<'a>,
@@ -146,21 +148,6 @@ impl<'a> Plan<'a> {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.planner.client
-    }
-
-    /// Where the missing files go if the preloaded library serves the program.
-    ///
-    /// # Errors
-    /// If the settings ask for memory, and the model does not fit there.
-    pub fn medium(&self) -> Result<Medium> {
-        MemoryFacts::of_objects(self.planner.spec, &self.listing.objects).choose()
-    }
-
-    /// Whether the load replaces no version that programs could use.
-    #[must_use]
-    pub fn is_first_load(&self) -> bool {
-        !self.listing.is_recorded
-            && update::is_first_load(self.destination.model_dir(), &self.listing.objects)
     }
 
     /// What a download would change.
@@ -268,8 +255,9 @@ impl<'a> Planner<'a> {
                 .as_ref()
                 .is_some_and(|hub| hub.replaces_version(objects, excluded) && hub.has_whole_version())
             && recorded::complete_listing(spec, &Destination::of(spec))?.is_some();
+        let is_pinned = recorded::is_pinned_version(spec, &Vec::from_iter(listing.all_objects().cloned()));
         match spec.volume {
-            _ if recorded::is_pinned_version(spec, objects) && !keeps_cache => Ok(()),
+            _ if is_pinned && !keeps_cache => Ok(()),
             Some(_) => Err(Error::VolumeChanged { url: spec.urls() }),
             None => Err(Error::VersionChanged { url: spec.urls() }),
         }
@@ -372,6 +360,7 @@ impl<'a> Planner<'a> {
             listing,
             basis,
             destination,
+            cold_files: HashSet::new(),
             rollback: needs_rollback.then_some(Rollback { cause }),
             planner: self,
         }

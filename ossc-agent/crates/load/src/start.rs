@@ -40,6 +40,9 @@ pub async fn start<R: Readers>(
     monitor: &mut dyn UnpackMonitor,
 ) -> Result<ControlFlow<R::Complete, Load>> {
     let mut plan = unpack(plan.roll_back()?, monitor).await?.roll_back()?;
+    if let WaitMode::Preload(_) = plan.spec().wait_mode {
+        plan.cold_files = plan.cold_files();
+    }
     let options = match readers.prepare(&mut plan).await? {
         ControlFlow::Continue(options) => options,
         ControlFlow::Break(complete) => return Ok(ControlFlow::Break(complete)),
@@ -52,9 +55,9 @@ pub async fn start<R: Readers>(
     let (gating, medium) = (gating_of(purpose), choose_medium(&plan)?);
     let in_memory = matches!(medium, Medium::Memory { .. });
     let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
-    let Plan { listing, destination, .. } = plan;
+    let Plan { listing, destination, cold_files, .. } = plan;
     let is_recorded = listing.is_recorded;
-    let layout = lay_out(spec, &destination, listing, options, started).await.inspect_err(|error| {
+    let layout = lay_out(spec, &destination, listing, options, &cold_files, started).await.inspect_err(|error| {
         if let (Error::ModelDir(NoSpace { .. }), Medium::Disk { suggests_memory: true }) = (error, medium) {
             tracing::warn!(
                 event = "memory_suggested",
@@ -115,7 +118,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
     }
     let (Planner { spec, purpose, client, .. }, destination) =
         (plan.planner.clone(), plan.destination.clone());
-    if spec.in_memory && spec.wait_mode == WaitMode::Preload && plan.listing.has_layers() {
+    if spec.in_memory && matches!(spec.wait_mode, WaitMode::Preload(_)) && plan.listing.has_layers() {
         tracing::warn!(
             event = "in_memory_ignored",
             "compressed layers are unpacked into {}, and not into memory",
@@ -134,8 +137,8 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
         MemoryFacts::of_objects(spec, &plan.listing.objects).check_tmpfs()?;
     }
-    if spec.wait_mode == WaitMode::Preload {
-        plan.medium()
+    if let WaitMode::Preload(_) = spec.wait_mode {
+        plan.medium(&plan.cold_files)
     } else {
         Ok(Medium::Disk { suggests_memory: false })
     }

@@ -53,6 +53,13 @@ pub(super) struct Comparison {
     pub(super) mixed: Vec<String>,
 }
 
+impl Comparison {
+    /// The names of the files that the load fetches. Empty unless an earlier load has left weights.
+    pub(super) fn replacing(self) -> BTreeSet<String> {
+        if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
+    }
+}
+
 /// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A truncated file of a
 /// share also ends a first load.
 pub(crate) async fn check(

@@ -28,7 +28,7 @@ use ossc_base::{FileId, lock, natural_order};
 /// files took 100 s that way. More files are synced together, with their whole file system.
 pub(super) const MAX_SINGLE_SYNCS: usize = 64;
 /// A smaller file is not worth a second descriptor, and programs without the preloaded library can read it on the disk.
-pub(super) const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
+pub const MIN_ANONYMOUS_BYTES: u64 = ossc_preload::protocol::MIN_ANONYMOUS_BYTES;
 
 /// All files of one load. Keeps the model directory locked.
 #[derive(Debug)]
@@ -180,27 +180,62 @@ impl ModelFiles {
         model_link::create_for(self.directories.model.root());
     }
 
-    /// Gives each hidden file of a first load a placeholder for the preloaded library. Returns these files by their hidden names.
-    pub fn show_placeholders(&self) -> io::Result<HashMap<Vec<u8>, Arc<File>>> {
+    /// Gives each hidden file a placeholder for the preloaded library. The files of an earlier version lose their names
+    /// first, as in [`Self::publish_all`]. Returns the ids of the hidden files by their hidden names.
+    pub fn show_placeholders(&self) -> io::Result<HashMap<Vec<u8>, FileId>> {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
-        let show = |file: &Arc<File>| {
-            let (parent, hidden) =
-                (model.parent_of(&file.name).map_err(io::Error::other)?, state.data_name(&file.name));
-            placeholder::create_for_library(&parent, &file.name, &hidden)
-                .map(|()| (hidden.into(), Arc::clone(file)))
-        };
-        self.files.iter().filter(|file| !file.is_visible()).map(show).collect()
+        let mut shown = HashMap::new();
+        // An index makes an engine miss the shards that are absent, so it stays until all others have placeholders.
+        for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
+            roles.iter().try_for_each(|role| self.withdraw_replaced(*role)).map_err(io::Error::other)?;
+            for file in
+                self.files.iter().filter(|file| !file.is_visible() && roles.contains(&file.name.role()))
+            {
+                let (parent, hidden) =
+                    (model.parent_of(&file.name).map_err(io::Error::other)?, state.data_name(&file.name));
+                placeholder::create_for_library(&parent, &file.name, &hidden)?;
+                shown.insert(hidden.into(), file.id());
+            }
+        }
+        Ok(shown)
+    }
+
+    /// Removes the placeholders of a load that has ended.
+    pub fn remove_placeholders(&self) {
+        placeholder::remove_all(&self.directories.model);
+    }
+
+    /// Takes their names from the files with this role that the load replaces or removes. They stay for a rollback.
+    fn withdraw_replaced(&self, role: FileRole) -> Result<()> {
+        let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());
+        for file in self.files.iter().filter(|file| file.name.role() == role) {
+            file.withdraw_former(&mut withdrawn)?;
+        }
+        let unlisted: Vec<_> = pending.unlisted.extract_if(.., |file| file.name.role() == role).collect();
+        for file in unlisted {
+            file.record.iter().try_for_each(|record| self.directories.state.write_earlier(record))?;
+            self.directories.withdraw(&file.name, file.former, &mut withdrawn)?;
+            self.directories.state.remove_record(&file.name.hash())?;
+        }
+        withdrawn.disarm();
+        Ok(())
+    }
+
+    /// Removes the hidden files of the earlier version, so that no rollback is possible.
+    pub fn remove_earlier_version(&self) -> Result<()> {
+        self.directories.state.remove_all_earlier(&self.kept_earlier).map(drop)
     }
 
     /// The same load with an anonymous file in the place of each large one that lacks bytes, for a start with
-    /// [`StartOptions::in_memory`](crate::StartOptions::in_memory). Only this one may be published as a whole. `None` if it has no such
-    /// file, or is an update.
-    pub fn stand_in(&self) -> Result<Option<Self>> {
+    /// [`StartOptions::in_memory`](crate::StartOptions::in_memory), and of each one that is named as `cold`. Only this
+    /// one may be published as a whole. `None` if it has no such file.
+    pub fn stand_in(&self, cold: &HashSet<String>) -> Result<Option<Self>> {
         let needs_memory = |file: &Arc<File>| {
-            file.size() >= MIN_ANONYMOUS_BYTES && file.lacks_bytes() && !file.ready().is_full()
+            let is_cold = file.is_complete() && file.is_visible() && cold.contains(file.name());
+            file.size() >= MIN_ANONYMOUS_BYTES && (file.lacks_bytes() && !file.ready().is_full() || is_cold)
         };
-        if self.is_update() || !self.files.iter().any(needs_memory) {
+        if !self.files.iter().any(needs_memory) {
             return Ok(None);
         }
         let choose =
@@ -240,7 +275,7 @@ impl ModelFiles {
     pub fn write_behind(&self, stand_in: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         let mut pairs: Vec<_> =
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
-        pairs.sort_by_cached_key(|(file, _)| file.name.role());
+        pairs.sort_by_cached_key(|(file, stored)| (stored.is_complete(), file.name.role()));
         pairs.into_iter().try_for_each(|(file, hidden)| file.write_behind(hidden, is_cancelled))?;
         if self.is_complete() { self.publish_all() } else { Ok(()) }
     }
@@ -305,19 +340,14 @@ impl ModelFiles {
 
     /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited files are renamed.
     pub(super) fn discard_replaced(&self) -> Result<()> {
-        let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());
-        let (directories, state) = (&self.directories, &self.directories.state);
-        self.files.iter().try_for_each(|file| file.withdraw_former(&mut withdrawn))?;
-        pending
-            .unlisted
-            .iter()
-            .try_for_each(|it| directories.withdraw(&it.name, it.former, &mut withdrawn))?;
-        withdrawn.disarm();
+        [FileRole::Configuration, FileRole::Data, FileRole::Index]
+            .into_iter()
+            .try_for_each(|role| self.withdraw_replaced(role))?;
         // A model that stays in memory is never published as a whole, so nothing else would remove these.
-        let unlisted: Vec<_> = pending.unlisted.drain(..).map(|file| file.name.hash()).collect();
-        unlisted.iter().chain(&pending.stale_records).try_for_each(|hash| state.remove_record(hash))?;
+        let (pending, state) = (self.pending(), &self.directories.state);
+        pending.stale_records.iter().try_for_each(|hash| state.remove_record(hash))?;
         pending.unused.iter().try_for_each(|name| state.remove_data(name))?;
-        state.remove_all_earlier(&self.kept_earlier).map(drop)
+        self.remove_earlier_version()
     }
 
     /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.

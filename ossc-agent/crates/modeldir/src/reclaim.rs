@@ -337,7 +337,12 @@ mod space_tests {
 
     #[test]
     fn refuses_only_what_does_not_fit() {
-        let space = |bytes, inodes| FreeSpace { bytes: Some(bytes), inodes: Some(inodes), is_memory: false };
+        let space = |bytes, inodes| FreeSpace {
+            bytes: Some(bytes),
+            total: 0,
+            inodes: Some(inodes),
+            is_memory: false,
+        };
         let mut needed = SpaceNeeded::new(4096);
         needed.add_file(MIB - 8192 - 1);
         needed.add_missing(MIB);
@@ -346,7 +351,9 @@ mod space_tests {
         let need = 3 * MIB + 2048;
         let path = Path::new("/m");
         assert!(needed.check(space(need, 4), path).is_ok());
-        assert!(needed.check(FreeSpace { bytes: None, inodes: None, is_memory: false }, path).is_ok());
+        assert!(
+            needed.check(FreeSpace { bytes: None, total: 0, inodes: None, is_memory: false }, path).is_ok()
+        );
         assert!(matches!(
             needed.check(space(need - 1, 4), path),
             Err(Error::NoSpace { need: n, have, .. }) if n == need && have == need - 1
@@ -372,7 +379,10 @@ mod space_tests {
     fn needs_nothing_when_nothing_is_missing() {
         assert!(
             SpaceNeeded::new(4096)
-                .check(FreeSpace { bytes: Some(0), inodes: Some(0), is_memory: false }, Path::new("/m"))
+                .check(
+                    FreeSpace { bytes: Some(0), total: 0, inodes: Some(0), is_memory: false },
+                    Path::new("/m")
+                )
                 .is_ok()
         );
     }

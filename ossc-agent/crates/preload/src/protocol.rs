@@ -7,6 +7,8 @@
 //! [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without one when the file has its name, or when the
 //! download ends. For a model in memory, the answer is [`PART_IN_MEMORY`] or [`WHOLE_IN_MEMORY`] instead, with a descriptor (SCM_RIGHTS).
 //!
+//! A complete file on a slow disk may be in memory, too. Its name in a request is its [`ColdFile`].
+//!
 //! Each downloader has a shared flock(2) of the folder of the hidden files, also while it waits to take over from another one. The
 //! library repeats its request for as long as that lock exists.
 
@@ -28,6 +30,10 @@ pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 pub const SOCKET: &str = "readers";
 /// Set for a program that maps or reads its weights by the C library, so that their open(2) need not wait.
 pub const LAZY_OPEN_VARIABLE: &str = "OSSC_LAZY_OPEN";
+/// Has the absolute path of the model directory of a load.
+pub const MODEL_DIR_VARIABLE: &str = "OSSC_RUN_DIR";
+/// A smaller file is never in memory.
+pub const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
 /// Has the process id of the program of a load, in each of its processes.
 pub const PROGRAM_VARIABLE: &str = "OSSC_RUN_PID";
 /// vLLM ends if an engine has no model after so many seconds, by default 600 (its `envs.py`). A load that does not
@@ -36,6 +42,24 @@ pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86
 /// The library starts the `ossc-agent` in its own folder, or else the first of these programs that exists.
 pub const AGENTS: [&core::ffi::CStr; 3] =
     [c"ossc-agent", c"/usr/bin/ossc-agent", c"/usr/local/bin/ossc-agent"];
+
+/// Names a complete file by what stat(2) says of it, so an edited or replaced file has another name.
+#[derive(Debug, Clone, Copy)]
+pub struct ColdFile {
+    /// `st_dev`.
+    pub device: u64,
+    /// `st_ino`.
+    pub inode: u64,
+    /// `st_mtim`: seconds and nanoseconds.
+    pub modified: [i64; 2],
+}
+
+impl core::fmt::Display for ColdFile {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        let Self { device, inode, modified: [seconds, nanoseconds] } = self;
+        write!(f, "{device}-{inode}-{seconds}-{nanoseconds}")
+    }
+}
 
 /// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
 ///

@@ -9,7 +9,7 @@ mod wait_mode;
 mod weights;
 
 pub use self::hub_cache::{HubCache, is_commit};
-pub use self::load_spec::{LoadSpec, VolumeLayout};
+pub use self::load_spec::{CopyRule, LoadSpec, VolumeLayout};
 pub use self::wait_mode::{HubClient, Policy, WaitMode};
 pub use self::weights::Weights;
 pub use ossc_origin::Hub;

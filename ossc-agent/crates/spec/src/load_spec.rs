@@ -47,6 +47,8 @@ pub struct LoadSpec {
     pub in_memory: bool,
     /// Load into the model directory, even if memory would be faster or the disk is too small.
     pub on_disk: bool,
+    /// When the model directory gets a copy of anonymous files.
+    pub copy_rule: CopyRule,
     /// Time without use after which an anonymous file is evicted that the disk has no room for.
     pub idle_timeout: Option<Duration>,
     /// Directory on a disk for a copy of a model in memory; None = no copy.
@@ -58,6 +60,20 @@ pub struct LoadSpec {
     pub sync_at_exit: bool,
     /// The user who has called sudo, and gets the files.
     pub caller: Option<ossc_modeldir::Owner>,
+}
+
+/// When a model in anonymous files is copied into its directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum CopyRule {
+    /// If the disk keeps its reserve.
+    #[default]
+    AboveReserve,
+    /// The same in a pod, whose writable layer gets no copy.
+    InPod,
+    /// If it fits.
+    Always,
+    /// Never.
+    Never,
 }
 
 /// The layout of the copy behind volumes of the CSI driver.

@@ -46,7 +46,7 @@ pub enum WaitMode {
     /// The program's huggingface_hub, at lock files that a detached download holds.
     DownloadLocks,
     /// The program of `run`, in its preloaded library, which a detached download answers.
-    Preload,
+    Preload(HubClient),
     /// `run`, which starts its program after the download.
     Launcher(HubClient),
 }
@@ -75,7 +75,7 @@ impl WaitMode {
     #[must_use]
     pub fn policy(self) -> Policy {
         match self {
-            Self::Kernel(client) => Policy {
+            Self::Kernel(client) | Self::Preload(client) => Policy {
                 client,
                 holds_locks: false,
                 is_sparse: false,
@@ -84,8 +84,9 @@ impl WaitMode {
                 has_running_program: true,
                 accepts_earlier_version: client == HubClient::None,
             },
-            Self::Preload => Self::Kernel(HubClient::None).policy(),
-            Self::Service => Policy { accepts_earlier_version: false, ..Self::Preload.policy() },
+            Self::Service => {
+                Policy { accepts_earlier_version: false, ..Self::Kernel(HubClient::None).policy() }
+            }
             Self::User => {
                 Policy { awaits_other_download: true, has_running_program: false, ..Self::Service.policy() }
             }
@@ -117,7 +118,8 @@ mod tests {
             (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false, true)),
             (W::AgentLocks, (C::Locking, true, true, Some(10), false, true)),
             (W::DownloadLocks, (C::Locking, true, true, None, false, true)),
-            (W::Preload, (C::None, false, false, None, false, true)),
+            (W::Preload(C::None), (C::None, false, false, None, false, true)),
+            (W::Preload(C::Locking), (C::Locking, false, false, Some(10), false, true)),
             (W::Launcher(C::None), (C::None, false, false, None, false, false)),
             (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false, false)),
             (W::Launcher(C::Online), (C::Online, false, true, Some(10), false, false)),

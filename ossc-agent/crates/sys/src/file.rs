@@ -117,6 +117,8 @@ impl FileSystem {
 pub struct FreeSpace {
     /// Bytes that unprivileged programs could still write; `None` for a tmpfs without a limit.
     pub bytes: Option<u64>,
+    /// The size of the file system in bytes.
+    pub total: u64,
     /// Files that could still be created; `None` where the file system has no such limit (btrfs).
     pub inodes: Option<u64>,
     /// Whether the file system is a tmpfs.
@@ -130,7 +132,8 @@ impl FreeSpace {
         let unit = u64::try_from(facts.block_size()).unwrap_or(0);
         let bytes = (facts.blocks() > 0).then(|| facts.blocks_available().saturating_mul(unit));
         let is_memory = facts.filesystem_type() == statfs::TMPFS_MAGIC;
-        Ok(Self { bytes, inodes: (facts.files() > 0).then(|| facts.files_free()), is_memory })
+        let total = facts.blocks().saturating_mul(unit);
+        Ok(Self { bytes, total, inodes: (facts.files() > 0).then(|| facts.files_free()), is_memory })
     }
 
     /// Free bytes of the file system of a folder, if they are known.

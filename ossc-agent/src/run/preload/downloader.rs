@@ -19,7 +19,7 @@ use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
 use crate::run::downloader::{POLL_INTERVAL, log_completion};
 use crate::run::program;
-use ossc_base::{Object, error_chain, version_of};
+use ossc_base::{Object, error_chain};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
@@ -33,7 +33,8 @@ use ossc_sys::unix_socket;
 /// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const BUSY: &str = "another process is loading into the folder";
-pub(super) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
+const ON_DISK: &str = "the model goes to the disk";
+pub(crate) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
 
 /// What the downloader tells its launcher.
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -101,12 +102,12 @@ pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
                 spec.version = Some(version);
             }
         };
-        finish(result, program.has_started())
+        finish(config, result, program.has_started())
     })
 }
 
 /// Reports the end of the download, to the launcher unless the program `has_started`.
-fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Error> {
+fn finish(config: &Config, result: Result<Download, Error>, has_started: bool) -> Result<(), Error> {
     match result {
         Ok(download) if has_started => log_completion(&download),
         Ok(_) => Report::Declined(UPDATE.to_owned()).send(),
@@ -115,6 +116,8 @@ fn finish(result: Result<Download, Error>, has_started: bool) -> Result<(), Erro
             tracing::warn!(event = "shards_missing", "{error}");
         }
         Err(error) if has_started => return Err(error),
+        // The launcher knows what the client of a hub can do by itself.
+        Err(error) if config.hub_cache.is_some() => Report::Declined(error_chain(&error)).send(),
         // A second listing would double the time until the error.
         Err(
             error @ Error::Load(
@@ -221,16 +224,18 @@ impl<'a> PreloadDownloader<'a> {
         }
     }
 
-    fn serve(&mut self, Load { model, medium, fetcher, peers, .. }: &Load) -> io::Result<()> {
+    fn serve(&mut self, load: &Load) -> io::Result<()> {
+        let Load { model, medium, fetcher, peers, .. } = load;
         let (config, progress) = (self.config, fetcher.progress());
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
-        let server = Server::start(identity, model, fetcher, Arc::clone(&learner), self.readers.clone())?;
+        let server =
+            Server::start(identity, load, self.program.pid, Arc::clone(&learner), self.readers.clone())?;
         let when = "while the program starts; it waits for each file that it needs";
         let missing = progress.bytes_total - progress.bytes_ready;
         self.program.start(config, || match *medium {
             Medium::Disk { .. } => StartMode::Preload.announce_load(config, missing, when),
-            Medium::Memory { has_room } => StartMode::announce_memory_load(config, missing, has_room),
+            Medium::Memory { .. } => StartMode::announce_memory_load(config, missing, load),
         })?;
         self.is_in_memory = matches!(medium, Medium::Memory { .. });
         peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
@@ -241,7 +246,12 @@ impl<'a> PreloadDownloader<'a> {
 
 impl DownloadObserver for PreloadDownloader<'_> {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
-        self.version = version_of(&plan.listing.objects);
+        self.version = plan.listing.version();
+        // On the disk, the client of a hub waits at its own locks.
+        if self.config.hub_cache.is_some() && !self.program.has_started() && !plan.needs_library() {
+            self.obstacle = Some(ON_DISK.to_owned());
+            return Ok(());
+        }
         self.shared_order = shared_order::download(plan.client(), &plan.listing.excluded).await;
         // The layout would wait for the lock of a load in another container, whose process it cannot see.
         let path = self.config.files.model_dir.clone();
@@ -270,9 +280,14 @@ impl DownloadObserver for PreloadDownloader<'_> {
         }
     }
 
+    fn has_readers(&self) -> bool {
+        self.serving.is_some() && (self.program.is_alive() || self.program.has_standbys())
+    }
+
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            if !(self.program.is_alive() || self.is_in_memory && self.program.has_standbys()) {
+            let is_needed = self.program.is_alive() || self.is_in_memory && self.program.has_standbys();
+            if !is_needed || self.obstacle.is_some() {
                 return None;
             }
             let plan_header = async {

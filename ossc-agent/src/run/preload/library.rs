@@ -12,7 +12,7 @@ use crate::run::program;
 use ossc_base::command_line;
 use ossc_config::{Config, Environment, Preload};
 use ossc_preload::LIBRARY;
-use ossc_preload::protocol::LAZY_OPEN_VARIABLE;
+use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, MODEL_DIR_VARIABLE};
 use ossc_sys::file::FileSystem;
 
 /// The value of `--ld-preload`.
@@ -62,6 +62,8 @@ impl LdPreload {
         let libraries: Vec<_> = std::env::var_os("LD_PRELOAD").into_iter().chain([library.into()]).collect();
         let mut variables = vec![("LD_PRELOAD", libraries.join(":".as_ref())), program::mark()];
         variables.extend(lazy_open);
+        let model_dir = std::path::absolute(&config.files.model_dir);
+        variables.extend(model_dir.map(|path| (MODEL_DIR_VARIABLE, path.into())));
         Ok(variables)
     }
 }

@@ -16,6 +16,7 @@ use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
 use ossc_config::Config;
 use ossc_fetch::{FetchError, Fetcher};
 use ossc_gate::{GateMetrics, WaitingReader};
+use ossc_load::Load;
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY};
 use ossc_sys::unix_socket;
@@ -33,7 +34,8 @@ pub(super) struct Server {
     pub(super) model: Arc<ModelFiles>,
     pub(super) fetcher: Fetcher,
     pub(super) learner: Arc<AccessLearner>,
-    by_hidden_name: HashMap<Vec<u8>, Arc<File>>,
+    /// The files that the library may ask for, by their names in its requests.
+    by_name: HashMap<Vec<u8>, Arc<File>>,
     /// The request by which another `run` joins.
     identity: Identity,
     /// Connections that wait for whole files.
@@ -123,14 +125,14 @@ impl Server {
     /// Shows the placeholders, and answers until this process ends.
     pub(super) fn start(
         identity: Identity,
-        model: &Arc<ModelFiles>,
-        fetcher: &Fetcher,
+        Load { model, fetcher, placement, .. }: &Load,
+        program: u32,
         learner: Arc<AccessLearner>,
         readers: GateMetrics,
     ) -> io::Result<Arc<Self>> {
         let listener = ControlSocket::READERS.listen(model.model_dir())?;
         let server = Arc::new(Self {
-            by_hidden_name: model.show_placeholders()?,
+            by_name: placement.show_placeholders(model, program)?,
             model: Arc::clone(model),
             fetcher: fetcher.clone(),
             learner,
@@ -163,7 +165,7 @@ impl Server {
         }
         let (offset, rest) = request.strip_suffix(&[REQUEST_END])?.split_first_chunk()?;
         let (length, name) = rest.split_first_chunk()?;
-        let Some(file) = self.by_hidden_name.get(name) else {
+        let Some(file) = self.by_name.get(name) else {
             reply(&socket, FAILED);
             return None;
         };

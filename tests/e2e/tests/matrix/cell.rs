@@ -77,6 +77,8 @@ dimension! {
     History {
         First = "first",
         Second = "second",
+        /// A second start with an empty page cache, on a disk that the first one has found slow.
+        ColdCopy = "cold-copy",
         Update = "update",
         Outage = "outage",
         RefusedKey = "refused-key",
@@ -155,6 +157,11 @@ impl Cell {
             E::Connector if history == H::ExpiredFile && source == S::Hub => {
                 "only the configuration file has the time to expire, and that key is not read for a hub's model"
             }
+            _ if history == H::ColdCopy
+                && (place != P::MemoryWithCopy || is_root || source == S::Modelcar) =>
+            {
+                "only the copy of anonymous files measures its disk"
+            }
             _ if is_copied && place == P::MemoryWithoutRoom => "a disk with a copy has had room",
             _ if history == H::ExpiredFile && place == P::Disk => {
                 "a file on a disk expires only from the page cache"
@@ -182,6 +189,11 @@ impl Cell {
     /// Whether `run` starts the program.
     pub(super) fn is_run(self) -> bool {
         matches!(self.entrance, Entrance::RunFolder | Entrance::RunUrl | Entrance::RunHub)
+    }
+
+    /// Whether the client of a hub waits at its locks, and not in the preloaded library.
+    pub(super) fn has_hub_locks(self) -> bool {
+        self.entrance == Entrance::RunHub && (self.place == Place::Disk || self.has_copy_dir())
     }
 
     /// Whether the user names the model's directory.

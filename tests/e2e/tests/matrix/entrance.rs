@@ -63,7 +63,7 @@ pub(super) fn prepare(node: &Node, cell: Cell) -> anyhow::Result<()> {
 
 /// The options of the service and of `run`.
 fn options(node: &Node, cell: Cell) -> Vec<String> {
-    let chooses_memory = matches!(cell.entrance, Entrance::RunFolder | Entrance::RunUrl);
+    let chooses_memory = cell.is_run();
     let in_memory =
         cell.place == Place::MemoryWithCopy || cell.place == Place::MemoryWithoutRoom && !chooses_memory;
     let options = [

@@ -47,6 +47,17 @@ impl Play<'_> {
                 self.whole_start(cell, One, &[])?;
                 self.whole_start(cell, One, self.kept(&SHARDS))
             }
+            History::ColdCopy => {
+                self.whole_start(cell, One, &[])?;
+                self.node.cool_slow_disk()?;
+                let mut start = Start::begin(self.node, cell)?;
+                self.serve(&mut start, One)?;
+                self.oracle.note(self.oracle.logged(&start, "on a disk that is slower than the network"));
+                self.finish(start, One)?;
+                source.take_sent()?;
+                self.node.warm_disk()?;
+                self.whole_start(cell, One, &SHARDS).context("on the warm copy")
+            }
             History::Update => {
                 let mut start = Start::begin(self.node, cell)?;
                 self.serve(&mut start, One)?;
@@ -259,11 +270,12 @@ impl Play<'_> {
         };
         drop(hold);
         // The client of a hub fetches the rest itself, unless it has been killed, too.
-        let has_client =
-            cell.entrance == Entrance::RunHub && (cell.user != User::Root || cell.history == History::Cancel);
+        let has_client = cell.has_hub_locks() && (cell.user != User::Root || cell.history == History::Cancel);
         let expected = match cell.entrance {
             // The next call of its tree starts the load again (docs/reference/memory.md).
             Entrance::Connector if cell.history == History::Kill => Expected::ModelOrError(Version::One),
+            // The client fetches a file whose link it has not followed yet.
+            Entrance::RunHub if is_ended && !cell.has_hub_locks() => Expected::ModelOrError(Version::One),
             _ if is_ended && !has_client => Expected::Error,
             _ => Expected::Model(Version::One),
         };

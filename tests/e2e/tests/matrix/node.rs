@@ -103,6 +103,19 @@ impl Node {
         run(Command::new("fallocate").arg("-l").arg(bytes.to_string()).arg(self.disk().join("filler")))
     }
 
+    /// Empties the page cache of the models, and leaves the record of a copy that was slower than its download. The
+    /// models of the matrix are too small for that measurement, which `run::disk_copy` tests.
+    pub(super) fn cool_slow_disk(&self) -> anyhow::Result<()> {
+        let script = r#"find . -name .ossc -exec touch {}/slow-disk \; ; sync -f .
+            find . -type f -size +1M -exec dd if={} iflag=nocache count=0 status=none \;"#;
+        run(Command::new("sh").args(["-ec", script]).current_dir(self.models()))
+    }
+
+    /// Reads the models into the page cache.
+    pub(super) fn warm_disk(&self) -> anyhow::Result<()> {
+        run(Command::new("find").arg(self.models()).args(["-type", "f", "-exec", "cksum", "{}", "+"]))
+    }
+
     /// Replaces the models by copies, as an image has them. Those of a container are in the lower layer of an overlay.
     pub(super) fn pack_image(&self, is_of_container: bool) -> anyhow::Result<()> {
         let copy = "chmod -R a+rX models; cp -a models image; find models -mindepth 1 -delete";

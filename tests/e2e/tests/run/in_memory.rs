@@ -23,7 +23,7 @@ use crate::{MIB, READER};
 
 /// Has huge pages and a rest.
 pub(super) const SHARD_BYTES: u64 = 5 * MIB + 1;
-const IN_MEMORY: &str = "memory_load_completed";
+pub(super) const IN_MEMORY: &str = "memory_load_completed";
 
 /// The user may write into the state directory, which is not on the disk of the model.
 pub(super) fn machine() -> anyhow::Result<Machine> {
@@ -76,7 +76,13 @@ fn status(machine: &Machine) -> anyhow::Result<String> {
 }
 
 /// A file system that takes no write.
-struct Frozen<'a>(&'a Path);
+pub(super) struct Frozen<'a>(&'a Path);
+
+impl<'a> Frozen<'a> {
+    pub(super) fn new(disk: &'a Path) -> anyhow::Result<Self> {
+        run(Command::new("fsfreeze").arg("--freeze").arg(disk)).map(|()| Self(disk))
+    }
+}
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
@@ -95,8 +101,7 @@ fn the_disk_delays_no_program_and_gets_its_copy_afterwards() -> anyhow::Result<(
     let line = running.wait_for(WAY_CHOSEN)?;
     ensure!(line.line().contains("into memory") && line.line().contains("gets a copy"), "{}", line.line());
     wait_for_readers(&running, 1)?;
-    run(Command::new("fsfreeze").arg("--freeze").arg(disk))?;
-    let frozen = Frozen(disk);
+    let frozen = Frozen::new(disk)?;
     stall.remove();
     ensure!(running.process().wait(TIMEOUT)?.success(), "the program has failed");
     ensure!(machine.site.targets().iter().all(|target| target.path().is_symlink()), "a file is on the disk");

@@ -53,7 +53,9 @@ impl Preload {
         let (Some(start), Some(first)) = (start, rest.first().map(|word| program_name(word))) else {
             return Self::Unknown;
         };
-        if start.has_ray_workers() {
+        if matches!(start.program, "hf" | "huggingface-cli") {
+            return Self::Impossible("the program is a download");
+        } else if start.has_ray_workers() {
             return Self::RayWorkers;
         }
         match start.arguments.value("--load-format").unwrap_or("auto") {
@@ -81,6 +83,7 @@ mod tests {
             ("vllm serve /m --load-format runai_streamer", "WholeFiles"),
             ("vllm serve /m --load-format tensorizer", "Unknown"),
             ("python3 serve.py", "Unknown"),
+            ("hf download a/b", "download"),
             ("apptainer exec a.sif vllm serve /m", "Unknown"),
             ("mpirun -n 2 trtllm-serve /m", "Unknown"),
             ("docker run image vllm serve /m", "container"),

@@ -28,6 +28,10 @@ pub trait DownloadObserver {
     async fn stopped(&mut self) {
         while self.next_demand().await.is_some() {}
     }
+    /// Whether a program is alive that may have read files of the download. No rollback then changes its version.
+    fn has_readers(&self) -> bool {
+        false
+    }
     /// Whether an agent serves this model directory. An agent may stay for ever, so a download does not wait for it.
     async fn is_served(_model_dir: &Path) -> bool {
         false

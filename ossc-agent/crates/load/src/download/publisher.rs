@@ -1,7 +1,7 @@
 //! Decides when the complete files of a download get their names.
 //!
-//! An update shows nothing until all of its files are complete, so programs find the old version until then. A first load shows each
-//! file at once, but in a directory only after the indexes: an engine that finds shards without their index takes them for the model.
+//! An update on the disk shows nothing until all of its files are complete, so programs find the old version until then. Any other load
+//! shows each file at once, but in a directory only after the indexes: an engine that finds shards without their index takes them for the model.
 
 use std::sync::Arc;
 
@@ -28,23 +28,27 @@ impl Publisher {
     /// Also has the indexes fetched first.
     pub(super) fn new(load: &Load, spec: &LoadSpec) -> Self {
         let mut first = Vec::new();
-        let is_update = if let Destination::Directory(_) = load.placement.destination {
+        let stored = &load.placement.model;
+        let replaces_files = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
                 load.model.files().iter().partition(|file| file.is_visible());
             let is_index = |file: &&Arc<File>| FileRole::of(file.name()) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
             // A further index may turn engines away from the weights that are there.
-            load.model.is_update()
-                || load.model.has_previous_version()
+            stored.is_update()
+                || stored.has_previous_version()
                 || !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()))
         } else {
-            load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
+            load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(stored).is_empty())
         };
         for index in &first {
             load.fetcher.plan_first(index.id());
         }
         let hidden_weights = load.model.files().iter().filter(|file| is_hidden_weights(file)).count();
-        let missing_weights = update::shares_files(spec, &load.model).then_some(hidden_weights);
+        // In memory, the placeholders take the names of the old version at once.
+        let is_update = replaces_files && matches!(load.medium, Medium::Disk { .. });
+        let is_listed_again = replaces_files && !is_update || update::shares_files(spec, &load.model);
+        let missing_weights = is_listed_again.then_some(hidden_weights);
         Self { first, waiting: Vec::new(), is_update, missing_weights }
     }
 
@@ -85,7 +89,7 @@ impl Publisher {
             load.model.publish_all()?;
         }
         if let Some(hub) = &load.placement.hub {
-            hub.show(load.model.files())?;
+            hub.show(load.placement.model.files())?;
         }
         Ok(awaited)
     }
@@ -97,7 +101,7 @@ impl Publisher {
             // After a kill, the next load hides a file whose ready file is incomplete. A failed write is repeated at the end.
             file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
-            if let Some(hub) = &load.placement.hub {
+            if let Some(hub) = load.placement.hub.as_ref().filter(|_| !file.is_anonymous()) {
                 hub.show_file(file)?;
             }
         }

@@ -1,13 +1,14 @@
 //! The event loop of a download, from its layout to its end.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::observer::{DownloadMonitor, DownloadObserver};
 use super::publisher::Publisher;
 use super::result::Download;
 use super::ungated::Totals;
 use super::write_behind;
+use crate::disk_copy::Transfer;
 use crate::end::End;
 use crate::error::{Error, Result};
 use crate::handle::{Load, LoadEvent};
@@ -15,7 +16,7 @@ use crate::layout::{count_unverified, has_blocks_on_disk};
 use crate::medium::Medium;
 use crate::pending_files::IdleTimeouts;
 use crate::runtime::IDLE_TIMEOUT;
-use ossc_base::{ByteSize, millis};
+use ossc_base::{ByteSize, error_chain, millis};
 use ossc_fetch::LoadProgress;
 use ossc_modeldir::File;
 use ossc_peer::Peers;
@@ -68,17 +69,29 @@ impl RunningDownload {
     ) -> Result<Download> {
         self.load.prioritize(demanded);
         let mut publisher = Publisher::new(&self.load, spec);
+        if self.fills_only_memory() {
+            // Other users and programs must find a complete model.
+            let stored = &self.load.placement.model;
+            stored.publish_all().and_then(|()| stored.persist())?;
+        }
         // The observer may start a program, which finds the status from then on.
         monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
-        let result = self.fetch(&mut publisher, observer, monitor, spec).await.map_err(|error| {
-            match self.load.placement.model.is_overtaken() {
-                true => {
-                    Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
-                }
-                false => error,
+        let result = match self.fetch(&mut publisher, observer, monitor, spec).await {
+            Err(error) if self.fills_only_memory() => {
+                let error = error_chain(&error);
+                tracing::warn!(
+                    event = "memory_fill_failed",
+                    error,
+                    "the program reads the other files from the disk"
+                );
+                Ok(true)
             }
-        });
+            Err(_) if self.load.placement.model.is_overtaken() => {
+                Err(Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() })
+            }
+            result => result,
+        };
         monitor.fetched();
         self.load.drain_peers();
         self.load.fetcher.drain(DRAIN_TIMEOUT);
@@ -109,7 +122,8 @@ impl RunningDownload {
         let shards = std::mem::take(shards);
         let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
         let moves_files = placement.destination.moves_files();
-        let finished = self.load.finish(end, &[]);
+        // The number 0 stands for processes whose ids are not known.
+        let finished = self.load.finish(end, if observer.has_readers() { &[0] } else { &[] });
         let is_complete = result?;
         finished?;
         if is_complete {
@@ -131,6 +145,10 @@ impl RunningDownload {
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 
+    fn fills_only_memory(&self) -> bool {
+        matches!(self.load.medium, Medium::Memory { .. }) && self.load.is_stored()
+    }
+
     /// Returns whether every file is complete.
     async fn fetch(
         &mut self,
@@ -142,6 +160,7 @@ impl RunningDownload {
         for file in self.load.pending.others() {
             publish(publisher, &self.load, file, observer)?;
         }
+        let began = Instant::now();
         self.load.fetcher.start_background();
         if has_blocks_on_disk(&self.load.model, &self.load.placement.model) {
             self.load.fetcher.fill_from(&self.load.placement.model)?;
@@ -175,8 +194,9 @@ impl RunningDownload {
             observer.completed(file.object());
         }
         self.load.trace.record_completion();
-        let Medium::Memory { has_room } = self.load.medium else { return Ok(true) };
+        let Medium::Memory { .. } = self.load.medium else { return Ok(true) };
         monitor.fetched();
-        write_behind::run(&mut self.load, has_room, spec.idle_timeout, observer).await
+        let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
+        write_behind::run(&mut self.load, spec, download, observer).await
     }
 }

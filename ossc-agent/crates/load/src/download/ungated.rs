@@ -50,8 +50,9 @@ impl Readers for Ungated {
         let whole = LoadProgress { ready: bytes, total: bytes, fetched, files, ..LoadProgress::default() };
         let is_cached = plan.destination.moves_files() && plan.listing.objects.is_empty();
         self.totals.set(Totals { whole, is_cached });
+        let has_cold_files = !plan.cold_files.is_empty();
         let needs_load = |condition| match condition {
-            Condition::Complete { durable, .. } => spec.sync_at_exit && !durable,
+            Condition::Complete { durable, .. } => has_cold_files || spec.sync_at_exit && !durable,
             condition => condition == Condition::Unsynced,
         };
         let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
@@ -62,6 +63,7 @@ impl Readers for Ungated {
         };
         let Plan { listing, destination, planner, .. } = plan;
         let unverified = match destination {
+            Destination::Directory(_) if has_cold_files => None,
             Destination::Directory(model_dir) => {
                 unverified_if_complete(spec, &planner.client, model_dir, listing).await?
             }

@@ -8,25 +8,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use tokio::time::timeout;
+
 use super::observer::DownloadObserver;
+use crate::disk_copy::{self, Transfer};
 use crate::error::{Error, Result};
 use crate::handle::{Load, LoadEvent};
-use crate::runtime::on_thread;
+use crate::runtime::{TICK, on_thread};
 use ossc_base::{ByteSize, error_chain};
 use ossc_modeldir::EvictOutcome;
+use ossc_spec::{CopyRule, LoadSpec};
 use ossc_sys::io_priority::IoPriority;
 
-/// Returns whether the model directory has all files.
+/// Returns whether the model directory has all files. `download` is the transfer that has filled the memory.
 pub(super) async fn run(
     load: &mut Load,
-    has_room: bool,
-    idle_timeout: Option<Duration>,
+    spec: &LoadSpec,
+    download: Transfer,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
+    let (has_room, idle_timeout) = (load.no_copy.is_none(), spec.idle_timeout);
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
     if has_room {
-        match copy(load, observer).await {
-            Err(error @ Error::ModelDir(_)) => tracing::warn!(
+        match copy(load, spec.copy_rule, download, observer).await {
+            Err(error @ (Error::ModelDir(_) | Error::NoCopy { .. })) => tracing::warn!(
                 event = "disk_copy_failed",
                 error = error_chain(&error),
                 "cannot copy the model to the disk; it stays in memory, and the next start fetches the rest again"
@@ -44,27 +49,63 @@ pub(super) async fn run(
             event = load.next_event() => match event {
                 LoadEvent::Cancelled => return Ok(false),
                 LoadEvent::Fetch(event) => load.pending.on_event(event).iter().for_each(|file| observer.completed(file.object())),
-                LoadEvent::Tick => idle_timeout.iter().for_each(|timeout| evict_idle(load, &mut last_uses, *timeout, observer)),
+                LoadEvent::Tick => idle_timeout.iter().for_each(|time| evict_idle(load, &mut last_uses, *time, observer)),
             },
         }
     }
 }
 
-async fn copy(load: &Load, observer: &mut impl DownloadObserver) -> Result<bool> {
-    let (stand_in, model) = (Arc::clone(&load.model), Arc::clone(&load.placement.model));
+async fn copy(
+    load: &Load,
+    rule: CopyRule,
+    download: Transfer,
+    observer: &mut impl DownloadObserver,
+) -> Result<bool> {
+    let (stand_in, stored) = (Arc::clone(&load.model), &load.placement.model);
+    let check_room = || {
+        disk_copy::check(rule, stored, 0)
+            .map_err(|reason| Error::NoCopy { model_dir: stored.model_dir().to_owned(), reason })
+    };
+    if check_room().is_err() {
+        stored.remove_earlier_version()?;
+    }
+    check_room()?;
+    let (began, missing) = (Instant::now(), disk_copy::missing_bytes(stored));
     let is_cancelled = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&is_cancelled);
+    let (model, flag) = (Arc::clone(stored), Arc::clone(&is_cancelled));
     let mut copied = pin!(on_thread(move || {
         IoPriority::Idle.apply().ok();
         model.write_behind(&stand_in, &flag).map(|()| model.is_complete())
     }));
-    tokio::select! {
-        result = &mut copied => Ok(result??),
-        () = observer.stopped() => {
-            is_cancelled.store(true, Ordering::Relaxed);
-            Ok(matches!(copied.await, Ok(Ok(true))))
+    let write = async {
+        while !stored.is_complete() {
+            // Other programs fill the disk, too.
+            check_room()?;
+            if timeout(TICK, observer.stopped()).await.is_ok() {
+                return Ok(false);
+            }
+        }
+        Ok::<_, Error>(true)
+    };
+    let (result, is_written) = tokio::select! {
+        result = &mut copied => (Some(result), Ok(false)),
+        is_written = write => (None, is_written),
+    };
+    let bytes = missing.saturating_sub(disk_copy::missing_bytes(stored));
+    disk_copy::record_speed(stored.model_dir(), Transfer { bytes, time: began.elapsed() }, download);
+    if let Some(result) = result {
+        return Ok(result??);
+    }
+    // The thread goes on to read cold files ahead, which only a running program needs.
+    if let Ok(true) = is_written {
+        tokio::select! {
+            result = &mut copied => return Ok(result??),
+            () = async { while observer.next_demand().await.is_some() {} } => {}
         }
     }
+    is_cancelled.store(true, Ordering::Relaxed);
+    let is_complete = matches!(copied.await, Ok(Ok(true)));
+    is_written.map(|_| is_complete)
 }
 
 /// Frees the anonymous files that no program has used for `timeout`. The next program that opens one has it fetched again.

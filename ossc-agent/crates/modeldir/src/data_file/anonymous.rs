@@ -1,7 +1,7 @@
 //! A file in anonymous memory that stands in for a hidden file.
 //!
 //! It is fetched and verified like any other, but has no name, ready file or journal. The hidden file stays empty until
-//! [`File::write_behind`] fills it. The preloaded library gives programs the descriptors of [`File::open_for_program`].
+//! [`File::write_behind`] fills it. It may also stand in for a complete file that a slow disk would have to read. The preloaded library gives programs the descriptors of [`File::open_for_program`].
 
 use std::collections::HashSet;
 use std::fs;
@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::sys::stat::fchmod;
 
 use super::on_disk::WRITEBACK_STEP;
-use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts};
+use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts, READ_SIZE};
 use crate::error::{Context, Error, Result};
 use crate::state_dir::DATA_MODE;
 use ossc_base::{ByteRange, lock};
@@ -107,22 +107,36 @@ impl File {
         was_opened || self.is_in_use().unwrap_or(true)
     }
 
-    /// Copies this complete file into the `hidden` one, and publishes that. The memory is free when no program has this file any more.
-    /// After an error, the hidden file takes no space.
-    pub(crate) fn write_behind(&self, hidden: &Self, is_cancelled: &AtomicBool) -> Result<()> {
-        if let Err(error) = self.copy_to(hidden, is_cancelled) {
-            hidden.invalidate();
-            file::punch_hole(hidden.kept(), hidden.size()).ok();
+    /// Copies this complete file into the `stored` one and publishes that, or reads a complete one into the page cache.
+    /// The memory is free when no program has this file any more. After an error, a hidden file takes no space.
+    pub(crate) fn write_behind(&self, stored: &Self, is_cancelled: &AtomicBool) -> Result<()> {
+        if stored.is_complete() {
+            stored.read_ahead(is_cancelled);
+        } else if let Err(error) = self.copy_to(stored, is_cancelled) {
+            stored.invalidate();
+            // A damaged file is repaired under its name.
+            stored.hide_incomplete()?;
+            file::punch_hole(stored.kept(), stored.size()).ok();
             return Err(error);
         }
-        if hidden.is_complete() {
+        if stored.is_complete() {
             let mut rollback = crate::rollback::Rollback::default();
-            hidden.publish(&mut rollback)?;
+            stored.publish(&mut rollback)?;
             rollback.disarm();
             self.anonymous.iter().for_each(|it| it.is_stored.store(true, Ordering::Relaxed));
-            anonymous_file::replace(self.kept(), hidden.kept()).context("free the memory of", &self.path)?;
+            anonymous_file::replace(self.kept(), stored.kept()).context("free the memory of", &self.path)?;
         }
         Ok(())
+    }
+
+    /// A program that opens the file later then finds it as after its first load. That program reports any error.
+    fn read_ahead(&self, is_cancelled: &AtomicBool) {
+        let (mut buffer, mut offset) = (vec![0; READ_SIZE], 0);
+        while let (false, Ok(count @ 1..)) =
+            (is_cancelled.load(Ordering::Relaxed), self.read_at(offset, &mut buffer))
+        {
+            offset += count as u64;
+        }
     }
 
     fn copy_to(&self, hidden: &Self, is_cancelled: &AtomicBool) -> Result<()> {

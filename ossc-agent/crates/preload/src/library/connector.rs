@@ -144,6 +144,11 @@ pub(crate) fn is_excluded() -> bool {
     STATE.load(SeqCst) == EXCLUDED
 }
 
+/// The model directory, if this process has joined its load.
+pub(crate) fn joined_model_dir<'a>() -> Option<&'a [u8]> {
+    matches!(STATE.load(SeqCst), JOINED | JOINED_FOR_LAZY_OPEN).then(model_dir)?
+}
+
 pub(crate) fn allows_lazy_open() -> bool {
     STATE.load(SeqCst) == JOINED_FOR_LAZY_OPEN
 }

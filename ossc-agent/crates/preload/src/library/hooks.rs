@@ -16,14 +16,14 @@ use core::ffi::CStr;
 use core::mem::{ManuallyDrop, transmute};
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use crate::connector;
-use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
+use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable, replace};
 use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
 use crate::protocol::NO_BYTES;
 use crate::sys::{
     self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SYS_FSTAT, SYS_MMAP,
     SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
 };
+use crate::{cold_file, connector};
 
 const EBADF: i32 = 9;
 const ENOTDIR: i32 = 20;
@@ -34,6 +34,8 @@ const ELOOP: i32 = 40;
 /// The bits of a mode that have the type of a file (inode(7)).
 const S_IFMT: u16 = 0o170_000;
 const S_IFLNK: u16 = 0o120_000;
+/// O_WRONLY, O_RDWR and O_PATH.
+const NOT_FOR_READING: i32 = 0o10_000_003;
 /// MAXSYMLINKS (include/linux/namei.h).
 const MAX_LINKS: u32 = 40;
 /// The result of a failed function that returns a pointer.
@@ -54,6 +56,8 @@ type Function = unsafe extern "C" fn(isize, isize, isize, isize, isize, isize) -
 unsafe extern "C" {
     fn dlerror() -> usize;
     fn dirfd(directory: isize) -> i32;
+    fn fileno(stream: isize) -> i32;
+    fn fclose(stream: isize) -> i32;
     fn malloc(size: usize) -> *mut i32;
     fn free(memory: *mut i32);
     fn fopencookie(cookie: *mut i32, mode: isize, functions: CookieFunctions) -> *mut i32;
@@ -275,11 +279,19 @@ impl Call {
             return fail(EIO, -1);
         }
         let (result, at, flags) = (self.run(), self.folder(path), path.index() + 1);
-        if result as i32 != -1 || !has_met_placeholder() {
-            return result;
-        }
         // Other flags tell of other ways to read, or of a descriptor for another program.
         let is_plain = self.words[flags] as i32 == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
+        if result as i32 != -1 {
+            if self.words[flags] as i32 & NOT_FOR_READING == 0 {
+                let fd = result as i32;
+                read_from_memory(fd, |link| {
+                    is_plain.then(|| lazy_file::open(AT_FDCWD, link))?.map(|lazy| replace(fd, &lazy))
+                });
+            }
+            return result;
+        } else if !has_met_placeholder() {
+            return result;
+        }
         let lazily = |hidden: &CPath| {
             Some(ManuallyDrop::new(is_plain.then(|| lazy_file::open(at, hidden))??).0 as isize)
         };
@@ -301,14 +313,19 @@ impl Call {
 
     unsafe fn open_stream(self) -> isize {
         let [path, mode, ..] = self.words;
-        self.for_pointer(|| {
-            let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
-            self.retry(
-                PathArg::Plain(0),
-                |hidden| is_plain.then(|| lazy_stream(hidden, mode))?,
-                |call| call.run(),
-            )
-        })
+        let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
+        let lazily = |file: &CPath| is_plain.then(|| lazy_stream(file, mode))?;
+        let stream = self.for_pointer(|| self.retry(PathArg::Plain(0), lazily, |call| call.run()));
+        let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
+        if stream != 0
+            && is_for_reading
+            && !is_lazy(fileno(stream))
+            && let Some(lazy) = read_from_memory(fileno(stream), lazily)
+        {
+            fclose(stream);
+            return lazy;
+        }
+        stream
     }
 
     unsafe fn real_path(mut self, result_in: ResultIn) -> isize {
@@ -476,6 +493,30 @@ impl Call {
     unsafe fn run_readable(self, fd: FdArg, failure: isize) -> isize {
         if lazy_file::complete(self.words[fd.0] as i32) { self.run() } else { fail(EIO, failure) }
     }
+}
+
+/// Lets a descriptor that has just been opened lead to memory, if a load has its file there. While that is incomplete,
+/// `instead` gets the link of the descriptor, and its result spares the wait.
+unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
+    let (cause, mut result) = (errno().get(), None);
+    let bytes = match cold_file::wait(fd, NO_BYTES) {
+        Some(Bytes::InMemory { is_whole: false, .. }) => {
+            result = with_link(fd, instead);
+            result.is_none().then(|| cold_file::wait(fd, WHOLE)).flatten()
+        }
+        bytes => bytes,
+    };
+    if let Some(Bytes::InMemory { file, is_whole: true }) = bytes {
+        replace(fd, &file);
+    }
+    errno().set(cause);
+    result
+}
+
+/// A function of its own, so that the path takes no stack in each open(2).
+#[inline(never)]
+fn with_link<T>(fd: i32, work: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
+    work(&CPath::of_fd(fd)?)
 }
 
 /// Replaces the metadata of a hidden file with holes by that of its file in memory, which open(2) would return. cp(1) compares the two.

@@ -3,13 +3,13 @@
 //! The descriptor has the access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses each read and mapping.
 //! When the file is whole, a readable descriptor takes its number.
 
-use crate::connector;
 use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
 use crate::sys::{
     AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, dup3, fchmod, fcntl, flock, is_own_function, lseek,
     variable,
 };
+use crate::{cold_file, connector};
 
 /// The access mode, and O_DSYNC as a mark that sets these descriptors apart from those of devices.
 const FLAGS: i32 = 0o10_003;
@@ -24,8 +24,11 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
     if variable(LAZY_OPEN_VARIABLE).is_none() && !connector::allows_lazy_open() || !are_calls_hooked {
         return None;
     }
+    if let Some(lazy) = Fd::open(at, hidden, FLAGS) {
+        return Some(lazy);
+    }
     let file = Fd::open(at, hidden, 0)?;
-    // The access mode needs the permission to write, which the files of a model lack.
+    // The access mode needs the permission to write, which the files of a model directory lack.
     flock(file.0, LOCK_EX);
     fchmod(file.0, 0o644);
     let lazy = Fd::open(at, hidden, FLAGS);
@@ -53,19 +56,33 @@ pub(crate) fn may_open(path: &[u8]) -> bool {
 #[inline(never)]
 pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let link = CPath::of_fd(fd)?;
-    let is_hidden = |path: &CPath| path.split().0.ends_with(b"/.ossc/incoming/");
     let before = link.read_link(AT_FDCWD)?;
-    let bytes = is_hidden(&before).then(|| wait(AT_FDCWD, &before, range)).flatten();
+    let bytes = if is_hidden(&before) { wait(AT_FDCWD, &before, range) } else { cold_file::wait(fd, range) };
     let after = link.read_link(AT_FDCWD)?;
     let file = match bytes {
-        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, 0)?,
         // If a later load has replaced the file, its path ends with " (deleted)", and the answer is about the new one.
-        _ if after.bytes() != before.bytes() => return None,
+        _ if is_hidden(&after) && after.bytes() != before.bytes() || is_partial(&after) => return None,
         Some(Bytes::InMemory { file, is_whole: true }) => file,
         Some(Bytes::InMemory { file, is_whole: false }) => return Some(file),
+        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, 0)?,
         bytes => return bytes.and_then(|_| Fd::open(AT_FDCWD, &link, 0)),
     };
     lseek(file.0, lseek(fd, 0, SEEK_CUR), 0);
-    dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
+    replace(fd, &file);
     Some(file)
+}
+
+/// Lets the number of a descriptor lead to another file.
+pub(crate) fn replace(fd: i32, file: &Fd) {
+    dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
+}
+
+fn is_hidden(path: &CPath) -> bool {
+    path.split().0.ends_with(b"/.ossc/incoming/")
+}
+
+/// Whether a load that has ended has left this hidden file among the partial files of a hub's client.
+fn is_partial(path: &CPath) -> bool {
+    let path = path.bytes().strip_suffix(b" (deleted)").unwrap_or(path.bytes());
+    path.ends_with(b".incomplete") || path.ends_with(b".downloadInProgress")
 }

@@ -42,6 +42,7 @@ pub(crate) type Timespec = [i64; 2];
 unsafe extern "C" {
     #[link_name = "__errno_location"]
     pub(crate) safe fn errno() -> &'static Cell<i32>;
+    safe static program_invocation_short_name: usize;
     safe fn getenv(name: &CPath) -> *const core::ffi::c_char;
     pub(crate) safe fn fcntl(fd: i32, command: i32, ...) -> i32;
     pub(crate) safe fn fchmod(fd: i32, mode: u32) -> i32;
@@ -71,6 +72,32 @@ unsafe extern "C" {
 pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
     // SAFETY: lseek(2) takes only numbers.
     unsafe { syscall(SYS_LSEEK, fd, offset, whence) }
+}
+
+/// A `struct stat`. Both architectures have these fields at these offsets, and at most 144 bytes (asm/stat.h).
+#[repr(C)]
+#[derive(Default)]
+pub(crate) struct Stat {
+    pub(crate) device: u64,
+    pub(crate) inode: u64,
+    _mode_and_owner: [u64; 4],
+    pub(crate) size: u64,
+    _blocks_and_access_time: [u64; 4],
+    pub(crate) modified: Timespec,
+    _rest: [u64; 5],
+}
+
+pub(crate) fn fstat(fd: i32) -> Option<Stat> {
+    let mut about = Stat::default();
+    // SAFETY: fstat(2) writes a `struct stat`.
+    (unsafe { syscall(SYS_FSTAT, fd, &raw mut about) } == 0).then_some(about)
+}
+
+/// The file name of the program (program_invocation_name(3)).
+pub(crate) fn program_name<'a>() -> &'a [u8] {
+    let name = program_invocation_short_name;
+    // SAFETY: the name ends with a zero, and lasts as long as the process.
+    if name == 0 { b"" } else { unsafe { CStr::from_ptr(name as _) }.to_bytes() }
 }
 
 /// The value of an environment variable. It lasts until the program changes that variable.

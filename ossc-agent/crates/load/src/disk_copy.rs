@@ -1,0 +1,117 @@
+//! Decides whether the disk takes a copy of a model in memory, and records its speed.
+//!
+//! The user has not asked for that copy, so it leaves a reserve to other programs. The record tells a later start that
+//! the link would deliver the model sooner than the copy (`memory_load`).
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ossc_modeldir::{ModelFiles, STATE_DIR};
+use ossc_spec::CopyRule;
+use ossc_sys::file::{FileSystem, FreeSpace, ignore_missing};
+
+/// The share of a disk that stays free. The kubelet evicts pods below 15 % (`imagefs.available` in Kubernetes'
+/// "Node-pressure Eviction").
+pub const RESERVE_PERCENT: u64 = 16;
+/// Empty file in the state directory of a model whose copy was slower than its download.
+const SLOW_DISK: &str = "slow-disk";
+/// The time of a smaller transfer says more about latency than about speed.
+const MIN_SAMPLE_BYTES: u64 = 32 << 20;
+/// A disk that costs a start less than this is not worth a second download.
+const MIN_DELAY: Duration = Duration::from_secs(1);
+
+/// Why a model directory gets no copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoCopy {
+    /// The settings forbid it.
+    #[error("gets no copy")]
+    Declined,
+    /// The kubelet counts that layer against `ephemeral-storage`, and a restart of the container empties it.
+    #[error("gets no copy in the pod's writable layer; mount a volume there for one")]
+    WritableLayer,
+    /// It would take the reserve.
+    #[error(
+        "has no room for a copy that leaves {RESERVE_PERCENT} % of the disk free; --disk-copy on uses that space"
+    )]
+    Reserve,
+    /// It does not fit.
+    #[error("has no room for a copy")]
+    NoRoom,
+}
+
+/// Bytes that the files still lack.
+pub(crate) fn missing_bytes(stored: &ModelFiles) -> u64 {
+    stored.files().iter().map(|file| file.size() - file.ready().bytes()).sum()
+}
+
+/// Whether the disk takes the bytes that `stored` lacks, if so many bytes of an earlier version make room.
+pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) -> Result<(), NoCopy> {
+    let (missing, folder) = (missing_bytes(stored), File::open(stored.model_dir()).ok());
+    let is_overlay = || folder.iter().flat_map(FileSystem::of).any(|it| it.name() == "overlayfs");
+    let space = folder.iter().flat_map(FreeSpace::of).next();
+    let free = space.and_then(|space| space.bytes).unwrap_or(u64::MAX).saturating_add(replaced_bytes);
+    let reserve = space.map_or(0, |space| space.total / 100 * RESERVE_PERCENT);
+    match rule {
+        _ if missing == 0 => Ok(()),
+        CopyRule::Never => Err(NoCopy::Declined),
+        _ if missing > free => Err(NoCopy::NoRoom),
+        CopyRule::InPod if is_overlay() => Err(NoCopy::WritableLayer),
+        CopyRule::InPod | CopyRule::AboveReserve if free - missing < reserve => Err(NoCopy::Reserve),
+        _ => Ok(()),
+    }
+}
+
+/// So many bytes in so much time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Transfer {
+    pub(crate) bytes: u64,
+    pub(crate) time: Duration,
+}
+
+/// Whether the link would have delivered the bytes of a copy clearly sooner. `None` if the transfers are too small.
+fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
+    (copy.bytes.min(download.bytes) >= MIN_SAMPLE_BYTES).then(|| {
+        let by_link = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
+        copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > by_link * 1.1
+    })
+}
+
+fn record_path(model_dir: &Path) -> PathBuf {
+    model_dir.join(STATE_DIR).join(SLOW_DISK)
+}
+
+/// Records how the copy compares with the download. Without a record, a later start only reads the disk.
+pub(crate) fn record_speed(model_dir: &Path, copy: Transfer, download: Transfer) {
+    match is_slower(copy, download) {
+        Some(true) => File::create_new(record_path(model_dir)).map(drop).ok(),
+        Some(false) => ignore_missing(fs::remove_file(record_path(model_dir))).ok(),
+        None => None,
+    };
+}
+
+/// Whether the last copy into this directory was slower than its download.
+pub(crate) fn is_slow(model_dir: &Path) -> bool {
+    record_path(model_dir).exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_slow_if_the_link_would_save_a_tenth_and_a_second() {
+        let transfer =
+            |(mib, seconds): (u64, u64)| Transfer { bytes: mib << 20, time: Duration::from_secs(seconds) };
+        for (copy, download, expected) in [
+            ((1000, 60), (1000, 10), Some(true)),
+            ((1000, 105), (1000, 100), Some(false)),
+            ((1000, 1), (1000, 0), Some(false)),
+            // A part of the download was in the copy already.
+            ((1000, 60), (100, 10), Some(false)),
+            ((31, 60), (1000, 10), None),
+        ] {
+            assert_eq!(is_slower(transfer(copy), transfer(download)), expected, "{copy:?} {download:?}");
+        }
+    }
+}

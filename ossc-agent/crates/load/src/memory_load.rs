@@ -1,0 +1,111 @@
+//! Finds the files of a plan that go into memory: missing ones, and cold ones of a slow disk.
+//!
+//! `medium` has the rule, which is the same for a first load, an update and a later start.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::Path;
+
+use crate::disk_copy;
+use crate::error::Result;
+use crate::medium::{Medium, MemoryFacts};
+use crate::other_users::is_writable;
+use crate::plan::Plan;
+use crate::update::{self, Loader};
+use ossc_base::{ByteRange, Object};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders, is_weights};
+use ossc_spec::{Hub, LoadSpec};
+use ossc_sys::page_cache::cached_bytes;
+
+impl Plan<'_> {
+    /// Whether the preloaded library would give the program files in memory. Also true while the directory has the
+    /// placeholders of another load, whose memory the program can share.
+    #[must_use]
+    pub fn needs_library(&self) -> bool {
+        let model_dir = self.destination.model_dir();
+        let fills_memory = || {
+            let is_memory = matches!(self.medium(&HashSet::new()), Ok(Medium::Memory { .. }));
+            is_memory && !self.large_missing_files().is_empty() || !self.cold_files().is_empty()
+        };
+        self.uses_source()
+            && is_writable(model_dir)
+            && !self.has_fixed_files()
+            && (fills_memory() || has_placeholders(model_dir) && ossc_modeldir::is_locked(model_dir))
+    }
+
+    /// Where the missing files go if the preloaded library serves the program, beside these [`Self::cold_files`].
+    ///
+    /// # Errors
+    /// If the settings ask for memory, and the model does not fit there.
+    pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
+        let cold_bytes =
+            ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
+        MemoryFacts::of_objects(self.spec(), &self.listing.objects).with_cold_bytes(cold_bytes).choose()
+    }
+
+    /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.
+    pub(crate) fn cold_files(&self) -> HashSet<String> {
+        let model_dir = self.destination.model_dir();
+        if !self.uses_source() || !disk_copy::is_slow(model_dir) || !is_writable(model_dir) {
+            return HashSet::new();
+        }
+        let path_of = |object: &Object| match &self.listing.hub {
+            Some(hub) => ossc_hub_cache::path(&hub.cache, &hub.commit, object),
+            None => model_dir.join(&object.name),
+        };
+        let missing = self.large_missing_files();
+        let cold = self.listing.all_objects().filter(|object| {
+            is_large(object) && !missing.contains(&object.name) && is_cold(&path_of(object), object.size)
+        });
+        let cold: HashSet<_> = cold.map(|object| object.name.clone()).collect();
+        if matches!(self.medium(&cold), Ok(Medium::Memory { .. })) { cold } else { HashSet::new() }
+    }
+
+    /// The names of the large files that the load is sure to fetch. It compares those of another program first.
+    fn large_missing_files(&self) -> HashSet<String> {
+        let (listing, model_dir) = (&self.listing, self.destination.model_dir());
+        let large = listing.objects.iter().filter(|it| is_large(it)).map(|object| object.name.clone());
+        if listing.hub.is_some() || update::is_first_load(model_dir, &listing.objects) {
+            return large.collect();
+        }
+        let replacing = update::compare(self.spec(), model_dir, listing, Loader::Download).replacing();
+        large.filter(|name| replacing.contains(name)).collect()
+    }
+
+    /// Whether the client of a hub needs files on the disk: it copies them without symbolic links, and an update of
+    /// ModelScope's snapshot has no rollback.
+    fn has_fixed_files(&self) -> bool {
+        self.listing.hub.as_ref().is_some_and(|hub| {
+            hub.cache.has_no_symlinks
+                || hub.cache.hub == Hub::ModelScope && update::replaces_commit(self.spec(), &self.listing)
+        })
+    }
+}
+
+/// False if the cache of a hub has weights of the model, and nothing suggests memory for this or a later version. The
+/// program then need not wait for a listing.
+#[must_use]
+pub fn may_need_library(spec: &LoadSpec) -> bool {
+    let model_dir = &spec.files.model_dir;
+    let has_weights = |cache| {
+        let commit = ossc_hub_cache::cached_commit(cache)?;
+        let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
+        let has_any = all_files(&snapshot).any(|name| is_weights(&name, 0) && snapshot.join(name).exists());
+        Some(has_any && HubFiles::new(cache, commit).has_whole_version())
+    };
+    let is_cached = spec.hub_cache.as_ref().and_then(has_weights) == Some(true);
+    !spec.on_disk
+        && (!is_cached || spec.in_memory || disk_copy::is_slow(model_dir) || has_placeholders(model_dir))
+}
+
+/// Files of compressed layers are unpacked onto the disk.
+fn is_large(object: &Object) -> bool {
+    object.size >= MIN_ANONYMOUS_BYTES && !object.is_layer() && !object.is_unpacked()
+}
+
+/// Whether the page cache has less than half of a file. False if the kernel does not tell.
+fn is_cold(path: &Path, size: u64) -> bool {
+    let cached = File::open(path).ok().and_then(|file| cached_bytes(&file, ByteRange::new(0, size)));
+    cached.is_some_and(|bytes| bytes < size / 2)
+}
