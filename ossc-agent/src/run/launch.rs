@@ -200,7 +200,9 @@ impl Launch<'_> {
             Unprivileged::Join => StartMode::announce_other_load(&config.url()),
             Unprivileged::Locks => {
                 let variables = library.ok().filter(|_| ossc_load::may_need_library(config));
-                if let Some(provided) = variables.as_ref().map(start_in_memory).transpose()?.flatten() {
+                if let Some(provided) =
+                    variables.map(|it| start_in_memory(config, &it)).transpose()?.flatten()
+                {
                     return Ok(self.after(provided));
                 }
             }

@@ -17,6 +17,7 @@ use super::preload::{
 use crate::agent::StartMode;
 use crate::agent::dependents::join_load;
 use crate::agent::download::{StopSignals, block_on, with_monitor};
+use crate::agent::telemetry::Telemetry;
 use crate::error::{Error, LoadError};
 use ossc_base::Object;
 use ossc_config::{Config, HubClient};
@@ -92,8 +93,15 @@ pub(super) fn download_or_join(
 ///
 /// # Errors
 /// If this process cannot wait.
-pub(super) fn start_in_memory(variables: &Variables) -> Result<Option<Provided>, Error> {
-    unless_stopped(async { Ok(start_library(variables).await.ok()) })
+pub(super) fn start_in_memory(config: &Config, variables: &Variables) -> Result<Option<Provided>, Error> {
+    unless_stopped(async {
+        let mut telemetry = Telemetry::default();
+        // The load reports an audit log that cannot be opened, and any error of the hub.
+        telemetry.open_audit_log(config).ok();
+        let plan = ossc_load::plan(config, Purpose::Medium, telemetry.observers.clone()).await;
+        let needs_library = plan.is_ok_and(|plan| plan.needs_library());
+        Ok(if needs_library { start_library(variables).await.ok() } else { None })
+    })
 }
 
 /// Does `work` until SIGINT or SIGTERM arrives.

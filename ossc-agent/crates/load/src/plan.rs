@@ -36,6 +36,8 @@ pub enum Purpose<'a> {
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
+    /// A launcher asks whether a hub's model goes into memory, before it starts the process that loads it.
+    Medium,
     /// A program reads the files that its directory has, offline and without an agent.
     LocalFiles,
 }
@@ -210,7 +212,7 @@ impl<'a> Planner<'a> {
             ..strict
         };
         let rules = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison => return strict,
+            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium => return strict,
             Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
             Purpose::Join => return Rules { is_in_use: true, ..strict },
             Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
@@ -290,7 +292,9 @@ impl<'a> Planner<'a> {
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
         let loader = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison | Purpose::LocalFiles => return Ok(candidate),
+            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium | Purpose::LocalFiles => {
+                return Ok(candidate);
+            }
             Purpose::Download(_) => Loader::Download,
             Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
             Purpose::Agent(_) | Purpose::Join | Purpose::Cache(_) => Loader::Agent,
