@@ -107,7 +107,8 @@ pub fn run(
     if !config.in_memory {
         in_memory::warn_of_old_mount(model_dir);
     }
-    let mount = || TmpfsModelDir::mount_if_needed(model_dir, destination.open()?);
+    let numa_nodes = config.program_memory.numa_nodes.as_deref();
+    let mount = || TmpfsModelDir::mount_if_needed(model_dir, destination.open()?, numa_nodes);
     let in_memory = match config.in_memory.then(mount).transpose() {
         Ok(in_memory) => in_memory,
         Err(error) => {

@@ -9,6 +9,7 @@ pub(crate) mod cache_entries;
 pub(crate) mod cached_model;
 mod downloader;
 pub(crate) mod launch;
+pub(crate) mod oom_watcher;
 mod other_load;
 pub(crate) mod preload;
 mod program;

@@ -59,11 +59,12 @@ const TEST_DEPENDENCIES: [Dependency; 18] = [
 
 const PYTHON_DEPENDENCIES: [Dependency; 1] = [needs("python3", "python3", "llama.cpp and other readers")];
 
-const VM_DEPENDENCIES: [Dependency; 4] = [
+const VM_DEPENDENCIES: [Dependency; 5] = [
     needs("qemu-system-x86_64", "qemu-system-x86", "emulates machines with other kernels"),
     needs("qemu-system-aarch64", "qemu-system-arm", "emulates machines with 64-bit Arm processors"),
     needs("busybox", "busybox-static", "boots the emulated machines"),
     needs("cpio", "cpio", "creates the initramfs of these machines"),
+    needs("numactl", "numactl", "binds programs to their NUMA nodes"),
 ];
 
 const KERNEL_DEPENDENCIES: [Dependency; 5] = [

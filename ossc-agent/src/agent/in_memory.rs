@@ -40,7 +40,11 @@ pub(super) struct TmpfsModelDir {
 impl TmpfsModelDir {
     /// Mounts a tmpfs at the model directory, unless it is on one. `directory` is the open directory, if another user can
     /// change where its path leads.
-    pub(super) fn mount_if_needed(model_dir: &Path, directory: Option<File>) -> Result<Self, Error> {
+    pub(super) fn mount_if_needed(
+        model_dir: &Path,
+        directory: Option<File>,
+        numa_nodes: Option<&str>,
+    ) -> Result<Self, Error> {
         let failed = |action| move |source| Error::InMemory { action, path: model_dir.to_owned(), source };
         let is_new_directory = !model_dir.exists();
         let create = || create_public_dirs(model_dir, |_| ()).and_then(|()| File::open(model_dir));
@@ -80,8 +84,8 @@ impl TmpfsModelDir {
             if fs::read_dir(&place).map_err(failed("list"))?.next().is_some() {
                 return Err(Error::DirectoryNotEmpty { path: model_dir });
             }
-            let size = tmpfs_size(0);
-            let options = tmpfs::mount(&place, size).map_err(failed("mount a tmpfs at"))?;
+            let (size, nodes) = (tmpfs_size(0), ossc_sys::numa::Nodes::for_model(numa_nodes));
+            let options = tmpfs::mount(&place, size, nodes.as_ref()).map_err(failed("mount a tmpfs at"))?;
             tracing::info!(
                 event = "tmpfs_mounted",
                 model_dir = %model_dir.display(),

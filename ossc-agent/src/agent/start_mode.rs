@@ -53,8 +53,11 @@ impl StartMode {
             && spec.hub_cache.is_none()
             && !spec.in_memory
             && !matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
-        let advice =
-            if is_suggested { "; --in-memory is faster if the disk is slower than the network" } else { "" };
+        let advice = if is_suggested {
+            "; --in-memory is faster if the disk is slower than the network, and the program can spare the memory"
+        } else {
+            ""
+        };
         self.announce(format_args!("downloading {size} of {url} into {folder} {when}{advice}"));
     }
 

@@ -19,7 +19,7 @@ use crate::run::preload::downloader::{self, Report};
 use crate::run::preload::library::LdPreload;
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{readahead, seeder, sudo, url_version};
+use crate::run::{oom_watcher, readahead, seeder, sudo, url_version};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::Error as LoadError;
@@ -73,6 +73,11 @@ impl Run {
         }
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
+        }
+        if let Some(Role::OomWatcher { program, files, earlier_kills }) = role {
+            let _log = logging::start_brief(&ossc_config::log(&flags), flags.log_level.is_some());
+            oom_watcher::watch(program, files, earlier_kills);
+            return Exit::SUCCESS;
         }
         let is_first_start = role.is_none() && environment.get(ChosenVersion::VARIABLE).is_none();
         let warmup = ossc_config::warmup(&flags, &environment);
@@ -136,7 +141,7 @@ fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit
         }
         Some(Role::Attached(_)) => launch.attach(),
         Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
-        Some(Role::Readahead(_)) | None => {
+        Some(Role::Readahead(_) | Role::OomWatcher { .. }) | None => {
             warn_of_ignored_model_dir(launch.flags, config);
             let privileges = match ossc_gate::new_group() {
                 Ok(_) => Privileges::Own,

@@ -16,7 +16,7 @@ use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{LaunchFacts, Privileges, Strategy, Unprivileged};
 use super::url_version::Contents;
-use super::{cache_entries, downloader, program, seeder, sudo, url_version};
+use super::{cache_entries, downloader, oom_watcher, program, seeder, sudo, url_version};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
@@ -28,6 +28,7 @@ use ossc_origin::Observers;
 use ossc_status::Terminal;
 use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
+use ossc_sys::memory::OomCounter;
 use ossc_sys::start_state;
 
 /// Why the program does not wait in the kernel for a further model.
@@ -80,7 +81,14 @@ impl Launch<'_> {
                 );
             }
             (1..self.config.run.model_count).try_for_each(|model| self.provide_further(model))?;
-            self.carry_out(privileges, advice)
+            let counter = OomCounter::find();
+            let (earlier_kills, next) = (counter.kills(), self.carry_out(privileges, advice));
+            // The agent's tmpfs has had the model for the whole life of the program.
+            let has_tmpfs = self.config.in_memory && privileges != Privileges::None;
+            if has_tmpfs && matches!(next, Ok(Next::Exit(_))) && counter.kills() > earlier_kills {
+                oom_watcher::report();
+            }
+            next
         };
         let command = &self.config.command;
         let (words, variables) = match next? {

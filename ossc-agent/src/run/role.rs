@@ -36,6 +36,8 @@ pub(crate) enum Role {
     Cleaner(u32),
     /// Serves the complete model to peers while the program runs.
     Seeder(u32),
+    /// Reports a kill for lack of memory, after so many earlier ones, while so many files of the model are in memory.
+    OomWatcher { program: u32, files: usize, earlier_kills: u64 },
     /// The launcher of a program that runs already, and whose library has started it. It has the process id of that program.
     Attached(u32),
 }
@@ -52,6 +54,11 @@ impl Role {
             "readahead" => Some(Self::Readahead(pid)),
             "cleaner" => Some(Self::Cleaner(pid)),
             "seeder" => Some(Self::Seeder(pid)),
+            "oom-watcher" => Some(Self::OomWatcher {
+                program: pid,
+                files: parts.next()?.parse().ok()?,
+                earlier_kills: parts.next()?.parse().ok()?,
+            }),
             "attached" => Some(Self::Attached(pid)),
             _ => None,
         }
@@ -64,7 +71,9 @@ impl Role {
             Self::Downloader(..) | Self::Seeder(_) => RunProcess::Downloader,
             Self::PreloadDownloader(_) => RunProcess::PreloadDownloader,
             Self::Elevated(_) => RunProcess::ElevatedAgent,
-            Self::Readahead(_) | Self::Cleaner(_) | Self::Attached(_) => RunProcess::Launcher,
+            Self::Readahead(_) | Self::Cleaner(_) | Self::OomWatcher { .. } | Self::Attached(_) => {
+                RunProcess::Launcher
+            }
         }
     }
 
@@ -77,6 +86,9 @@ impl Role {
             Self::Readahead(pid) => format!("readahead:{pid}"),
             Self::Cleaner(pid) => format!("cleaner:{pid}"),
             Self::Seeder(pid) => format!("seeder:{pid}"),
+            Self::OomWatcher { program, files, earlier_kills } => {
+                format!("oom-watcher:{program}:{files}:{earlier_kills}")
+            }
             Self::Attached(pid) => format!("attached:{pid}"),
         };
         (VARIABLE, value)

@@ -13,6 +13,7 @@ pub mod events;
 pub mod eventually;
 pub mod fake_systemd;
 pub mod forward_proxy;
+pub mod gpu;
 pub mod io_cgroup;
 pub mod malicious_peer;
 pub mod memory_cgroup;

@@ -33,6 +33,11 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
     ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same an_engine_reads_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
+    (
+        "xtask test --release wherever_it_does_from_the_disk",
+        &[":load/src/medium", ":config/src/hub_command/memory"],
+    ),
+    ("xtask vm 6.12 --test run::numa", &[":sys/src/numa", ":sys/src/mapped_file", ":sys/src/tmpfs"]),
     ("xtask test --release matrix::every_cell", STARTS),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),

@@ -26,6 +26,8 @@ const PRELOAD_TESTS: &str = "run::preload";
 /// Those of them that need the test reader, which is a static program on another architecture.
 const NEED_A_DYNAMIC_READER: [&str; 2] =
     ["run::preload::readers_of_every_kind", "run::preload::seeded_kills"];
+/// The test for which a machine gets two NUMA nodes.
+const NUMA_TEST: &str = "run::numa::a_model_is_interleaved_or_follows_the_policy_of_its_command";
 /// The test that must be the last one of its machine.
 const LOCKDOWN: &str = "kernel::doctor::a_load_works_under_lockdown";
 /// Beginnings of the lines of the tests that are printed after a success, too.
@@ -162,6 +164,7 @@ impl Selection<'_> {
                 script: &self.script(choice, programs, machine::result_port(choice.arch())),
                 counts_instructions: self.counts_instructions,
                 memory: if self.is_small() { machine::MEMORY } else { MEMORY },
+                has_two_nodes: self.has(NUMA_TEST),
                 boot: &choice.boot(self.boot),
                 console: console.clone(),
             }

@@ -96,6 +96,8 @@ pub(crate) struct Machine<'a> {
     pub(crate) counts_instructions: bool,
     /// Memory in MiB.
     pub(crate) memory: u32,
+    /// Whether each of two processors is a NUMA node with half of the memory. That needs a shared root.
+    pub(crate) has_two_nodes: bool,
     /// More parameters of the kernel's command line.
     pub(crate) boot: &'a str,
     /// File for the output of the console.
@@ -126,8 +128,13 @@ impl Machine<'_> {
         qemu.args(["-m", &format!("{}M", self.memory)]);
         if shared_root.is_some() {
             // virtiofsd reads and writes the memory.
-            let memory = format!("memory-backend-memfd,id=memory,size={}M,share=on", self.memory);
-            qemu.args(["-object", &memory, "-numa", "node,memdev=memory"]);
+            let nodes = if self.has_two_nodes { 2 } else { 1 };
+            for node in 0..nodes {
+                let memory =
+                    format!("memory-backend-memfd,id=memory{node},size={}M,share=on", self.memory / nodes);
+                let processor = if self.has_two_nodes { format!(",cpus={node}") } else { String::new() };
+                qemu.args(["-object", &memory, "-numa", &format!("node,memdev=memory{node}{processor}")]);
+            }
             qemu.args(["-chardev", &format!("socket,id=root,path={}", socket.display())]);
             qemu.args(["-device", &format!("vhost-user-fs-pci,chardev=root,tag={ROOT_TAG}")]);
         }

@@ -54,6 +54,7 @@ pub(super) fn run(kernels: &[KernelChoice], boot: &str) -> Result<()> {
             script: &script(&tests, machine::result_port(source.arch)),
             counts_instructions: false,
             memory: machine::MEMORY,
+            has_two_nodes: false,
             boot: &choice.boot(boot),
             console: folder.join(format!("{}.log", choice.name())),
         };

@@ -6,6 +6,7 @@
 mod arguments;
 mod engines;
 mod local_copy;
+mod memory;
 mod nodes;
 mod preload;
 pub(super) mod script;
@@ -25,7 +26,7 @@ use super::{Environment, Flags, source_url};
 use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_origin::Variables as _;
-use ossc_spec::Weights;
+use ossc_spec::{ProgramMemory, Weights};
 
 /// How a PROGRAM reads models of a hub.
 #[derive(Default)]
@@ -41,6 +42,7 @@ pub(super) struct Program {
     pub(super) source_copy: Option<LocalCopy>,
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
+    pub(super) memory: ProgramMemory,
 }
 
 /// A model that a PROGRAM names.
@@ -85,6 +87,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     let start = Start::find(&words, flags.subcommand.is_run(), env);
     let preload = Preload::of(&words, start.as_ref());
     let nodes = Nodes::of(&words, start.as_ref(), env);
+    let gpus = if flags.subcommand.is_run() { ossc_sys::gpus::count_discrete() } else { 0 };
+    let memory = memory::of(&words, start.as_ref(), env, gpus);
     let Some(start) = start else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
         // A whole command in quotes may have a secret.
@@ -96,7 +100,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
-        let program = Program { env, has_own_client, preload, nodes, ..Program::default() };
+        let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
         return (program, Err(NoModel { reason, ..NoModel::default() }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
@@ -114,6 +118,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
             source_copy: None,
             preload,
             nodes,
+            memory,
         },
         start.models(),
     )

@@ -19,7 +19,7 @@ use super::{
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
 use ossc_origin::{CredentialSource, SettingError, Variables as _};
-use ossc_spec::{CopyRule, VolumeLayout};
+use ossc_spec::{CopyRule, ProgramMemory, VolumeLayout};
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -212,6 +212,7 @@ fn load_spec(
             .or(chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart))),
         volume: is_volume
             .then(|| VolumeLayout { folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned) }),
+        program_memory: ProgramMemory { can_stream: program.local_copy.is_some(), ..program.memory.clone() },
         keep_edited: settings.keep_edited,
         force_update: settings.force_update,
         in_memory: settings.in_memory && !flags.on_disk,
@@ -530,7 +531,9 @@ fn block_size(given: Option<ByteSize>) -> Result<Option<BlockSize>, Error> {
     given.map(|bytes| BlockSize::new(bytes.0).ok_or_else(|| fail(bytes))).transpose()
 }
 
-fn log(settings: &Flags) -> Log {
+/// How these settings have a process log.
+#[must_use]
+pub fn log(settings: &Flags) -> Log {
     // As a path, standard error cannot be opened if it is a socket, such as that of journald.
     let is_stderr = |path: &&PathBuf| ["-", "/dev/stderr"].map(Path::new).contains(&path.as_path());
     Log {

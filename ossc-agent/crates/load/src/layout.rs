@@ -167,6 +167,7 @@ impl Layout {
             Some(stand_in) => (Arc::new(stand_in), options.medium),
             None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
         };
+        crate::medium::interleave(spec, &model);
         if !has_descriptors && spec.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",

@@ -9,15 +9,19 @@ use std::path::Path;
 use crate::error::{Error, Result};
 use crate::recorded::missing_files;
 use ossc_base::Object;
-use ossc_modeldir::{INCOMING_DIR, STATE_DIR};
-use ossc_spec::LoadSpec;
+use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
+use ossc_spec::{LoadSpec, MemoryUse};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::memory;
+use ossc_sys::numa::Nodes;
 
 /// Space for the directories and the lock, which a load creates before it checks the space for its files.
 const STATE_BYTES: u64 = 256 << 10;
 /// One part in so many of the free memory is left to the load and its program, also with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
+/// Memory that a program takes beside a small model: llama.cpp with its buffers, and Python with PyTorch.
+const LLAMA_CPP_BYTES: u64 = 256 << 20;
+const PYTORCH_BYTES: u64 = 1 << 30;
 
 /// The free space with which a load of files of these sizes fits.
 pub fn space_needed(sizes: impl IntoIterator<Item = u64>) -> u64 {
@@ -34,6 +38,19 @@ fn space_of(directory: &Path) -> Option<FreeSpace> {
 
 pub(crate) fn is_on_tmpfs(directory: &Path) -> bool {
     space_of(directory).is_some_and(|space| space.is_memory)
+}
+
+/// Spreads the anonymous files of a model over the NUMA nodes of its program, before they are written.
+pub(crate) fn interleave(spec: &LoadSpec, model: &ModelFiles) {
+    let Some(nodes) = numa_nodes(spec) else { return };
+    let mut files = model.files().iter().filter(|file| file.is_anonymous());
+    if let Err(error) = files.try_for_each(|file| nodes.interleave(&*file.open()?, file.size())) {
+        tracing::info!(event = "interleave_failed", %error, "cannot interleave the model over the NUMA nodes {nodes}");
+    }
+}
+
+fn numa_nodes(spec: &LoadSpec) -> Option<Nodes> {
+    Nodes::for_model(spec.program_memory.numa_nodes.as_deref())
 }
 
 /// Where the missing files go.
@@ -55,6 +72,8 @@ pub enum Medium {
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryFacts {
     missing: u64,
+    /// The size of the model, with the files that the disk has already.
+    whole: u64,
     /// The space that the missing files need in the model directory.
     needed: u64,
     in_memory: bool,
@@ -67,6 +86,11 @@ pub struct MemoryFacts {
     dirty_limit: Option<u64>,
     /// Of the machine, or of the cgroup.
     free_memory: u64,
+    /// What the program's job and its NUMA nodes allow. Neither proves that `--in-memory` would fail.
+    program_limit: u64,
+    usage: MemoryUse,
+    /// The program starts even if the disk has no room.
+    can_stream: bool,
 }
 
 impl MemoryFacts {
@@ -76,9 +100,10 @@ impl MemoryFacts {
         // Layers are unpacked into the model directory.
         let objects: Vec<_> =
             objects.iter().filter(|it| !it.is_layer() && !it.is_unpacked()).cloned().collect();
+        let whole = ossc_base::total_size(&objects);
         let missing = missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
         let needed = space_needed(missing.iter().map(|object| object.size));
-        Self { needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
+        Self { whole, needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
     }
 
     /// For a load that lacks files of so many bytes.
@@ -89,8 +114,11 @@ impl MemoryFacts {
         let hidden =
             fs::read_dir(model_dir.join(STATE_DIR).join(INCOMING_DIR)).into_iter().flatten().flatten();
         let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
+        let program = &spec.program_memory;
+        let limits = [program.job_limit, numa_nodes(spec).and_then(|nodes| nodes.free_memory())];
         Self {
             missing,
+            whole: missing,
             needed: space_needed([missing]),
             in_memory: spec.in_memory,
             on_disk: spec.on_disk,
@@ -101,13 +129,17 @@ impl MemoryFacts {
             dirty_limit: (!space.is_some_and(|space| space.is_memory))
                 .then(|| memory::dirty_limit().unwrap_or(u64::MAX)),
             free_memory: memory::free_memory().map_or(0, |free| free.reclaimable),
+            program_limit: limits.into_iter().flatten().min().unwrap_or(u64::MAX),
+            usage: program.usage,
+            can_stream: program.can_stream,
         }
     }
 
-    /// The same load, which also fills memory with so many bytes of complete files.
+    /// The same load, which also fills memory with so many bytes of complete files. `whole` is the size of the
+    /// model with the files that the cache of a hub has already.
     #[must_use]
-    pub(crate) fn with_cold_bytes(self, bytes: u64) -> Self {
-        Self { missing: self.missing.saturating_add(bytes), ..self }
+    pub(crate) fn with_cold_bytes(self, bytes: u64, whole: u64) -> Self {
+        Self { missing: self.missing.saturating_add(bytes), whole, ..self }
     }
 
     /// A tmpfs may be larger than the limit of the cgroup that its files count against, and the kernel would kill the load.
@@ -134,22 +166,57 @@ impl MemoryFacts {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
         } else if self.on_disk || !is_wanted {
             Ok(Medium::Disk { suggests_memory: false })
-        } else if self.in_memory || missing <= free_memory / 2 {
-            // The other half is for an engine that copies its weights.
+        } else if self.in_memory || self.can_spare(has_room) {
             Ok(Medium::Memory { has_room })
         } else {
-            Ok(Medium::Disk { suggests_memory: missing <= usable })
+            Ok(Medium::Disk { suggests_memory: missing <= usable.min(self.program_limit) })
         }
+    }
+
+    /// Whether the program has enough memory beside the missing files, which the kernel cannot reclaim.
+    fn can_spare(self, has_room: bool) -> bool {
+        let free = self.free_memory.min(self.program_limit);
+        let models = |count: u64, further: u64| self.whole.saturating_mul(count).saturating_add(further);
+        let for_program = match self.usage {
+            MemoryUse::Gpu => free / 2,
+            // One copy, and twice as much for the context.
+            MemoryUse::Copy => models(3, LLAMA_CPP_BYTES),
+            // Each byte would be missing from the cache, so only as much is taken as the free memory varies anyway.
+            MemoryUse::AllFree if has_room || self.can_stream => free - free / 100,
+            // float32 takes twice as much as bfloat16, and the context as much again. A program that cannot start from
+            // the disk loses nothing by a smaller cache.
+            MemoryUse::Conversion | MemoryUse::AllFree => models(4, PYTORCH_BYTES),
+        };
+        self.missing <= free.saturating_sub(for_program)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{MemoryUse::*, *};
+
+    const GIB: u64 = 1 << 30;
+
+    /// An engine on a GPU, a disk with room, and 100 GiB of free memory.
+    fn facts(missing: u64) -> MemoryFacts {
+        MemoryFacts {
+            missing,
+            whole: missing,
+            needed: space_needed([missing]),
+            in_memory: false,
+            on_disk: false,
+            free_space: u64::MAX,
+            hidden: 0,
+            dirty_limit: Some(0),
+            free_memory: 100 * GIB,
+            program_limit: u64::MAX,
+            usage: Gpu,
+            can_stream: false,
+        }
+    }
 
     #[test]
     fn memory_takes_a_model_that_the_disk_would_delay_or_refuse() {
-        const GIB: u64 = 1 << 30;
         let [disk, suggested] = [false, true].map(|suggests_memory| Some(Medium::Disk { suggests_memory }));
         let [memory_only, with_copy] = [false, true].map(|has_room| Some(Medium::Memory { has_room }));
         // The model, the option, the free space and the dirty limit. The free memory is 100.
@@ -172,16 +239,45 @@ mod tests {
             (96, "memory", 500, None, None),
         ] {
             let facts = MemoryFacts {
-                missing: missing * GIB,
-                needed: space_needed([missing * GIB]),
                 in_memory: option == "memory",
                 on_disk: option == "disk",
                 free_space: space * GIB,
-                hidden: 0,
                 dirty_limit: dirty_limit.map(|limit| limit * GIB),
-                free_memory: 100 * GIB,
+                ..facts(missing * GIB)
             };
             assert_eq!(facts.choose().ok(), expected, "{missing} {option} {space} {dirty_limit:?}");
+        }
+    }
+
+    #[test]
+    fn the_program_keeps_the_memory_that_it_may_need() {
+        // The last number is the largest model that goes into memory, in GiB.
+        for (usage, has_room, can_stream, program_limit, on_disk, largest) in [
+            (Gpu, true, true, 100, 0, 50),
+            (Gpu, true, false, 100, 200, 50),
+            (Gpu, true, false, 40, 0, 20),
+            (Copy, true, false, 100, 0, 24),
+            (Copy, true, false, 100, 20, 9),
+            (Conversion, true, false, 100, 0, 19),
+            (Conversion, true, false, 5, 0, 0),
+            (AllFree, true, false, 100, 0, 1),
+            (AllFree, false, true, 100, 0, 1),
+            (AllFree, false, false, 100, 0, 19),
+        ] {
+            let choose = |missing| {
+                let (whole, program_limit) = ((missing + on_disk) * GIB, program_limit * GIB);
+                let free_space = if has_room { u64::MAX } else { 0 };
+                MemoryFacts { whole, free_space, program_limit, usage, can_stream, ..facts(missing * GIB) }
+                    .choose()
+                    .ok()
+            };
+            let found = (1..100).rfind(|missing| choose(*missing) == Some(Medium::Memory { has_room }));
+            assert_eq!(
+                found.unwrap_or(0),
+                largest,
+                "{usage:?} {has_room} {can_stream} {program_limit} {on_disk}"
+            );
+            assert_eq!(choose(largest + 1), Some(Medium::Disk { suggests_memory: true }));
         }
     }
 }

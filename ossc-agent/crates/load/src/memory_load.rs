@@ -41,7 +41,8 @@ impl Plan<'_> {
     pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
         let cold_bytes =
             ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
-        MemoryFacts::of_objects(self.spec(), &self.listing.objects).with_cold_bytes(cold_bytes).choose()
+        let whole = ossc_base::total_size(self.listing.all_objects());
+        MemoryFacts::of_objects(self.spec(), &self.listing.objects).with_cold_bytes(cold_bytes, whole).choose()
     }
 
     /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.

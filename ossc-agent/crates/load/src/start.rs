@@ -61,7 +61,7 @@ pub async fn start<R: Readers>(
         if let (Error::ModelDir(NoSpace { .. }), Medium::Disk { suggests_memory: true }) = (error, medium) {
             tracing::warn!(
                 event = "memory_suggested",
-                "the model takes more than half of the free memory; --in-memory loads it there, if the program needs no copy of it"
+                "the model fits into the free memory, but the program may need that itself; --in-memory loads the model there"
             );
         }
     })?;

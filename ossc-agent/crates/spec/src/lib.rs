@@ -5,11 +5,13 @@
 
 mod hub_cache;
 mod load_spec;
+mod program_memory;
 mod wait_mode;
 mod weights;
 
 pub use self::hub_cache::{HubCache, is_commit};
 pub use self::load_spec::{CopyRule, LoadSpec, VolumeLayout};
+pub use self::program_memory::{MemoryUse, ProgramMemory};
 pub use self::wait_mode::{HubClient, Policy, WaitMode};
 pub use self::weights::Weights;
 pub use ossc_origin::Hub;

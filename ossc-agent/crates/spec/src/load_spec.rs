@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::hub_cache::HubCache;
+use crate::program_memory::ProgramMemory;
 use crate::wait_mode::{HubClient, WaitMode};
 use crate::weights::Weights;
 
@@ -19,6 +20,8 @@ pub struct LoadSpec {
     /// The weights that the program reads from the cache of a hub, or from the copy of its URL; None = the choice of
     /// files does not depend on a program.
     pub weights: Option<Weights>,
+    /// What the program does with memory.
+    pub program_memory: ProgramMemory,
     /// Who waits for the load, and how.
     pub wait_mode: WaitMode,
     /// Threads, connections, source addresses.

@@ -19,7 +19,7 @@ use nix::unistd::getpid;
 use super::bus_error;
 use super::crc64::Crc64;
 use super::mapping::Mapping;
-use super::pages::PIECE_SIZE;
+use super::pages::{PIECE_SIZE, page_size};
 use ossc_base::ByteRange;
 
 /// Advice of Linux 5.14 and 6.1 (include/uapi/asm-generic/mman-common.h).
@@ -97,8 +97,8 @@ impl MappedFile {
     pub fn collapse(&self, range: ByteRange) -> io::Result<()> {
         let whole = ByteRange::at(range.start(), range.len() - range.len() % PIECE_SIZE);
         // The kernel collapses no range that has no page.
-        let mut starts = (0..whole.len() / PIECE_SIZE).map(|index| whole.start() + index * PIECE_SIZE);
-        starts.try_for_each(|start| self.advise(ByteRange::at(start, 1), MADV_POPULATE_READ))?;
+        let mut seeds = (whole.start() / PIECE_SIZE..whole.end() / PIECE_SIZE).map(seed_offset);
+        seeds.try_for_each(|offset| self.advise(ByteRange::at(offset, 1), MADV_POPULATE_READ))?;
         self.advise(whole, MADV_COLLAPSE)
     }
 
@@ -117,6 +117,17 @@ impl MappedFile {
         (is_inside && !self.is_lost.load(Ordering::Acquire))
             .then(|| self.mapping.start().as_ptr().expose_provenance() + offset)
     }
+}
+
+/// The offset of the first page that the huge page with this index gets.
+///
+/// A huge page goes to the NUMA node of that page, and the kernel interleaves by a page's index in the file
+/// (`shmem_get_pgoff_policy`). So that index equals the one of the huge page, modulo each usual number of nodes.
+fn seed_offset(huge_page: u64) -> u64 {
+    const MULTIPLE_OF_NODES: u64 = 240;
+    let pages = PIECE_SIZE / page_size() as u64;
+    let within = (MULTIPLE_OF_NODES - huge_page * (pages - 1) % MULTIPLE_OF_NODES) % MULTIPLE_OF_NODES;
+    huge_page * PIECE_SIZE + within % pages * page_size() as u64
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 pub use super::procfs::{MEMINFO, meminfo_field};
-use super::procfs::{own_cgroups, own_mount_table, parse_cgroup, parse_mounts, read_number};
+use super::procfs::{field, own_cgroups, own_mount_table, parse_cgroup, parse_mounts, read_number};
 
 /// From here on, a cgroup v1 limit means none: the kernel's PAGE_COUNTER_MAX is near 2^63.
 const NO_LIMIT: u64 = 1 << 60;
@@ -49,16 +49,19 @@ pub fn free_memory() -> Option<FreeMemory> {
     Some(cgroups.iter().filter_map(MemoryCgroup::free_memory).fold(machine, FreeMemory::min))
 }
 
-/// Dirty bytes in the page cache from which on writers wait for the disk (vm.dirty_bytes or vm.dirty_ratio,
-/// Documentation/admin-guide/sysctl/vm.rst). The ratio also holds within a cgroup (cgroup-v2.rst, "Writeback").
+/// Dirty bytes in the page cache from which on writers wait for the disk: the midpoint of the kernel's two thresholds
+/// (`dirty_freerun_ceiling` in mm/page-writeback.c). Their ratios also hold within a cgroup (cgroup-v2.rst, "Writeback").
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
-    match read_number("/proc/sys/vm/dirty_bytes") {
-        Some(bytes) if bytes > 0 => Some(bytes),
-        _ => Some(
-            free_memory()?.reclaimable / 100 * read_number::<u64>("/proc/sys/vm/dirty_ratio").unwrap_or(20),
-        ),
-    }
+    let free = free_memory()?.reclaimable;
+    let threshold = |name, default_percent| {
+        let setting = |unit| read_number::<u64>(format!("/proc/sys/vm/{name}_{unit}"));
+        let of_ratio = || free / 100 * setting("ratio").unwrap_or(default_percent);
+        setting("bytes").filter(|bytes| *bytes > 0).unwrap_or_else(of_ratio)
+    };
+    let (hard, background) = (threshold("dirty", 20), threshold("dirty_background", 10));
+    // As in `domain_dirty_limits`.
+    Some(hard.midpoint(if background < hard { background } else { hard / 2 }))
 }
 
 /// Whether so many pages of the machine are dirty that the kernel slows writers down to the speed of their disk
@@ -76,8 +79,31 @@ pub fn throttles_writers() -> bool {
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
     limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
         .iter()
+        // A cgroup of version 1 repeats the limits of those above it, and the first of equal ones wins.
+        .rev()
         .filter_map(|cgroup| cgroup.limit().map(|(file, limit)| (cgroup.dir.join(file), limit)))
         .min_by_key(|(_, limit)| *limit)
+}
+
+/// The kernel's count of the processes that it has killed for lack of memory.
+#[derive(Debug)]
+pub struct OomCounter(PathBuf);
+
+impl OomCounter {
+    /// The counter of this process's memory cgroup, or else of the machine.
+    #[must_use]
+    pub fn find() -> Self {
+        let cgroups =
+            limited_cgroups(&own_cgroups().unwrap_or_default(), &own_mount_table().unwrap_or_default());
+        let mut files = cgroups.iter().map(|cgroup| cgroup.dir.join(cgroup.files.events));
+        Self(files.find(|file| file.exists()).unwrap_or_else(|| "/proc/vmstat".into()))
+    }
+
+    /// The number of kills so far.
+    #[must_use]
+    pub fn kills(&self) -> u64 {
+        sum_of_fields(&fs::read_to_string(&self.0).unwrap_or_default(), &["oom_kill"])
+    }
 }
 
 /// Names of a memory cgroup's files and fields.
@@ -86,6 +112,8 @@ struct MemoryFiles {
     /// Files with a limit: the kernel reclaims memory above it, and with `memory.high` also slows the processes down.
     limits: &'static [&'static str],
     usage: &'static str,
+    /// The file with the field `oom_kill`.
+    events: &'static str,
     /// Fields of `memory.stat` that add up to the page cache on disks, without that on a tmpfs.
     page_cache: [&'static str; 2],
 }
@@ -94,12 +122,14 @@ struct MemoryFiles {
 const V1: MemoryFiles = MemoryFiles {
     limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
+    events: "memory.oom_control",
     page_cache: ["total_inactive_file", "total_active_file"],
 };
 /// Documentation/admin-guide/cgroup-v2.rst.
 const V2: MemoryFiles = MemoryFiles {
     limits: &["memory.max", "memory.high"],
     usage: "memory.current",
+    events: "memory.events",
     page_cache: ["inactive_file", "active_file"],
 };
 
@@ -114,6 +144,10 @@ impl MemoryCgroup {
     /// The lowest limit, and the file that sets it.
     fn limit(&self) -> Option<(&'static str, u64)> {
         let limits = self.files.limits.iter().filter_map(|file| Some((*file, self.number(file)?)));
+        // Version 1 also tells the limits of the cgroups above, which a container does not see.
+        let stat = fs::read_to_string(self.dir.join("memory.stat")).unwrap_or_default();
+        let above = field(&stat, "hierarchical_memory_limit ").and_then(|limit| limit.parse().ok());
+        let limits = limits.chain(above.map(|limit| ("memory.stat", limit)));
         limits.filter(|(_, limit)| *limit < NO_LIMIT).min_by_key(|(_, limit)| *limit)
     }
 
@@ -186,6 +220,17 @@ mod tests {
             ]
         );
         assert!(limited_cgroups("garbage\n", mounts).is_empty());
+    }
+
+    #[test]
+    fn a_container_knows_the_limit_above_it_in_version_1() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+        write("memory.limit_in_bytes", "9223372036854771712\n");
+        write("memory.usage_in_bytes", "30\n");
+        write("memory.stat", "hierarchical_memory_limit 100\ntotal_active_file 5\n");
+        let cgroup = MemoryCgroup { dir: dir.path().to_owned(), files: &V1 };
+        assert_eq!(cgroup.free_memory(), Some(FreeMemory { total: 100, unused: 70, reclaimable: 75 }));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::{fs, io};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount as mount_call, umount2};
 
+use super::numa::Nodes;
 use super::pages::{PIECE_SIZE, huge_page_size, page_size};
 use super::procfs::{Mount, own_mount_table, parse_mounts};
 
@@ -16,19 +17,16 @@ use super::procfs::{Mount, own_mount_table, parse_mounts};
 const SOURCE: &str = "ossc";
 /// Not `noexec`: a model may come with code that its engine maps.
 const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
-/// The machine has more than one NUMA node if this file contains a range or a list.
-const NUMA_NODES: &str = "/sys/devices/system/node/online";
 
 /// Mounts a tmpfs of at most `size` bytes; returns its options. Options that the kernel does not know are left out, the
 /// last first: `noswap` came with Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
-pub fn mount(at: &Path, size: u64) -> io::Result<String> {
+pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> {
     // Programs read as many bytes at once as a huge page has (`st_blksize`). With pages of 64 KiB, Python would read 512 MiB
     // for the header of a file.
     let has_small_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let mut optional = if has_small_pages { vec!["huge=within_size"] } else { Vec::new() };
-    if fs::read_to_string(NUMA_NODES).is_ok_and(|nodes| nodes.contains(['-', ','])) {
-        optional.push("mpol=interleave");
-    }
+    let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));
+    optional.extend(policy.as_deref());
     optional.push("noswap");
     loop {
         let options =

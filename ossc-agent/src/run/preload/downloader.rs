@@ -18,7 +18,7 @@ use crate::agent::monitor::Monitor;
 use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
 use crate::run::downloader::{POLL_INTERVAL, log_completion};
-use crate::run::program;
+use crate::run::{oom_watcher, program};
 use ossc_base::{Object, error_chain};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
@@ -231,6 +231,10 @@ impl<'a> PreloadDownloader<'a> {
         let identity = server::identity(config, &self.version);
         let server =
             Server::start(identity, load, self.program.pid, Arc::clone(&learner), self.readers.clone())?;
+        if matches!(medium, Medium::Memory { .. }) && !self.program.has_started() {
+            // Without the watcher, only the advice after a kill is missing.
+            oom_watcher::start(model, self.program.pid).ok();
+        }
         let when = "while the program starts; it waits for each file that it needs";
         let missing = progress.bytes_total - progress.bytes_ready;
         self.program.start(config, || match *medium {

@@ -7,7 +7,6 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use e2e::agent::{Agent, AgentCommand, Build, TIMEOUT, exit};
 use e2e::eventually::eventually;
-use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::{PREFIX, shards};
 use e2e::process::kill_together;
 use e2e::python;
@@ -258,57 +257,6 @@ fn a_disk_that_fills_up_leaves_the_model_in_memory_and_a_later_start_takes_its_b
         .expect_status(exit::OK)?;
     machine.wait_until_idle()?;
     machine.site.verify_files()
-}
-
-#[test]
-fn the_free_memory_of_the_cgroup_decides_for_a_user_and_for_root_slow() -> anyhow::Result<()> {
-    let machine = Machine::new(Config::default(), shards(3, 40 * MIB))?;
-    // It copies all weights, as llama.cpp does without a mapping.
-    let engine = "import glob, sys\nprint(sum(map(len, [open(it, 'rb').read() for it in glob.glob(sys.argv[2] + '/*.bin')])))";
-    machine.install("vllm", &format!("#!{}\n{engine}", python::interpreter()?.display()))?;
-    let folder = machine.home().join("model");
-    for (limit, is_root, option, status, words) in [
-        (340, false, "--no-warm", exit::OK, "into memory"),
-        (340, true, "--no-warm", exit::OK, "into memory"),
-        (340, true, "--on-disk", exit::OK, "wait in the kernel"),
-        (230, false, "--no-warm", exit::OK, "--in-memory is faster"),
-        (100, false, "--in-memory", exit::LOCAL, "not enough memory"),
-    ] {
-        let (cgroup, before) = (MemoryCgroup::with_limit(limit * MIB)?, machine.site.origin().bytes_sent());
-        let user = if is_root { &[][..] } else { &e2e::user::SETPRIV };
-        let start = machine
-            .run_as_root()
-            .wrapped_by(cgroup.wrapper().iter().map(String::as_str).chain(user.iter().copied()));
-        let start = start.env(
-            "XDG_CACHE_HOME",
-            if is_root { machine.site.state_dir().to_owned() } else { machine.home() },
-        );
-        let ended = start
-            .arg(option)
-            .env("MODEL_DIR", &folder)
-            .command(["vllm".as_ref(), "serve".as_ref(), folder.as_path()])
-            .run()?;
-        machine.wait_until_idle()?;
-        ended.expect_status(status)?;
-        ensure!(
-            ended.log_text().contains(words) && cgroup.oom_kills()? == 0,
-            "{limit} {option}: {}",
-            ended.log_text()
-        );
-        if status == exit::OK {
-            ensure!(ended.output.trim() == (120 * MIB).to_string(), "{}", ended.output);
-            machine
-                .site
-                .origin()
-                .targets(&folder)
-                .iter()
-                .try_for_each(|target| target.verify_file(40 * MIB))?;
-            fs::remove_dir_all(&folder)?;
-        } else {
-            ensure!(machine.site.origin().bytes_sent() == before, "bytes were fetched");
-        }
-    }
-    Ok(())
 }
 
 #[test]

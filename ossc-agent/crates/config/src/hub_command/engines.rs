@@ -1,7 +1,7 @@
 //! The table of engines: how each one names its model, and which files it reads.
 
 use super::arguments::Arguments;
-use ossc_spec::Weights;
+use ossc_spec::{MemoryUse, Weights};
 
 type Names = &'static [&'static str];
 
@@ -35,6 +35,10 @@ pub(super) struct Engine {
     pub(super) served_urls: Names,
     /// Whether it downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
+    /// What it does with the memory of the host, unless all weights go to a GPU with memory of its own.
+    pub(super) host_memory: MemoryUse,
+    /// Settings of which one must give all layers to the GPU. `None` if the engine does that by itself.
+    pub(super) gpu_layers: Option<Names>,
     /// Its choice of files, from its options and the TAG of `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
 }
@@ -56,6 +60,9 @@ const USUAL: Engine = Engine {
     modelscope: ("", &[]),
     served_urls: &[],
     has_own_client: false,
+    // vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) take `MemAvailable` for that of a unified GPU.
+    host_memory: MemoryUse::AllFree,
+    gpu_layers: None,
     weights: |_, _| Weights::Indexed,
 };
 /// `engine/arg_utils.py` and `envs.py` of vLLM.
@@ -99,6 +106,9 @@ pub(super) const LLAMA_CPP: Engine = Engine {
     offline: &["--offline", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"],
     other_places: &["-m", "--model", "LLAMA_CACHE"],
     has_own_client: true,
+    host_memory: MemoryUse::Copy,
+    // By default, the layers that do not fit on the GPU stay on the host.
+    gpu_layers: Some(&["-ngl", "--gpu-layers", "--n-gpu-layers", "LLAMA_ARG_N_GPU_LAYERS"]),
     weights: |arguments, tag| Weights::Gguf {
         tag: arguments.value("-hff").or_else(|| arguments.value("--hf-file")).or(tag).map(str::to_owned),
         has_projector: !["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"]
@@ -142,6 +152,7 @@ pub(super) static ENGINES: &[Engine] = &[
         programs: &["transformers"],
         subcommands: &["serve"],
         is_positional: true,
+        host_memory: MemoryUse::Conversion,
         weights: |_, tag| gguf(tag).unwrap_or(Weights::Indexed),
         ..USUAL
     },
@@ -169,6 +180,8 @@ pub(super) static ENGINES: &[Engine] = &[
         subcommands: &["download"],
         is_positional: true,
         takes_paths: false,
+        host_memory: MemoryUse::Copy,
+        gpu_layers: Some(&[]),
         variables: &[("--token", "HF_TOKEN")],
         other_places: &[
             "--local-dir",

@@ -1,0 +1,161 @@
+//! Tells from a command and its environment what its program does with memory.
+
+use super::arguments::Arguments;
+use super::{Start, environment};
+use crate::Environment;
+use ossc_base::command_line::{self, program_name};
+use ossc_spec::{MemoryUse, ProgramMemory};
+
+/// Variables of CUDA and ROCm with the list of the GPUs that a program may use.
+const VISIBLE_DEVICES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
+/// Settings of vLLM, SGLang, transformers and llama.cpp that choose a device.
+const DEVICE_SETTINGS: [&str; 4] = ["--device", "-dev", "VLLM_TARGET_DEVICE", "LLAMA_ARG_DEVICE"];
+/// Settings of these engines with which weights stay in the memory of the host.
+const HOST_SETTINGS: [&str; 16] = [
+    "--cpu-offload-gb",
+    "--offload-group-size",
+    "VLLM_CPU_KVCACHE_SPACE",
+    "VLLM_CPU_OMP_THREADS_BIND",
+    "--kt-weight-path",
+    "SGLANG_USE_CPU_ENGINE",
+    "-ot",
+    "--override-tensor",
+    "LLAMA_ARG_OVERRIDE_TENSOR",
+    "-cmoe",
+    "--cpu-moe",
+    "LLAMA_ARG_CPU_MOE",
+    "-ncmoe",
+    "--n-cpu-moe",
+    "LLAMA_ARG_N_CPU_MOE",
+    "GGML_CUDA_ENABLE_UNIFIED_MEMORY",
+];
+/// The number of layers that people give llama.cpp to mean all of them.
+const ALL_LAYERS: u32 = 99;
+/// Options of numactl(8) that name nodes, short and long. Those for memory come before the one for processors.
+const NUMA_OPTIONS: [(&str, &str); 6] = [
+    ("-m", "--membind"),
+    ("-i", "--interleave"),
+    ("-w", "--weighted-interleave"),
+    ("-p", "--preferred"),
+    ("-P", "--preferred-many"),
+    ("-N", "--cpunodebind"),
+];
+
+/// `gpus` is the number of GPUs with memory of their own that this process may open.
+pub(super) fn of(
+    words: &[String],
+    start: Option<&Start<'_>>,
+    env: &Environment,
+    gpus: usize,
+) -> ProgramMemory {
+    let wrappers = start.map_or(command_line::split_wrappers(words).0, |start| start.wrappers);
+    let env = environment(wrappers, env);
+    let has_gpu = gpus > 0
+        && VISIBLE_DEVICES.iter().filter_map(|name| env.get_raw(name)).all(|list| shows_a_gpu(list, gpus));
+    let usage = match start {
+        Some(start) if has_gpu && start.loads_to_gpu() => MemoryUse::Gpu,
+        Some(start) => start.engine.host_memory,
+        // An engine in a script sizes its cache by the memory of the GPU.
+        None if has_gpu => MemoryUse::Conversion,
+        None => MemoryUse::AllFree,
+    };
+    ProgramMemory { usage, can_stream: false, job_limit: slurm_limit(&env), numa_nodes: numa_nodes(wrappers) }
+}
+
+/// CUDA takes such a list up to its first entry that is neither the index nor the UUID of a GPU.
+fn shows_a_gpu(list: &str, gpus: usize) -> bool {
+    let first = list.split(',').next().unwrap_or_default().trim();
+    first.parse().is_ok_and(|index: usize| index < gpus)
+        || first.starts_with("GPU-")
+        || first.starts_with("MIG-")
+}
+
+impl Start<'_> {
+    /// Whether the engine puts all weights on a GPU, if it finds one.
+    fn loads_to_gpu(&self) -> bool {
+        let is_all =
+            |layers: &str| layers == "all" || layers.parse().is_ok_and(|count: u32| count >= ALL_LAYERS);
+        let has_all_layers = |names| self.setting(names).is_some_and(|(_, layers)| is_all(layers));
+        self.engine.gpu_layers.is_none_or(has_all_layers)
+            && self.setting(&HOST_SETTINGS).is_none()
+            && self.setting(&DEVICE_SETTINGS).is_none_or(|(_, device)| !["cpu", "none"].contains(&device))
+    }
+}
+
+/// Slurm counts in MiB, and 0 means all memory of the node (sbatch(1), `--mem`).
+fn slurm_limit(env: &Environment) -> Option<u64> {
+    let number = |name| env.get(name)?.parse::<u64>().ok().filter(|number| *number > 0);
+    let of_processors = || number("SLURM_MEM_PER_CPU")?.checked_mul(number("SLURM_CPUS_ON_NODE")?);
+    number("SLURM_MEM_PER_NODE").or_else(of_processors)?.checked_mul(1 << 20)
+}
+
+fn numa_nodes(wrappers: &[String]) -> Option<String> {
+    let after = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
+    let own = Vec::from_iter(
+        after.take_while(|word| !word.starts_with(char::is_alphabetic) || *word == "all").cloned(),
+    );
+    let options = Arguments::new(&own);
+    let named = NUMA_OPTIONS.iter().find_map(|(short, long)| {
+        let attached = || own.iter().find_map(|word| word.strip_prefix(short));
+        options.value(long).or_else(|| options.value(short)).or_else(attached)
+    });
+    named.map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MemoryUse::*, *};
+
+    fn memory(line: &str, gpus: usize) -> ProgramMemory {
+        let (words, env) = (Vec::from_iter(line.split(' ').map(str::to_owned)), Environment::default());
+        of(&words, Start::find(&words, true, &env).as_ref(), &env, gpus)
+    }
+
+    #[test]
+    fn only_an_engine_that_sees_a_gpu_and_uses_it_leaves_the_memory_alone() {
+        for (line, without_gpu, with_two_gpus) in [
+            ("vllm serve /m", AllFree, Gpu),
+            ("python3 -m sglang.launch_server --model-path /m --device cuda", AllFree, Gpu),
+            ("env CUDA_VISIBLE_DEVICES=1,7 vllm serve /m", AllFree, Gpu),
+            ("env CUDA_VISIBLE_DEVICES=GPU-38ab400c vllm serve /m", AllFree, Gpu),
+            ("env CUDA_VISIBLE_DEVICES= vllm serve /m", AllFree, AllFree),
+            ("env CUDA_VISIBLE_DEVICES=-1,0 vllm serve /m", AllFree, AllFree),
+            ("env ROCR_VISIBLE_DEVICES=2 vllm serve /m", AllFree, AllFree),
+            ("env VLLM_TARGET_DEVICE=cpu vllm serve /m", AllFree, AllFree),
+            ("vllm serve /m --cpu_offload_gb 40", AllFree, AllFree),
+            ("transformers serve /m", Conversion, Gpu),
+            ("transformers serve /m --device cpu", Conversion, Conversion),
+            ("llama-server -m a.gguf", Copy, Copy),
+            ("llama-server -m a.gguf -ngl 20", Copy, Copy),
+            ("llama-server -m a.gguf -ngl 99", Copy, Gpu),
+            ("llama-server -m a.gguf --n-gpu-layers all --cpu-moe", Copy, Copy),
+            ("hf download a/b", Copy, Copy),
+            ("ray start --head", AllFree, Conversion),
+            ("env CUDA_VISIBLE_DEVICES=NoDevFiles python3 serve.py", AllFree, AllFree),
+        ] {
+            assert_eq!([0, 2].map(|gpus| memory(line, gpus).usage), [without_gpu, with_two_gpus], "{line}");
+        }
+    }
+
+    #[test]
+    fn the_job_names_its_limit_and_numactl_its_nodes() {
+        for (variables, mebibytes) in [
+            ("SLURM_MEM_PER_NODE=512", Some(512)),
+            ("SLURM_MEM_PER_CPU=100 SLURM_CPUS_ON_NODE=4", Some(400)),
+            ("SLURM_MEM_PER_NODE=0", None),
+            ("SLURM_MEM_PER_NODE=18446744073709551615", None),
+        ] {
+            assert_eq!(memory(&format!("env {variables} a"), 0).job_limit, mebibytes.map(|it: u64| it << 20));
+        }
+        for (line, nodes) in [
+            ("numactl -N 0 --membind=1 llama-server -m a.gguf", Some("1")),
+            ("nice numactl --cpunodebind 2-3 python3 -m vllm.entrypoints.openai.api_server", Some("2-3")),
+            ("numactl -m0,2 a", Some("0,2")),
+            ("numactl -N 1 -i all a", Some("all")),
+            ("numactl -l taskset -p 1 a -m 1", None),
+            ("env -i llama-server -m 1", None),
+        ] {
+            assert_eq!(memory(line, 0).numa_nodes.as_deref(), nodes, "{line}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Counts the GPUs with memory of their own, from /sys and /dev.
+//!
+//! It opens no device, because that can take seconds. A GPU of another maker than NVIDIA and AMD does not count.
+
+use std::fs;
+use std::path::Path;
+
+use nix::unistd::{AccessFlags, access};
+
+/// NVIDIA's number as a vendor, and the beginning of the classes of display controllers (pci.ids).
+const NVIDIA: &str = "0x10de";
+const DISPLAY_CLASS: &str = "0x03";
+/// Beginnings of the numbers of NVIDIA's devices with unified memory: Jetson Thor has 2b00, and DGX Spark 2e12
+/// (pci.ids). The GPU of an earlier Jetson is no PCI device.
+const UNIFIED_DEVICES: [&str; 2] = ["0x2b0", "0x2e"];
+
+/// The number of such GPUs that this process may open.
+#[must_use]
+pub fn count_discrete() -> usize {
+    count_below(Path::new("/"))
+}
+
+fn count_below(root: &Path) -> usize {
+    let entries = |folder| fs::read_dir(root.join(folder)).into_iter().flatten().flatten();
+    // /sys shows the devices of the whole machine, also in a container. access(2) asks the cgroup of devices, too.
+    let devices = |folder, prefix| {
+        let number = move |name: &str| name.strip_prefix(prefix)?.parse::<u32>().ok();
+        entries(folder)
+            .filter(move |entry| entry.file_name().to_str().and_then(number).is_some())
+            .filter(|entry| access(&entry.path(), AccessFlags::R_OK | AccessFlags::W_OK).is_ok())
+    };
+    let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
+    let nvidia = devices("dev", "nvidia").zip(cards);
+    // An APU, such as Strix Halo, lacks this file (`amdgpu_board_attrs_is_visible` in amdgpu_device.c).
+    let amd = devices("dev/dri", "renderD")
+        .filter(|node| root.join("sys/class/drm").join(node.file_name()).join("device/board_info").exists());
+    nvidia.count() + amd.count()
+}
+
+fn is_discrete_nvidia(device: &Path) -> bool {
+    let begins =
+        |file, start| fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(start));
+    begins("vendor", NVIDIA)
+        && begins("class", DISPLAY_CLASS)
+        && !UNIFIED_DEVICES.iter().any(|start| begins("device", start))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gpu_counts_if_it_has_its_own_memory_and_a_device_node() {
+        const H100: (&str, &str) = ("0x030200", "0x2330");
+        const AMD_BOARD: &str = "sys/class/drm/renderD128/device/board_info";
+        // The class and number of each PCI device of NVIDIA, and further files.
+        let machines: [(_, &[_], &[_], _); _] = [
+            ("two H100", &[H100, H100], &["dev/nvidia0", "dev/nvidia1", "dev/nvidiactl"], 2),
+            ("a container with one of them", &[H100, H100], &["dev/nvidia1"], 1),
+            ("a container with none", &[H100], &["dev/nvidiactl", "dev/nvidia-uvm"], 0),
+            ("RTX 5090", &[("0x030000", "0x2b85")], &["dev/nvidia0"], 1),
+            ("DGX Spark", &[("0x060400", "0x22ce"), ("0x030000", "0x2e12")], &["dev/nvidia0"], 0),
+            ("Jetson Thor", &[("0x030200", "0x2b00")], &["dev/nvidia0"], 0),
+            ("Jetson Orin", &[("0x060400", "0x229e")], &["dev/nvidia0"], 0),
+            ("MI300X", &[], &["dev/dri/renderD128", AMD_BOARD], 1),
+            ("a container without it", &[], &[AMD_BOARD], 0),
+            ("Strix Halo", &[], &["dev/dri/renderD128", "sys/class/drm/renderD128/device/vendor"], 0),
+        ];
+        for (name, devices, files, expected) in machines {
+            let root = tempfile::tempdir().unwrap();
+            let write = |path: &str, text: &str| {
+                let path = root.path().join(path);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, format!("{text}\n")).unwrap();
+            };
+            for (bus, (class, device)) in devices.iter().enumerate() {
+                for (file, text) in [("vendor", NVIDIA), ("class", class), ("device", device)] {
+                    write(&format!("sys/bus/pci/devices/0000:0{bus}:00.0/{file}"), text);
+                }
+            }
+            files.iter().for_each(|file| write(file, ""));
+            assert_eq!(count_below(root.path()), expected, "{name}");
+        }
+    }
+}

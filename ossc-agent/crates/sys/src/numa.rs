@@ -1,0 +1,116 @@
+//! Chooses the NUMA nodes of a model in memory, and interleaves files over them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+
+use libc::c_ulong;
+use nix::errno::Errno;
+use nix::sys::mman::ProtFlags;
+
+use super::mapping::Mapping;
+use super::procfs::{self, field, meminfo_field};
+use ossc_base::ByteRange;
+
+const NODES_DIR: &str = "/sys/devices/system/node";
+/// Linux numbers its nodes and processors below this (`NR_CPUS` with `CONFIG_MAXSMP`).
+const MAX_NUMBER: usize = 8192;
+/// The fields of a node's `meminfo` that add up to its unused and reclaimable memory.
+const FREE_FIELDS: [&str; 4] = ["MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:"];
+
+/// Some nodes with memory, at least one. They are displayed as a list for the option `mpol` of tmpfs(5).
+#[derive(Debug)]
+pub struct Nodes(BTreeSet<usize>);
+
+impl Nodes {
+    /// The nodes in the list `named`, or else those of this process's memory policy, or else those of its processors.
+    /// The last leaves out the memory of GPUs and CXL devices. `None` on a machine with one node.
+    #[must_use]
+    pub fn for_model(named: Option<&str>) -> Option<Self> {
+        let list_in = |file: &str| parse_list(&fs::read_to_string(format!("{NODES_DIR}/{file}")).ok()?);
+        let all = list_in("has_memory").filter(|all| all.len() > 1)?;
+        let status = procfs::read("self", "status").ok()?;
+        let allowed = field(&status, "Mems_allowed_list:").and_then(parse_list).unwrap_or(all);
+        let processors = parse_list(field(&status, "Cpus_allowed_list:")?)?;
+        let is_near = |node: &usize| {
+            list_in(&format!("node{node}/cpulist")).is_some_and(|own| !own.is_disjoint(&processors))
+        };
+        let near = allowed.iter().copied().filter(is_near).collect();
+        let named =
+            named.and_then(|list| if list == "all" { Some(allowed.clone()) } else { parse_list(list) });
+        let wishes = [named, own_policy(), Some(near)].into_iter().flatten();
+        let chosen = wishes.map(|nodes| &nodes & &allowed).find(|nodes| !nodes.is_empty());
+        Some(Self(chosen.unwrap_or(allowed)))
+    }
+
+    /// Bytes of these nodes that are unused or can be reclaimed.
+    #[must_use]
+    pub fn free_memory(&self) -> Option<u64> {
+        let of_node = |node| {
+            let table = fs::read_to_string(format!("{NODES_DIR}/node{node}/meminfo")).ok()?;
+            FREE_FIELDS
+                .iter()
+                .map(|name| meminfo_field(&table, &format!("Node {node} {name}")))
+                .sum::<Option<u64>>()
+        };
+        self.0.iter().map(of_node).sum()
+    }
+
+    /// Spreads the future pages of a file in memory over these nodes, whoever writes them. Other nodes take what does
+    /// not fit (mbind(2)).
+    ///
+    /// # Errors
+    /// EPERM in a container whose seccomp profile reserves the call for `CAP_SYS_NICE`.
+    pub fn interleave(&self, file: &File, size: u64) -> io::Result<()> {
+        const BITS: usize = c_ulong::BITS as usize;
+        let mut mask: [c_ulong; MAX_NUMBER / BITS] = [0; _];
+        self.0.iter().for_each(|node| mask[node / BITS] |= 1 << (node % BITS));
+        // The policy belongs to the file, so it outlasts this mapping.
+        let mapping = Mapping::new(file, ByteRange::new(0, size), ProtFlags::PROT_READ)?;
+        let (start, len, mode) =
+            (mapping.start().as_ptr(), mapping.len(), libc::c_long::from(libc::MPOL_INTERLEAVE));
+        // SAFETY: the range is that of an own mapping, and the kernel reads at most the bits that `mask` has.
+        Errno::result(unsafe {
+            libc::syscall(libc::SYS_mbind, start, len, mode, mask.as_ptr(), MAX_NUMBER, 0_usize)
+        })?;
+        Ok(())
+    }
+}
+
+impl fmt::Display for Nodes {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&Vec::from_iter(self.0.iter().map(usize::to_string)).join(","))
+    }
+}
+
+/// The nodes of the policy that this process has inherited, from a line such as `55d0c000 bind:0-1 file=/a` (numa(7)).
+fn own_policy() -> Option<BTreeSet<usize>> {
+    let line = BufReader::new(File::open("/proc/self/numa_maps").ok()?).lines().next()?.ok()?;
+    let (_, rest) = line.split(" file=").next()?.split_once(':')?;
+    parse_list(rest.split(' ').next()?)
+}
+
+/// Parses a list such as `0-2,5` (cpuset(7), "List format").
+fn parse_list(text: &str) -> Option<BTreeSet<usize>> {
+    let number = |text: &str| text.parse::<usize>().ok().filter(|number| *number < MAX_NUMBER);
+    let mut numbers = BTreeSet::new();
+    for range in text.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        numbers.extend(number(first)?..=number(last)?);
+    }
+    Some(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_lists_name_nodes() {
+        assert_eq!(Nodes(parse_list("0-2,5\n").unwrap()).to_string(), "0,1,2,5");
+        for text in ["", "!1", "netdev:eth0", "1-", "0-99999999999"] {
+            assert_eq!(parse_list(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Says when the kernel kills for lack of memory while the model is there.
+//!
+//! A program that maps anonymous files keeps them after their downloader has ended, so a process of its own watches.
+//! Its standard input tells it when the files are freed. Behind an agent, the launcher itself outlives the program.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+
+use super::downloader::POLL_INTERVAL;
+use super::role::{Role, spawn_beside};
+use ossc_modeldir::ModelFiles;
+use ossc_sys::memory::OomCounter;
+use ossc_sys::procfs;
+
+/// What inotify(7) reports of a freed file: `IN_DELETE_SELF` and `IN_IGNORED`, with 16 bytes each.
+const EVENT_BYTES_PER_FILE: usize = 32;
+
+/// Starts the watcher of the anonymous files of `model`, before the process `program` reads them.
+pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
+    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
+    let mut files = 0;
+    for file in model.files().iter().filter(|file| file.is_anonymous()) {
+        inotify.add_watch(&procfs::fd_path(file.open()?), AddWatchFlags::IN_DELETE_SELF)?;
+        files += 1;
+    }
+    let role = Role::OomWatcher { program, files, earlier_kills: OomCounter::find().kills() };
+    spawn_beside(role, Some(inotify.as_fd().try_clone_to_owned()?))
+}
+
+/// The work of the watcher, until the process `program` has ended or all `files` are freed.
+pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
+    let (counter, mut events) = (OomCounter::find(), [0; 4096]);
+    let mut awaited_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
+    loop {
+        awaited_bytes =
+            awaited_bytes.saturating_sub(nix::unistd::read(io::stdin(), &mut events).unwrap_or(0));
+        // The kernel counts a kill before its victim ends, so the count is read last.
+        let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
+        if counter.kills() > earlier_kills {
+            return report();
+        } else if is_over {
+            return;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Logs the kill. Its victim may be a worker of the program, so only the kernel's own log can name it.
+pub(super) fn report() {
+    tracing::error!(
+        event = "killed_for_memory",
+        "the kernel has killed a process for lack of memory while the model was in memory; \
+         `ossc-agent run --on-disk` leaves that memory to the program"
+    );
+}
