@@ -49,8 +49,11 @@ impl StartMode {
     /// Logs how many bytes of the model go where, and `when`.
     pub fn announce_load(self, spec: &LoadSpec, bytes: u64, when: impl Display) {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
-        let is_suggested = matches!(self, Self::Gate | Self::Preload)
-            && spec.hub_cache.is_none()
+        let has_memory_option = match spec.hub_cache {
+            Some(_) => matches!(self, Self::Locks | Self::DownloadFirst),
+            None => matches!(self, Self::Gate | Self::Preload),
+        };
+        let is_suggested = has_memory_option
             && !spec.in_memory
             && !matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
         let advice = if is_suggested {

@@ -42,7 +42,9 @@ impl Plan<'_> {
         let cold_bytes =
             ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
         let whole = ossc_base::total_size(self.listing.all_objects());
-        MemoryFacts::of_objects(self.spec(), &self.listing.objects).with_cold_bytes(cold_bytes, whole).choose()
+        MemoryFacts::of_objects(self.spec(), &self.listing.objects)
+            .with_cold_bytes(cold_bytes, whole)
+            .choose()
     }
 
     /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.
