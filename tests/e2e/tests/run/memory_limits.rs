@@ -1,21 +1,23 @@
 //! Tests that a model in memory leaves its program enough of it.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, AgentOutput, exit};
+use e2e::agent::{AgentCommand, exit};
 use e2e::events::named;
+use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::{ModelFile, shards};
 use e2e::scratch::{Scratch, run};
 use e2e::{gpu, python, user};
+use nix::sys::signal::Signal;
 use oss_server::Config;
 
 use super::conda::PREFIX;
 use super::in_memory::machine;
-use super::machine::Machine;
+use super::machine::{Machine, WAY_CHOSEN, wait_for_line};
 use super::{engines, llama};
 use crate::MIB;
 
@@ -89,11 +91,11 @@ fn a_kill_for_memory_names_the_disk_while_the_model_is_in_memory_slow() -> anyho
         let stall = machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
         let running =
             start.command(["sh", "-ec", script, if keeps_file { ":" } else { "eval exec 3<&-" }]).spawn()?;
-        super::machine::wait_for_line(&running, "opened")?;
+        wait_for_line(&running, "opened")?;
         stall.remove();
         // The downloader ends with its copy, and the watcher with the last file in memory.
         let role = if keeps_file { "preload" } else { "" };
-        e2e::eventually::eventually(|| machine.processes(role)?.is_empty().then_some(()).context("it runs"))?;
+        eventually(|| machine.processes(role)?.is_empty().then_some(()).context("it runs"))?;
         fs::write(machine.home().join("go"), "")?;
         let ended = running.wait()?;
         machine.wait_until_idle()?;
@@ -116,27 +118,28 @@ fn with_model(write: &mut Command) -> anyhow::Result<(Machine, Scratch)> {
     Ok((Machine::new(Config::default(), files)?, folder))
 }
 
-/// Starts an engine in its model directory under limits that are so many tenths of the model. It must start wherever
-/// it does with `--on-disk`, and under the last limit from memory.
-fn compare_with_disk(machine: &Machine, line: &str, tenths: &[u64]) -> anyhow::Result<()> {
-    let start = |tenths: u64, options: &[&str]| -> anyhow::Result<AgentOutput> {
-        let (disk, cgroup) =
-            (Scratch::directory()?, MemoryCgroup::with_limit(machine.site.origin().size() / 10 * tenths)?);
-        user::allow_writes(disk.path())?;
-        let folder: PathBuf = disk.path().join("model");
-        let start = limited(machine, &cgroup, &user::SETPRIV).arg("--no-warm").env("MODEL_DIR", &folder);
-        let start = options.iter().fold(start.env("CUDA_VISIBLE_DEVICES", ""), AgentCommand::arg);
-        let ended = start.command(line.replace("MODEL", &folder.to_string_lossy()).split(' ')).run()?;
-        machine.wait_until_idle()?;
-        let is_in_memory = ended.log_text().contains(INTO_MEMORY);
-        println!("{line}: {tenths} tenths {options:?}: in memory: {is_in_memory}, {}", ended.status);
-        Ok(ended)
-    };
+/// Starts an engine under limits that are so many tenths of the model. It must succeed wherever the model goes into
+/// memory, and that must happen under the last limit. Any other start is that of `--on-disk`, and is cut short.
+fn expect_starts(machine: &Machine, line: &str, tenths: &[u64]) -> anyhow::Result<()> {
     for limit in tenths {
-        let ended = start(*limit, &[])?;
-        let (is_in_memory, has_started) = (ended.log_text().contains(INTO_MEMORY), ended.status.success());
-        ensure!(has_started || !start(*limit, &["--on-disk"])?.status.success(), "{}", ended.log_text());
-        ensure!(Some(limit) != tenths.last() || is_in_memory && has_started, "{}", ended.log_text());
+        let cgroup = MemoryCgroup::with_limit(machine.site.origin().size() / 10 * limit)?;
+        let disk = Scratch::directory()?;
+        user::allow_writes(disk.path())?;
+        let folder = disk.path().join("model").display().to_string();
+        let start = limited(machine, &cgroup, &user::SETPRIV).arg("--no-warm").env("MODEL_DIR", &folder);
+        let start = start.env("CUDA_VISIBLE_DEVICES", "").command(line.replace("MODEL", &folder).split(' '));
+        let mut running = start.spawn()?;
+        let is_in_memory = running.wait_for(WAY_CHOSEN)?.line().contains(INTO_MEMORY);
+        println!("{limit} tenths: in memory: {is_in_memory}");
+        if !is_in_memory {
+            running.process().signal(Signal::SIGKILL)?;
+        }
+        let ended = running.wait()?;
+        machine.wait_until_idle()?;
+        if is_in_memory {
+            ended.expect_status(exit::OK)?;
+        }
+        ensure!(is_in_memory || Some(limit) != tenths.last(), "the model has never been in memory");
     }
     Ok(())
 }
@@ -150,9 +153,9 @@ fn llama_cpp_starts_wherever_it_does_from_the_disk_slow() -> anyhow::Result<()> 
     write.args(["--size=300M", "--type=q4_0", "--out=model", "--tokenizer"]).arg(python::model()?);
     let (machine, _files) = with_model(&mut write)?;
     ["--mmap", "--no-mmap"].iter().try_for_each(|mode| {
-        let options = "--ctx-size 512 --single-turn --prompt abc --predict 1 --threads 1";
+        let options = "--ctx-size 512 --single-turn --prompt abc --predict 1 --no-warmup --threads 1";
         let line = format!("{PREFIX}/bin/llama-cli -m MODEL/model.gguf {mode} {options}");
-        compare_with_disk(&machine, &line, &[12, 16, 21, 25, 30, 40, 50, 60])
+        expect_starts(&machine, &line, &[12, 16, 21, 25, 30, 40, 50, 60])
     })
 }
 
@@ -167,5 +170,5 @@ t.AutoModelForCausalLM.from_pretrained(sys.argv[2], dtype=torch.float32)(torch.t
     engines::install()?;
     let (machine, _files) = with_model(Command::new(format!("{PREFIX}/bin/python3")).args(["-c", WRITE]))?;
     machine.install("transformers", &format!("#!{PREFIX}/bin/python3\n{LOAD}"))?;
-    compare_with_disk(&machine, "transformers serve MODEL", &[12, 26, 32, 45, 60])
+    expect_starts(&machine, "transformers serve MODEL", &[12, 26, 32, 45, 60])
 }
