@@ -142,6 +142,12 @@ impl MemoryFacts {
         Self { missing: self.missing.saturating_add(bytes), whole, ..self }
     }
 
+    /// The same load, for which so many bytes of an earlier version would make room on the disk.
+    #[must_use]
+    pub(crate) fn with_replaced_bytes(self, bytes: u64) -> Self {
+        Self { free_space: self.free_space.saturating_add(bytes), ..self }
+    }
+
     /// A tmpfs may be larger than the limit of the cgroup that its files count against, and the kernel would kill the load.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::medium::{Medium, MemoryFacts};
 use crate::other_users::is_writable;
 use crate::plan::Plan;
-use crate::update::{self, Loader};
+use crate::update::{self, Comparison, Loader};
 use ossc_base::{ByteRange, Object};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders, is_weights};
@@ -41,9 +41,12 @@ impl Plan<'_> {
     pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
         let cold_bytes =
             ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
+        // The cache of a hub keeps its earlier commits.
+        let replaced = self.listing.hub.is_none().then(|| self.comparison().replaced_bytes());
         let whole = ossc_base::total_size(self.listing.all_objects());
         MemoryFacts::of_objects(self.spec(), &self.listing.objects)
             .with_cold_bytes(cold_bytes, whole)
+            .with_replaced_bytes(replaced.unwrap_or(0))
             .choose()
     }
 
@@ -72,8 +75,12 @@ impl Plan<'_> {
         if listing.hub.is_some() || update::is_first_load(model_dir, &listing.objects) {
             return large.collect();
         }
-        let replacing = update::compare(self.spec(), model_dir, listing, Loader::Download).replacing();
+        let replacing = self.comparison().replacing();
         large.filter(|name| replacing.contains(name)).collect()
+    }
+
+    fn comparison(&self) -> Comparison {
+        update::compare(self.spec(), self.destination.model_dir(), &self.listing, Loader::Download)
     }
 
     /// Whether the client of a hub needs files on the disk: it copies them without symbolic links, and an update of

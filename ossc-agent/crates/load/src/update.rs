@@ -54,6 +54,11 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
+    /// The size of the loaded files that the load replaces or removes.
+    pub(super) fn replaced_bytes(&self) -> u64 {
+        self.update.replaced_sizes().fold(0, u64::saturating_add)
+    }
+
     /// The names of the files that the load fetches. Empty unless an earlier load has left weights.
     pub(super) fn replacing(self) -> BTreeSet<String> {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }

@@ -317,6 +317,16 @@ fn an_update_starts_at_once_and_the_old_version_returns_if_it_stops() -> anyhow:
 }
 
 #[test]
+fn an_update_that_fits_in_place_of_the_old_version_takes_no_memory() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    let start = site.as_root().wrapped_by(user::SETPRIV);
+    site.run(&start)?;
+    site.publish("v2")?;
+    site.fill_disk(4 * MIB)?;
+    site.expect(&site.run(&start)?, "v2", "disk")
+}
+
+#[test]
 fn a_program_gets_no_old_shard_after_its_update_has_failed() -> anyhow::Result<()> {
     let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
     site.run(&site.start())?;

@@ -51,8 +51,13 @@ impl Update {
 
     /// Whether the load does more than add files.
     pub(super) fn is_replacement(&self) -> bool {
+        self.replaced_sizes().any(|size| size > 0)
+    }
+
+    /// The sizes of the loaded files that go.
+    pub(super) fn replaced_sizes(&self) -> impl Iterator<Item = u64> {
         let replaced = self.loaded.iter().filter(|(name, _)| self.fetched.contains(*name));
-        self.removed().chain(replaced).any(|(_, size)| *size > 0)
+        self.removed().chain(replaced).map(|(_, size)| *size)
     }
 
     /// Describes the proof that the source is not whole. `None`: the listing may replace the loaded version.
