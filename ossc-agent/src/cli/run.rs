@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 
@@ -22,7 +23,7 @@ use crate::run::strategy::Privileges;
 use crate::run::{oom_watcher, readahead, seeder, sudo, url_version};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
-use ossc_load::Error as LoadError;
+use ossc_load::{Destination, Error as LoadError};
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
@@ -126,9 +127,11 @@ fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit
     let result = match role {
         Some(Role::Downloader(program, _)) => launch.download(program),
         Some(Role::PreloadDownloader(program)) => {
-            let result = downloader::download(config, program);
+            let (commit, mut patience) = (Destination::of(config).version(), Duration::ZERO);
+            let result = downloader::download(config, program, &mut patience);
             let exit = result.map_or_else(|error| report(&error, log_on_stderr), |()| Exit::SUCCESS);
             Report::Failed(exit.code()).send();
+            downloader::withdraw_after_program(config, program, patience, commit.as_deref());
             return exit;
         }
         Some(Role::Cleaner(program)) => {

@@ -8,7 +8,11 @@ use anyhow::Context;
 use nix::sys::stat::{major, minor};
 
 /// A new cgroup, which is removed when the handle is dropped.
-pub struct IoCgroup(PathBuf);
+pub struct IoCgroup {
+    path: PathBuf,
+    /// The file with the limit, and the beginning of its line.
+    setting: (&'static str, String),
+}
 
 impl IoCgroup {
     /// Limits the reads from the disk of `folder` to so many bytes per second (blkio-controller.rst, cgroup-v2.rst).
@@ -20,24 +24,30 @@ impl IoCgroup {
             fs::write(root.join("cgroup.subtree_control"), "+io").context("the io controller")?;
             (root.to_owned(), "io.max", "rbps=")
         };
-        let cgroup = Self(parent.join(format!("ossc-e2e-io-{}", std::process::id())));
-        fs::create_dir(&cgroup.0).with_context(|| format!("make {}", cgroup.0.display()))?;
-        fs::write(cgroup.0.join(file), format!("{}:{} {key}{rate}", major(device), minor(device)))?;
-        Ok(cgroup)
+        let path = parent.join(format!("ossc-e2e-io-{}", std::process::id()));
+        fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
+        let cgroup = Self { path, setting: (file, format!("{}:{} {key}", major(device), minor(device))) };
+        cgroup.set_read_limit(rate).map(|()| cgroup)
+    }
+
+    /// Changes that limit.
+    pub fn set_read_limit(&self, rate: u64) -> anyhow::Result<()> {
+        let (file, line) = &self.setting;
+        Ok(fs::write(self.path.join(file), format!("{line}{rate}"))?)
     }
 
     /// Words that start a program in this cgroup when they stand before its name.
     #[must_use]
     pub fn wrapper(&self) -> [String; 3] {
-        let procs = self.0.join("cgroup.procs");
+        let procs = self.path.join("cgroup.procs");
         ["sh", "-c", &format!("echo $$ > {} && exec \"$0\" \"$@\"", procs.display())].map(str::to_owned)
     }
 }
 
 impl Drop for IoCgroup {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir(&self.0) {
-            eprintln!("cannot remove {}: {error}", self.0.display());
+        if let Err(error) = fs::remove_dir(&self.path) {
+            eprintln!("cannot remove {}: {error}", self.path.display());
         }
     }
 }

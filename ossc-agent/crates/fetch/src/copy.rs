@@ -2,25 +2,29 @@
 //! first.
 //!
 //! A few threads take blocks from the same queue as the connections. When the queue is empty, they also read blocks
-//! that connections are still fetching (hedging), because the disk may deliver them sooner. The copy is a model directory of its
-//! own. Its recorded checksums show whether a block is still what was written; a damaged block comes from the object
+//! that connections are still fetching (hedging), because the disk may deliver them sooner. In the same way, idle connections
+//! get the blocks that the disk is still reading. The copy is a model directory of its own.
+//! Its recorded checksums show whether a block is still what was written; a damaged block comes from the object
 //! store.
 
 use std::collections::HashSet;
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use super::context::FetchContext;
 use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
 use super::{Fetcher, StartError};
-use ossc_base::{BlockIndex, FileId, lock};
+use ossc_base::{BlockIndex, Extent, FileId, lock};
 use ossc_modeldir::{CopyError, File, ModelFiles};
 use ossc_sys::file::{AlignedBuffer, reopen_direct};
 use ossc_sys::privileges;
 
 /// Concurrent reads: cloud disks need several for their full throughput.
 const THREADS: u32 = 8;
+/// Interval of looks for idle connections.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A smaller file is not worth a second descriptor.
 const MIN_DIRECT_BYTES: u64 = 2 << 20;
 
@@ -38,8 +42,10 @@ struct ModelCopy {
     shared: Arc<FetchContext>,
     /// By the id of the original file.
     files: Vec<Option<FileCopy>>,
-    /// Blocks that were read although a connection was already fetching them.
-    hedged: Mutex<HashSet<(FileId, BlockIndex)>>,
+    /// Blocks whose read has begun.
+    begun: Mutex<HashSet<(FileId, BlockIndex)>>,
+    /// Those of them that no connection gets, because a thread has taken them from the queue.
+    claimed: Mutex<Vec<Extent>>,
 }
 
 impl ModelCopy {
@@ -53,7 +59,8 @@ impl ModelCopy {
         Self {
             shared: Arc::clone(shared),
             files: shared.model.files().iter().map(find).collect(),
-            hedged: Mutex::default(),
+            begun: Mutex::default(),
+            claimed: Mutex::default(),
         }
     }
 
@@ -98,8 +105,15 @@ impl ModelCopy {
     fn fill(&self) -> Result<(), ossc_modeldir::Error> {
         let (queue, mut buffer) = (&self.shared.queue, AlignedBuffer::default());
         while let Some(extent) = queue.next_from_copy(self) {
-            let copied = self.copy_block(extent.file, BlockIndex(extent.blocks.start), &mut buffer);
-            if !matches!(copied, Ok(Some(_))) {
+            let block = BlockIndex(extent.blocks.start);
+            lock(&self.begun).insert((extent.file, block));
+            lock(&self.claimed).push(extent.clone());
+            let copied = self.copy_block(extent.file, block, &mut buffer);
+            let is_claimed = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count() > 0;
+            if !is_claimed {
+                // The queue counts only a block that it has handed out, so this one may have to be claimed again.
+                lock(&self.begun).remove(&(extent.file, block));
+            } else if !matches!(copied, Ok(Some(_))) {
                 queue.give_back(&extent);
             }
             if copied? == Some(AfterBlock::Break) {
@@ -116,8 +130,21 @@ impl ModelCopy {
 
     /// The next block in flight that the copy has. Each block is returned once.
     fn next_hedge(&self, in_flight: &[(FileId, BlockIndex)]) -> Option<(FileId, BlockIndex)> {
-        let mut hedged = lock(&self.hedged);
-        in_flight.iter().copied().find(|at| self.file_with_block(at.0, at.1).is_some() && hedged.insert(*at))
+        let mut begun = lock(&self.begun);
+        in_flight.iter().copied().find(|at| self.file_with_block(at.0, at.1).is_some() && begun.insert(*at))
+    }
+}
+
+/// Gives the claimed blocks to connections that have nothing else to do, for as long as threads use the copy.
+fn share_claimed_blocks(copy: &Weak<ModelCopy>) {
+    let share = |copy: Arc<ModelCopy>| {
+        if copy.shared.queue.has_idle_connections() {
+            let claimed = std::mem::take(&mut *lock(&copy.claimed));
+            claimed.iter().for_each(|extent| copy.shared.queue.give_back(extent));
+        }
+    };
+    while copy.upgrade().map(share).is_some() {
+        std::thread::sleep(IDLE_POLL_INTERVAL);
     }
 }
 
@@ -130,7 +157,10 @@ impl Drop for ModelCopy {
 
 impl BlockPicker for ModelCopy {
     fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
-        Iterator::find(&mut &mut *blocks, |(file, block)| self.file_with_block(*file, *block).is_some())
+        let begun = lock(&self.begun);
+        Iterator::find(&mut &mut *blocks, |at| {
+            self.file_with_block(at.0, at.1).is_some() && !begun.contains(at)
+        })
     }
 
     fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
@@ -160,6 +190,9 @@ impl Fetcher {
             let thread = privileges::spawn(&format!("ossc-copy-{number}"), privileges::NONE, fill);
             self.threads.join_on_drain(thread.map_err(|source| StartError { number, source })?);
         }
+        let copies = Arc::downgrade(&copies);
+        privileges::spawn("ossc-copy-share", privileges::NONE, move || share_claimed_blocks(&copies))
+            .map_err(|source| StartError { number: THREADS, source })?;
         Ok(())
     }
 }

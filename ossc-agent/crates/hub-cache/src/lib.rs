@@ -36,7 +36,7 @@ pub use self::partial_files::{
 };
 pub use self::paths::{cached_commit, path, snapshot_dir};
 pub use self::placement::{place_file, release_abandoned_cache, release_cache, take_back, unstage};
-pub use self::reference::restore_reference;
+pub use self::reference::{restore_reference, return_to_commit};
 pub use self::stale_files::replaceable_files;
 
 #[cfg(test)]

@@ -61,6 +61,17 @@ pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> 
     })
 }
 
+/// Lets the branch name an earlier commit again, if the cache has its snapshot.
+pub fn return_to_commit(cache: &HubCache, commit: &str) -> Result<()> {
+    if !has_reference(cache) {
+        return Ok(());
+    }
+    change(cache, |folder| {
+        folder.find(&Path::new(SNAPSHOTS).join(commit))?;
+        folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())
+    })
+}
+
 /// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.
 pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
     let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };

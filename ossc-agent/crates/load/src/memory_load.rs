@@ -93,20 +93,21 @@ impl Plan<'_> {
     }
 }
 
-/// False if the cache of a hub has weights of the model, and nothing suggests memory for this or a later version. The
-/// program then need not wait for a listing.
+/// False if the cache of a hub has a version of the model, and the rule would give another one of that size the disk.
+/// The program then need not wait for a listing.
 #[must_use]
 pub fn may_need_library(spec: &LoadSpec) -> bool {
-    let model_dir = &spec.files.model_dir;
-    let has_weights = |cache| {
+    let cached_bytes = |cache| {
         let commit = ossc_hub_cache::cached_commit(cache)?;
         let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
-        let has_any = all_files(&snapshot).any(|name| is_weights(&name, 0) && snapshot.join(name).exists());
-        Some(has_any && HubFiles::new(cache, commit).has_whole_version())
+        let weights = all_files(&snapshot).filter(|name| is_weights(name, 0));
+        let bytes: u64 =
+            weights.flat_map(|name| snapshot.join(name).metadata()).map(|about| about.len()).sum();
+        (bytes > 0 && HubFiles::new(cache, commit).has_whole_version()).then_some(bytes)
     };
-    let is_cached = spec.hub_cache.as_ref().and_then(has_weights) == Some(true);
-    !spec.on_disk
-        && (!is_cached || spec.in_memory || disk_copy::is_slow(model_dir) || has_placeholders(model_dir))
+    let is_for_disk = |bytes| matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { .. }));
+    let stays_on_disk = spec.hub_cache.as_ref().and_then(cached_bytes).is_some_and(is_for_disk);
+    !spec.on_disk && (!stays_on_disk || has_placeholders(&spec.files.model_dir))
 }
 
 /// Files of compressed layers are unpacked onto the disk.

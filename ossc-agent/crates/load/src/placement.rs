@@ -132,10 +132,6 @@ impl Placement {
             Version::Keep => {}
             Version::RollBack => destination.roll_back(model, readers),
         }
-        // The tools of a hub fail on placeholders. A running program must not take the other files for the model, though.
-        if destination.moves_files() && readers.is_empty() {
-            model.remove_placeholders();
-        }
         destination.release(Some(model));
         match (destination.target(), rest) {
             (None, _) | (_, Rest::Keep) => {}

@@ -5,7 +5,7 @@
 //! a mixture. A snapshot of ModelScope has no rollback.
 
 use ossc_base::{Object, error_chain};
-use ossc_modeldir::{ModelFiles, NewFiles, loaded_files, roll_back_update};
+use ossc_modeldir::{ModelFiles, NewFiles, has_placeholders, loaded_files, roll_back_update};
 use ossc_spec::LoadSpec;
 
 use crate::destination::Destination;
@@ -58,6 +58,36 @@ impl Destination {
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
     }
 
+    /// Whether a load for the preloaded library has ended, and has left placeholders that [`Self::withdraw_load`] removes.
+    #[must_use]
+    pub fn has_load_to_withdraw(&self, spec: &LoadSpec) -> bool {
+        let loaded = || loaded_files(self.model_dir(), &listing::locations(spec), &[]).unwrap_or_default();
+        has_placeholders(self.model_dir()) && (self.moves_files() || loaded().iter().any(|it| it.is_previous))
+    }
+
+    /// Shows the earlier version again when the program of an incomplete load has ended. `commit` is that of a hub's
+    /// branch before the load.
+    pub fn withdraw_load(&self, spec: &LoadSpec, commit: Option<&str>) {
+        // The threads of the load may still have the lock. Another load withdraws its files itself.
+        if ossc_modeldir::check_unlocked(self.model_dir(), ossc_modeldir::LOCK_TIMEOUT).is_err() {
+            return;
+        }
+        match self.target() {
+            Some(cache) => {
+                ossc_modeldir::remove_placeholders(self.model_dir());
+                self.release(None);
+                // The client has moved the branch to a snapshot without weights, and `hf cache prune` would take the other.
+                if let Some(commit) = commit {
+                    ossc_hub_cache::return_to_commit(cache, commit).ok();
+                }
+            }
+            None if self.living_reader(&[]).is_some() => {}
+            None => {
+                log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Keep).map(drop))
+            }
+        }
+    }
+
     /// Shows that version again, and discards the files of the update.
     pub(crate) fn roll_back_abandoned(&self, spec: &LoadSpec) {
         log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Discard).map(drop));
@@ -67,7 +97,7 @@ impl Destination {
 fn log_reader(pid: u32) {
     tracing::warn!(
         event = "earlier_version_hidden",
-        pid,
+        pid = (pid != 0).then_some(pid),
         "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop that program \
          and start with --offline to return to the earlier version"
     );

@@ -201,11 +201,6 @@ impl ModelFiles {
         Ok(shown)
     }
 
-    /// Removes the placeholders of a load that has ended.
-    pub fn remove_placeholders(&self) {
-        placeholder::remove_all(&self.directories.model);
-    }
-
     /// Takes their names from the files with this role that the load replaces or removes. They stay for a rollback.
     fn withdraw_replaced(&self, role: FileRole) -> Result<()> {
         let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());

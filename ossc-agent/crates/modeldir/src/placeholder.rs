@@ -8,6 +8,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
+use std::time::Duration;
 
 use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
@@ -17,6 +18,7 @@ use super::control_socket::ControlSocket;
 use super::dir::{PLACEHOLDER_SUFFIX, all_files, create_in, is_placeholder, open_path, state_dir};
 use super::model_dir::ModelDir;
 use super::object_path::{ObjectPath, STATE_DIR};
+use super::rename::Directories;
 use super::state_dir::INCOMING_DIR;
 use ossc_sys::procfs::fd_path;
 
@@ -97,6 +99,13 @@ pub(super) fn remove_all(model: &ModelDir) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
     }
+}
+
+/// Removes the placeholders of a load that has ended, unless another one has the directory.
+pub fn remove_placeholders(model_dir: &Path) {
+    let locked =
+        ModelDir::open_existing(model_dir).and_then(|model| Directories::lock(model, Duration::ZERO));
+    locked.iter().for_each(|directories| remove_all(&directories.model));
 }
 
 /// Whether a name of this directory has a placeholder, so that programs find no whole model there.

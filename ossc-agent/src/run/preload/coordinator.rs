@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ impl Coordinator {
         }
         // The settings come from the first command, because another user must not choose them.
         let command = first.command.clone();
-        let can_join = self.start.as_ref().is_some_and(|start| start.serves(&request));
+        let can_join = self.start.as_ref().is_some_and(|start| start.serves(&request, &self.model_dir));
         let failure = if can_join { None } else { self.run(&command, &request, connection.as_fd())? };
         if !request.is_of_own_user() {
             // A complete model has no socket, and is open to all users.
@@ -220,8 +220,11 @@ impl Request {
 
 impl Start {
     /// Whether each file has its name, or a placeholder at which the process can wait.
-    fn serves(&self, request: &Request) -> bool {
-        let can_wait = !request.loses_library() && self.downloader.as_ref().is_some_and(|it| !is_closed(it));
+    fn serves(&self, request: &Request, model_dir: &Path) -> bool {
+        // The downloader of a failed update stays without its load.
+        let has_load =
+            self.downloader.as_ref().is_some_and(|it| !is_closed(it)) && ossc_modeldir::is_locked(model_dir);
+        let can_wait = has_load && !request.loses_library();
         self.files.iter().all(|file| file.symlink_metadata().is_ok_and(|it| can_wait || !it.is_symlink()))
     }
 }
@@ -237,7 +240,10 @@ fn wait_for_launcher(
     let mut ends = [own.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE).is_err() {}
     if !is_closed(&own) {
+        // A descriptor in its queue would tell the downloader that a program is alive.
+        drop(own);
         stop_children();
+        return Ok(Err(1));
     }
     let (mut message, mut downloader) = ([0], None);
     let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());

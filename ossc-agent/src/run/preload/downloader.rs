@@ -10,6 +10,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
+
 use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on};
 use crate::agent::header_prefetch::HeaderPrefetch;
@@ -25,13 +27,17 @@ use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_load::medium::Medium;
 use ossc_load::other_users::is_unfinished;
-use ossc_load::{Load, LoadSpec, Plan};
+use ossc_load::{Destination, Load, LoadSpec, Plan};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
-use ossc_sys::unix_socket;
+use ossc_sys::{start_state, unix_socket};
 
 /// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of looks at a program whose load has failed.
+const WITHDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a downloader that has got a signal waits for its program, which often gets the same one.
+const STOP_GRACE: Duration = Duration::from_secs(1);
 pub(crate) const BUSY: &str = "another process is loading into the folder";
 const ON_DISK: &str = "the model goes to the disk";
 pub(crate) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
@@ -58,8 +64,9 @@ impl Report {
     }
 }
 
-/// Downloads until the model is complete, or no process of `program` needs it.
-pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
+/// Downloads until the model is complete, or no process of `program` needs it. If the program has started, sets the
+/// `patience` for [`withdraw_after_program`].
+pub(crate) fn download(config: &Config, program: u32, patience: &mut Duration) -> Result<(), Error> {
     block_on(async {
         let mut program = Program { pid: program, stop: StopSignals::listen()?, standby_lock: None };
         // A later attempt serves a program that runs, so it is bound to what that program has found.
@@ -102,8 +109,30 @@ pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
                 spec.version = Some(version);
             }
         };
+        if program.has_started() {
+            *patience = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
+        }
         finish(config, result, program.has_started())
     })
+}
+
+/// Waits at most `patience` for the end of `program`, and then takes back what an incomplete load has shown to it: an update,
+/// or links in the cache of a hub, on which its tools fail. `commit` is that of the hub's branch before the load.
+pub(crate) fn withdraw_after_program(
+    config: &Config,
+    program: u32,
+    patience: Duration,
+    commit: Option<&str>,
+) {
+    let (destination, began) = (Destination::of(config), Instant::now());
+    // The handlers of the download have outlived it.
+    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
+    while began.elapsed() < patience && destination.has_load_to_withdraw(config) {
+        if !program::is_alive(program) {
+            return destination.withdraw_load(config, commit);
+        }
+        std::thread::sleep(WITHDRAW_INTERVAL);
+    }
 }
 
 /// Reports the end of the download, to the launcher unless the program `has_started`.

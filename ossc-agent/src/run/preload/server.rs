@@ -122,7 +122,7 @@ impl Drop for HeldReader {
 }
 
 impl Server {
-    /// Shows the placeholders, and answers until this process ends.
+    /// Shows the placeholders, and answers until the result is dropped.
     pub(super) fn start(
         identity: Identity,
         Load { model, fetcher, placement, .. }: &Load,
@@ -142,13 +142,14 @@ impl Server {
             inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
             watched: Mutex::default(),
         });
-        let shared = Arc::clone(&server);
+        let shared = Arc::downgrade(&server);
         std::thread::Builder::new().name("ossc-readers".into()).spawn(move || {
             loop {
-                match unix_socket::accept(listener.as_fd()) {
-                    Ok(socket) => drop(shared.answer(socket)),
+                match (unix_socket::accept(listener.as_fd()), shared.upgrade()) {
+                    (_, None) => return,
+                    (Ok(socket), Some(server)) => drop(server.answer(socket)),
                     // Descriptors become free when a file is complete.
-                    Err(_) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
+                    (Err(_), _) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
                 }
             }
         })?;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, TIMEOUT, exit};
 use e2e::io_cgroup::IoCgroup;
 use e2e::origin::{PREFIX, REPOSITORY, from_store};
 use e2e::page_cache::drop_cache;
@@ -120,6 +120,15 @@ impl Site {
         Ok(())
     }
 
+    /// Fails if `hf cache ls` would warn of the model.
+    fn expect_clean_cache(&self) -> anyhow::Result<()> {
+        let scan =
+            "import huggingface_hub as hub; assert not (warnings := hub.scan_cache_dir().warnings), warnings";
+        let scanned = self.machine.alone(&[&python::interpreter()?.to_string_lossy(), "-c", scan])?;
+        ensure!(scanned.status.success(), "{}", String::from_utf8_lossy(&scanned.stderr));
+        Ok(())
+    }
+
     /// Leaves so many bytes of the disk free.
     fn fill_disk(&self, free: u64) -> anyhow::Result<()> {
         let (disk, filler) =
@@ -223,6 +232,18 @@ fn later_starts(dialect: Dialect) -> anyhow::Result<()> {
     ended.expect_event(WAY_CHOSEN, &["into memory", "slower than the network"])?;
     site.expect(&ended, "v1", "memory")?;
     ensure!(site.sent() > loaded + MIB, "the store has not helped");
+
+    // The store also takes over the blocks that the disk is reading, so memory is whole before any of them arrives.
+    site.drop_caches()?;
+    let stall = server.faults().add(Machine::stall("*.safetensors"));
+    let wrappers = slow.wrapper().into_iter().chain(user::SETPRIV.map(str::to_owned));
+    let running = site.begin(site.as_root().wrapped_by(wrappers).env("OSSC_IN_MEMORY", "true"))?;
+    slow.set_read_limit(4 << 10)?;
+    stall.remove();
+    let is_filled = running.wait_for(IN_MEMORY);
+    slow.set_read_limit(1 << 30)?;
+    is_filled?;
+    site.expect(&site.finish(running)?, "v1", "")?;
 
     // The store lists the model, and then sends nothing or refuses.
     let refusal = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
@@ -341,14 +362,45 @@ fn a_program_gets_no_old_shard_after_its_update_has_failed() -> anyhow::Result<(
 }
 
 #[test]
+fn the_old_version_returns_when_the_program_of_a_failed_update_has_ended_slow() -> anyhow::Result<()> {
+    for dialect in [Dialect::Oss, Dialect::HuggingFace] {
+        let site = Site::new(dialect, SMALL_BYTES)?;
+        site.run(&site.start())?;
+        site.publish("v2")?;
+        let faults = site.machine.site.origin().server().faults();
+        let stall = faults.add(Machine::stall("*1-of*"));
+        let running = site.begin(site.start().arg("--reader-timeout=1"))?;
+        running.log().wait_for("the error", TIMEOUT, |line| line.str_field("level") == "ERROR")?;
+        ensure!(site.finish(running)?.expect_status(exit::OK).is_err(), "the program has a model");
+        site.expect_stored("v1")?;
+        stall.remove();
+        // An update without a copy leaves the old version, too.
+        site.expect(&site.run(&site.start().arg("--disk-copy=off"))?, "v2", "memory")?;
+        site.expect_stored("v1")?;
+        if site.is_of_hub {
+            site.expect_clean_cache()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_update_of_a_hub_model_goes_into_memory_if_the_cache_is_full() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+    let start = site.as_root().wrapped_by(user::SETPRIV);
+    site.run(&start)?;
+    site.publish("v2")?;
+    site.fill_disk(4 * MIB)?;
+    site.expect(&site.run(&start)?, "v2", "memory")
+}
+
+#[test]
 fn each_client_of_a_hub_reads_from_memory_and_finds_the_copy_afterwards_slow() -> anyhow::Result<()> {
     for client in [Client::Oldest, Client::OldWithXet, Client::NewestWithXet] {
         let mut site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
         site.machine = site.machine.with_client(client);
         site.expect(&site.run(&site.start().arg("--disk-copy=off"))?, "v1", "memory")?;
-        let scan = "import huggingface_hub as hub; assert not hub.scan_cache_dir().warnings";
-        let scanned = site.machine.alone(&[&python::interpreter()?.to_string_lossy(), "-c", scan])?;
-        ensure!(scanned.status.success(), "{client:?}: {}", String::from_utf8_lossy(&scanned.stderr));
+        site.expect_clean_cache()?;
         site.expect(&site.run(&site.start())?, "v1", "")?;
         ensure!(site.machine.sent_weights(&[false]).is_empty(), "{client:?} has fetched weights itself");
         site.expect_stored("v1")?;
@@ -374,10 +426,10 @@ fn replicas_share_the_memory_of_a_hub_model() -> anyhow::Result<()> {
 fn an_open_shard_of_a_hub_gives_an_error_and_no_zeros_after_its_load_has_ended() -> anyhow::Result<()> {
     let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
     let _stall = site.machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
-    let running = site.begin(site.start())?;
+    let running = site.begin(site.start().arg("--log-level=info"))?;
     let mut cancel = Command::new(Build::UnderTest.binary()?);
     run(cancel.arg("cancel").arg("--model-dir").arg(site.machine.model().join("ossc")))?;
-    site.machine.wait_until_load_is_gone()?;
+    running.wait_for("download_interrupted")?;
     let ended = site.finish(running)?;
     ensure!(
         ended.output.trim() == "opened 2" && ended.log_text().contains("Errno 5"),
