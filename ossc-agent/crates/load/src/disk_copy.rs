@@ -1,4 +1,4 @@
-//! Decides whether the disk takes a copy of a model in memory, and records its speed.
+//! Decides whether the disk takes a copy from memory, and records its speed.
 //!
 //! The user has not asked for that copy, so it leaves a reserve to other programs. The record tells a later start that
 //! the link would deliver the model sooner than the copy (`memory_load`).

@@ -1,4 +1,4 @@
-//! Finds the files of a plan that go into memory: missing ones, and cold ones of a slow disk.
+//! Finds the missing and the cold files of a plan that go into memory.
 //!
 //! `medium` has the rule, which is the same for a first load, an update and a later start.
 

@@ -26,7 +26,7 @@ use crate::run::program;
 use crate::run::role::Role;
 use ossc_base::command_line::program_name;
 use ossc_config::{ChosenVersion, Environment, Preload};
-use ossc_modeldir::{INCOMING_DIR, STATE_DIR};
+use ossc_modeldir::{INCOMING_DIR, NewFiles, STATE_DIR, reader_of_update, roll_back_update};
 use ossc_preload::protocol::{PROGRAM_VARIABLE, attached, tree};
 use ossc_sys::{procfs, standard_error, unix_socket};
 
@@ -179,7 +179,13 @@ impl Coordinator {
         stop_children();
         let downloader = match wait_for_launcher(run, connection)? {
             Ok(downloader) => downloader,
-            Err(status) => return Ok(Some(status)),
+            Err(status) => {
+                // The downloader takes this process for a reader, but none has got an update that was stopped so early.
+                if self.start.is_none() && reader_of_update(&self.model_dir).is_none() {
+                    roll_back_update(&self.model_dir, "", NewFiles::Keep).ok();
+                }
+                return Ok(Some(status));
+            }
         };
         // The state of another user's load is closed.
         let objects = ossc_modeldir::recorded_objects(&self.model_dir).unwrap_or_default();
@@ -240,10 +246,7 @@ fn wait_for_launcher(
     let mut ends = [own.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE).is_err() {}
     if !is_closed(&own) {
-        // A descriptor in its queue would tell the downloader that a program is alive.
-        drop(own);
         stop_children();
-        return Ok(Err(1));
     }
     let (mut message, mut downloader) = ([0], None);
     let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());

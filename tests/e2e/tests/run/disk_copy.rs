@@ -275,7 +275,7 @@ fn a_cold_copy_stays_a_plain_directory_and_is_repaired_slow() -> anyhow::Result<
     site.drop_caches()?;
     let slow = IoCgroup::with_read_limit(site.machine.site.disk().path(), 4 * MIB)?;
     let wrappers = slow.wrapper().into_iter().chain(user::SETPRIV.map(str::to_owned));
-    let script = r#"cp "$MODEL_DIR"/*1-of* ~/copy; echo copied; sleep 600"#;
+    let script = r#"cp "$MODEL_DIR"/*1-of* ~/copy; echo copied; exec sleep 600"#;
     let start = site.as_root().wrapped_by(wrappers).env("OSSC_IN_MEMORY", "true").arg("--ld-preload=on");
     let mut running = start.command(["sh", "-ec", script]).spawn()?;
     running.wait_for(IN_MEMORY)?;

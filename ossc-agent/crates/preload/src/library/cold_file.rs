@@ -1,4 +1,4 @@
-//! Reads a complete file from memory while a load fills that faster than the disk could.
+//! Gives a program memory in place of a cold file on a slow disk.
 //!
 //! The file on the disk has the same bytes, so the program keeps it whenever the load gives no other.
 

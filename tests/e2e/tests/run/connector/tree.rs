@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context, anyhow, ensure};
 use e2e::eventually::eventually;
 use e2e::origin::PREFIX;
 use e2e::scratch::{Scratch, run};
@@ -145,8 +145,9 @@ fn an_update_stops_with_the_process_that_waits_for_it() -> anyhow::Result<()> {
     let script = format!(
         "cat $MODEL_DIR/{SECOND} & until du -a $MODEL_DIR/.ossc | grep -q incoming/; do sleep 0.02; done; kill $!"
     );
-    expect_output(&shell(&machine, &script)?, "")?;
-    machine.site.verify_files()
+    let ended = shell(&machine, &script)?;
+    expect_output(&ended, "")?;
+    machine.site.verify_files().with_context(|| String::from_utf8_lossy(&ended.stderr).into_owned())
 }
 
 #[test]
