@@ -16,10 +16,12 @@ use super::pages::PIECE_SIZE;
 use super::procfs::fd_path;
 use ossc_base::ByteRange;
 
-/// Creates a file of this fixed size, which takes memory as it is written.
-pub fn create(size: u64) -> io::Result<File> {
+/// Creates a file of this fixed size, which takes memory as it is written. /proc and `ossc-agent trace` show its `name`, or the
+/// first 200 bytes of that.
+pub fn create(name: &str, size: u64) -> io::Result<File> {
+    let name = format!("ossc-model/{}", &name[..name.floor_char_boundary(200)]);
     let created =
-        File::from(memfd_create(c"ossc-model", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
+        File::from(memfd_create(name.as_str(), MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
     created.set_len(size)?;
     fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
     // The kernel does not count the first description as a writer, and would refuse its lease.
@@ -30,7 +32,7 @@ pub fn create(size: u64) -> io::Result<File> {
 #[must_use]
 pub fn can_collapse() -> bool {
     static ANSWER: LazyLock<bool> = LazyLock::new(|| {
-        let mapped = create(PIECE_SIZE).and_then(|file| MappedFile::new(&file, PIECE_SIZE));
+        let mapped = create("", PIECE_SIZE).and_then(|file| MappedFile::new(&file, PIECE_SIZE));
         mapped.is_ok_and(|mapped| mapped.collapse(ByteRange::new(0, PIECE_SIZE)).is_ok())
     });
     *ANSWER

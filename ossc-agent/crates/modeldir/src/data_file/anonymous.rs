@@ -37,7 +37,7 @@ impl File {
     /// A new anonymous file for the same object.
     pub(crate) fn stand_in(&self) -> Result<Self> {
         let create = || -> io::Result<_> {
-            let handle = anonymous_file::create(self.size())?;
+            let handle = anonymous_file::create(self.name.as_str(), self.size())?;
             fchmod(&handle, DATA_MODE)?;
             handle.set_modified(self.object.modified)?;
             Ok((FileStat::of(&handle)?, handle))
