@@ -47,21 +47,49 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
 /// # Errors
 /// If `prefix` does not have a whole and valid header.
 pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
+    // A file without tensors may lack the padding.
+    let (header, tensors) = header_and_tensors(name, prefix)?;
+    let without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
+    Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(without_tensors))
+}
+
+/// A tensor of a file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+pub struct Tensor {
+    /// Offset of its first byte in the file.
+    pub start: u64,
+    /// Offset behind its last byte; `start` if its type is unknown.
+    pub end: u64,
+    /// Its name, with invalid UTF-8 replaced.
+    pub name: String,
+}
+
+/// The length of the header of file `name`, and its tensors in the order of their offsets.
+///
+/// # Errors
+/// If `prefix` does not have a whole and valid header.
+pub fn header_and_tensors(name: &str, prefix: &[u8]) -> Result<(u64, Vec<Tensor>), HeaderError> {
     #[derive(serde::Deserialize)]
-    struct Tensor {
+    struct Entry {
         /// From the end of the header. The entry `__metadata__` has none.
         data_offsets: Option<(u64, u64)>,
     }
     let mut cursor = Cursor::new(prefix);
     let header = parse(name, &mut cursor)?;
-    if !name.ends_with(SAFETENSORS) {
-        // A file without tensors may lack the padding.
-        return Ok(cursor.tensors_end.map_or(0, |end| header.saturating_add(end)));
+    let mut tensors = cursor.tensors;
+    if name.ends_with(SAFETENSORS) {
+        let json = Cursor::new(prefix).string()?;
+        let entries: HashMap<String, Entry> =
+            serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
+        let tensor =
+            |(name, entry): (_, Entry)| entry.data_offsets.map(|(start, end)| Tensor { start, end, name });
+        tensors.extend(entries.into_iter().filter_map(tensor));
     }
-    let json = Cursor::new(prefix).string()?;
-    let tensors: HashMap<String, Tensor> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
-    let end = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
-    Ok(header.saturating_add(end.unwrap_or(0)))
+    for Tensor { start, end, .. } in &mut tensors {
+        (*start, *end) = (start.saturating_add(header), end.saturating_add(header));
+    }
+    tensors.sort();
+    Ok((header, tensors))
 }
 
 /// Returns the length of the header, and leaves the cursor at the end of what it has read.
@@ -84,13 +112,13 @@ struct Cursor<'a> {
     /// The bytes from `at` on.
     bytes: &'a [u8],
     at: u64,
-    /// The largest end of a GGUF tensor so far, from the end of the header.
-    tensors_end: Option<u64>,
+    /// The tensors of a GGUF file so far, with offsets from the end of the header.
+    tensors: Vec<Tensor>,
 }
 
 impl<'a> Cursor<'a> {
     fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0, tensors_end: None }
+        Self { bytes, at: 0, tensors: Vec::new() }
     }
 
     fn take(&mut self, len: u64) -> Result<&'a [u8], HeaderError> {
@@ -158,7 +186,7 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     // The smallest tensor info: an empty name, no dimension, type, offset.
     cursor.require(tensors, 8 + 4 + 4 + 8)?;
     for _ in 0..tensors {
-        cursor.string()?;
+        let name = String::from_utf8_lossy(cursor.string()?).into_owned();
         let dimensions = cursor.u32()?;
         if dimensions > MAX_DIMENSIONS {
             return Err(HeaderError::Unknown);
@@ -169,8 +197,8 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
         }
         let len =
             tensor_block(cursor.u32()?).map_or(0, |(block, bytes)| (elements / block).saturating_mul(bytes));
-        let end = cursor.u64()?.saturating_add(len);
-        cursor.tensors_end = cursor.tensors_end.max(Some(end));
+        let start = cursor.u64()?;
+        cursor.tensors.push(Tensor { start, end: start.saturating_add(len), name });
     }
     cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
 }
@@ -349,6 +377,8 @@ mod tests {
         let json = string(r#"{"__metadata__": {"format": "pt"}, "w": {"data_offsets": [0, 40]}}"#);
         let len = json.len() as u64;
         assert_eq!(min_file_len("m.safetensors", &json), Ok(len + 40));
+        let tensor = Tensor { start: len, end: len + 40, name: "w".into() };
+        assert_eq!(header_and_tensors("m.safetensors", &json), Ok((len, vec![tensor])));
         assert_eq!(min_file_len("m.safetensors", &json[..20]), Err(HeaderError::NeedMore(len)));
         assert_eq!(min_file_len("m.safetensors", &string("{no JSON")), Err(HeaderError::Unknown));
         let tensor = |kind: u32, offset: u64| {
