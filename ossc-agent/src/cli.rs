@@ -86,7 +86,7 @@ enum CliCommand {
     Connector(connector::Connector),
     /// Copy this program into a folder, as the init container of a pod does for its engine
     Install(install::Install),
-    /// Show which bytes of files a program reads, and in which order
+    /// Explain why a start is slow, and show which bytes a program reads
     Trace(trace::Trace),
     /// Create certificates for nodes that share blocks
     #[command(subcommand)]
@@ -257,6 +257,7 @@ mod tests {
         assert!(parse("plan show --json").unwrap().task.is_some());
         assert!(parse("plan forget --state-dir /s --all").unwrap().task.is_some());
         assert!(parse("trace --path /m --format html --output f -- cat /m/x").unwrap().task.is_some());
+        assert!(parse("trace cat -n --path").is_ok() && parse("trace --pth x cat").is_err());
         let Some(CliCommand::Supervise(passed)) = parse("supervise --pid 7 -- plan -x").unwrap().task else {
             panic!()
         };
@@ -264,7 +265,9 @@ mod tests {
         // As agents of released versions start their keepers.
         let started = "keeper --model-dir /m --log-level debug --log-format json --log-path /var/log/ossc";
         assert!(matches!(parse(started).unwrap().task, Some(CliCommand::Keeper(_))));
-        for wrong in ["plan", "plan forget", "--pid 7 plan show", "show", "trace", "trace --path x cat"] {
+        for wrong in
+            ["plan", "plan forget", "--pid 7 plan show", "show", "trace", "trace --path x --ready true"]
+        {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

@@ -9,6 +9,7 @@ mod access;
 mod limits;
 mod lock;
 mod settings;
+mod start;
 
 pub use access::{
     Inode, KIND_END, KIND_FAULT, KIND_FORK, KIND_HOLES, KIND_MAP, KIND_OPEN, KIND_PAGE_FAULT, KIND_READ,
@@ -16,7 +17,7 @@ pub use access::{
 };
 pub use limits::{
     CALLS_IN_FLIGHT_MAX, CGROUPS_MAX, LOCK_PROCESSES_MAX, LOCKED_FILES_MAX, LOCKS_MAX, LOSSES, LOST_CHILDREN,
-    LOST_RECORDS, READERS_MAX, RING_BYTES, TARGETS_MAX, WAKE_INTERVAL_MS, WATCHED_MAX,
+    LOST_RECORDS, READERS_MAX, RING_BYTES, TARGETS_MAX, THREADS_MAX, WAKE_INTERVAL_MS, WATCHED_MAX,
 };
 pub use lock::{
     Claim, Claims, EVENT_BITS, EVENT_BITS_KNOWN, LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_COUNT,
@@ -25,3 +26,4 @@ pub use lock::{
     LOCK_WAS_MAPPED, Lock, LockedFile, REFUSE_ALL, REFUSE_CLOSED, REFUSE_UNHELD, WAS_MAPPED,
 };
 pub use settings::{Offsets, Settings};
+pub use start::*;

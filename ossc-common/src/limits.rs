@@ -10,6 +10,8 @@ pub const WAKE_INTERVAL_MS: u16 = 5;
 /// Processes that can be targets at a time: a preallocated map of about 1 MiB, half of the default
 /// kernel.pid_max of 32768.
 pub const TARGETS_MAX: u32 = 16384;
+/// Threads whose states can be followed at a time, in a preallocated map of about 4 MiB that only `trace` has.
+pub const THREADS_MAX: u32 = 65_536;
 /// Files that can be watched at a time; the largest models have a few hundred shards.
 pub const WATCHED_MAX: u32 = 16384;
 /// Threads that can be inside mmap(2) or mremap(2) of watched files at a time; the oldest is forgotten beyond that.

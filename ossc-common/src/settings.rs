@@ -15,6 +15,12 @@ pub struct Settings {
     pub page_shift: u32,
     /// 1 when calls that wait for a fanotify permission mark are to be timed.
     pub stalls: u32,
+    /// 1 when the states of threads and the files that they open are reported.
+    pub starts: u32,
+    /// Lower half of the address of the kernel's function in which a thread waits for a fanotify permission.
+    pub gate_function: u32,
+    /// Length of that function; 0 = not known.
+    pub gate_function_bytes: u32,
     /// Where the running kernel keeps the members the programs follow.
     pub offsets: Offsets,
 }
@@ -32,6 +38,16 @@ pub struct Offsets {
     pub task_signal: u32,
     /// `task_struct.files`.
     pub task_files: u32,
+    /// `task_struct.__state`.
+    pub task_state: u32,
+    /// `task_struct.in_iowait`, in bits.
+    pub task_iowait_bit: u32,
+    /// `task_struct.comm`.
+    pub task_name: u32,
+    /// `inode.i_size`.
+    pub inode_size: u32,
+    /// `dentry.d_name.name`.
+    pub dentry_name: u32,
     /// `task_struct.group_leader`: the process's first thread. This and the eight below are for the lock of incomplete
     /// files.
     pub task_leader: u32,
@@ -113,8 +129,8 @@ pub struct Offsets {
     pub folio_mapped: u32,
 }
 
-const _: () = assert!(size_of::<Offsets>() == 42 * 4);
-const _: () = assert!(size_of::<Settings>() == 5 * 4 + size_of::<Offsets>());
+const _: () = assert!(size_of::<Offsets>() == 47 * 4);
+const _: () = assert!(size_of::<Settings>() == 8 * 4 + size_of::<Offsets>());
 
 #[cfg(feature = "user")]
 #[expect(

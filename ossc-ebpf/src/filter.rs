@@ -39,7 +39,7 @@ impl Thread {
 
     /// Itself.
     #[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
-    fn tid(self) -> u32 {
+    pub(crate) fn tid(self) -> u32 {
         self.id as u32
     }
 

@@ -17,11 +17,15 @@ const BTRFS: u64 = 0x9123_683e;
 /// Something in kernel memory.
 pub(crate) type Address = *const u8;
 
+/// The `task_struct` of the running thread.
+pub(crate) fn current_task() -> Address {
+    // SAFETY: a helper without arguments.
+    unsafe { bpf_get_current_task() as Address }
+}
+
 /// The `struct file` behind a file descriptor of the running thread.
 pub(crate) fn file_of_descriptor(descriptor: u64) -> Option<Address> {
-    // SAFETY: a helper without arguments.
-    let task = unsafe { bpf_get_current_task() } as Address;
-    let files: Address = member(task, setting!(offsets.task_files))?;
+    let files: Address = member(current_task(), setting!(offsets.task_files))?;
     let table: Address = member(files, setting!(offsets.files_fdt))?;
     let size: u32 = member(table, setting!(offsets.fdtable_max_fds))?;
     if descriptor >= u64::from(size) {

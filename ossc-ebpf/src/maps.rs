@@ -47,6 +47,22 @@ pub(crate) static LAST_CALLS: LruHashMap<u64, Call> = LruHashMap::with_max_entri
 #[map]
 pub(crate) static MAPPED: HashMap<u32, Span> = HashMap::with_max_entries(TARGETS_MAX, 0);
 
+/// What a thread of a target does.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Activity {
+    /// One of the `STATE_` values.
+    pub(crate) state: u32,
+    /// The `PATH_` value of its last open(2).
+    pub(crate) path: u32,
+    /// 1 if its next sleep is a wait for the model.
+    pub(crate) awaits_model: u32,
+}
+
+/// The threads of targets, by id. The loader enlarges the map if starts are explained.
+#[map]
+pub(crate) static THREADS: HashMap<u32, Activity> = HashMap::with_max_entries(1, 0);
+
 /// Records on their way to user space.
 #[map]
 pub(crate) static RECORDS: RingBuf = RingBuf::with_byte_size(RING_BYTES, 0);
@@ -83,7 +99,7 @@ pub(crate) fn send(record: &Record) {
 
 /// Whether to wake the reading thread: not if it was woken a moment ago, because after that it keeps looking for
 /// a while. Two processors may both find it time; it is then woken twice.
-fn wake(now: u64) -> u32 {
+pub(crate) fn wake(now: u64) -> u32 {
     let interval = u64::from(WAKE_INTERVAL_MS) * 1_000_000;
     match LAST_WAKE.get_ptr_mut(0) {
         // SAFETY: the only slot of an array, which stays; a torn read cannot happen on a u64.

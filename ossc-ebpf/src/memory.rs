@@ -15,8 +15,8 @@ use ossc_common::{KIND_END, KIND_FORK, KIND_MAP, KIND_PAGE_FAULT, KIND_REMAP, KI
 use crate::filter::{NO_FILE, Thread, watched};
 use crate::kernel::{file_of_descriptor, inode_of_file};
 use crate::maps::{CALLS_IN_FLIGHT, Call, MAPPED, send, setting};
-use crate::stall;
 use crate::syscall::{argument, result};
+use crate::{paths, stall, threads};
 
 /// `MAP_FIXED`: what was mapped there is gone (include/uapi/linux/mman.h).
 const MAP_FIXED: u64 = 0x10;
@@ -36,8 +36,11 @@ pub(crate) fn mmap_enter(ctx: TracePointContext) -> Option<()> {
     let thread = Thread::of_target()?;
     // The kernel takes the descriptor as a 32-bit number; what is above is noise.
     let descriptor = argument::<4>(&ctx) & u64::from(u32::MAX);
-    let inode = inode_of_file(file_of_descriptor(descriptor)?)?;
-    let mut record = thread.record(watched(inode)?, KIND_MAP);
+    let file = file_of_descriptor(descriptor)?;
+    let inode = inode_of_file(file)?;
+    let mut record =
+        thread.record(watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?, KIND_MAP);
+    paths::other_call();
     (record.offset, record.length) = (argument::<5>(&ctx), argument::<1>(&ctx));
     if stall::is_timed(inode) {
         // Of no length: a read that comes later is not this call's.
@@ -87,7 +90,8 @@ pub(crate) fn munmap_enter(ctx: TracePointContext) {
 
 /// TP_PROTO(struct task_struct *task, pid_t old_pid, struct linux_binprm *bprm), include/trace/events/sched.h.
 #[raw_tracepoint]
-pub(crate) fn process_exec(_ctx: RawTracePointContext) {
+pub(crate) fn process_exec(ctx: RawTracePointContext) {
+    threads::exec(ctx.arg(1));
     end(Thread::current().tgid());
 }
 

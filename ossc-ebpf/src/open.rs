@@ -11,10 +11,11 @@ use ossc_common::KIND_OPEN;
 use crate::filter::{Thread, watched};
 use crate::kernel::{file_of_descriptor, inode_of_file};
 use crate::maps::send;
-use crate::syscall;
+use crate::{paths, syscall};
 
 #[tracepoint]
 pub(crate) fn open_exit(ctx: TracePointContext) -> Option<()> {
+    paths::exit(&ctx);
     let descriptor = syscall::result(&ctx)?;
     let thread = Thread::of_target()?;
     let file = watched(inode_of_file(file_of_descriptor(descriptor)?)?)?;

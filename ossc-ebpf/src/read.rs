@@ -8,8 +8,8 @@ use ossc_common::KIND_READ;
 use crate::filter::{Thread, watched};
 use crate::kernel::{Address, file_of_descriptor, inode_of_file, position_of_file};
 use crate::maps::{Call, send};
-use crate::stall;
 use crate::syscall::argument;
+use crate::{paths, stall};
 
 /// Buffers of a vectored read whose lengths are summed; the rest of a longer list is not seen. No client of
 /// model files uses more than a few.
@@ -53,7 +53,8 @@ fn record(ctx: &TracePointContext, offset: u64, length: impl FnOnce() -> u64) ->
     let thread = Thread::of_target()?;
     let file: Address = file_of_descriptor(argument::<0>(ctx) & u64::from(u32::MAX))?;
     let inode = inode_of_file(file)?;
-    let mut record = thread.record(watched(inode)?, KIND_READ);
+    let mut record =
+        thread.record(watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?, KIND_READ);
     record.offset = if offset == AT_POSITION { position_of_file(file)? } else { offset };
     record.length = length();
     if record.length > 0 {

@@ -111,6 +111,9 @@ pub(crate) struct Args {
     /// docs/bench/overlap.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     overlap: bool,
+    /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes docs/bench/trace.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
+    trace: bool,
     /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared or own-8; with all
     /// cases, writes docs/bench/nodes.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
@@ -119,14 +122,14 @@ pub(crate) struct Args {
     /// without --rounds, writes their rows of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
-    /// With --tcp, --nodes, --large, --layers, --disk, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// With --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
     /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --large, --tcp, --nodes, --share, --starts and --overlap, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --large, --tcp, --nodes, --share, --starts, --trace and --overlap, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -168,7 +171,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
-    } else if !args.starts && !args.overlap && !args.large {
+    } else if !args.starts && !args.overlap && !args.large && !args.trace {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
@@ -223,6 +226,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.overlap {
         let rounds = args.rounds.unwrap_or(5) as usize;
         (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
+    } else if args.trace {
+        (None, overlap::trace_report(&args.columns, args.rounds.unwrap_or(5) as usize, agent, &machine))
     } else if args.large {
         let page = (args.rounds.is_none() && !args.quick).then_some(large::PAGE);
         (page, large::report(args, &machine, scratch.path()))

@@ -15,10 +15,13 @@ use ossc_trace::{Config, Format};
 
 /// Arguments of `ossc-agent trace`.
 ///
-/// Shows which bytes of the files are read or mapped, by which processes and in which order, until Ctrl-C, the end of
-/// PROGRAM or of the duration. Without --pid, --cgroup or a PROGRAM, the accesses of all processes are shown. The exit
-/// status is that of PROGRAM, else 0; 2 for wrong arguments; 5 if the kernel or the privileges do not allow eBPF.
+/// Shows where the time of a start goes, until the program is ready or ends. With --path, it also lists which bytes of
+/// these files are read or mapped, until Ctrl-C, the end of the program or of the duration. Without --pid, --cgroup or a
+/// PROGRAM, the accesses of all processes are shown. The exit status is that of PROGRAM, else 0; 2 for wrong arguments; 5
+/// if the kernel or the privileges do not allow eBPF.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("target").args(["pids", "cgroups", "command"]).multiple(true))]
+#[command(group = clap::ArgGroup::new("traced").args(["command", "pids", "cgroups", "paths"]).multiple(true).required(true))]
 pub(super) struct Trace {
     /// Trace this process and its descendants (repeatable)
     #[arg(long = "pid", value_name = "N")]
@@ -28,12 +31,16 @@ pub(super) struct Trace {
     #[arg(long = "cgroup", value_name = "PATH")]
     cgroups: Vec<PathBuf>,
 
-    /// File to trace, or directory whose files are traced, with those of all directories below (repeatable)
-    #[arg(long = "path", value_name = "DIR|FILE", required_unless_present = "start")]
+    /// File to trace, or directory whose files are traced, with those of all directories below (repeatable) [default: the weights that the program opens]
+    #[arg(long = "path", value_name = "DIR|FILE")]
     paths: Vec<PathBuf>,
 
+    /// The program is ready when this shell command succeeds [default: when it has accessed weights and listens on a TCP port]
+    #[arg(long, value_name = "COMMAND", requires = "target")]
+    ready: Option<OsString>,
+
     /// Instead, read ahead the own files of PROGRAM as `run` does, and list them with the bytes that it has used; needs no root
-    #[arg(long, requires = "command", conflicts_with_all = ["pids", "cgroups", "paths", "duration", "output", "format", "top", "reads"])]
+    #[arg(long, requires = "command", conflicts_with_all = ["pids", "cgroups", "paths", "ready", "duration", "output", "format", "top", "reads"])]
     start: bool,
 
     /// End after this many seconds
@@ -60,8 +67,8 @@ pub(super) struct Trace {
     #[arg(long, value_name = "HOW", default_value = "auto", hide = true)]
     faults: FaultProbeMode,
 
-    /// Program to start and trace; the trace ends with it, and returns its exit status
-    #[arg(last = true, value_name = "PROGRAM")]
+    /// Program to start and trace; it goes on running after the trace, and its exit status is returned
+    #[arg(trailing_var_arg = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
 }
 
@@ -90,6 +97,7 @@ impl Trace {
             cgroups: self.cgroups,
             command: self.command,
             paths: self.paths,
+            ready: self.ready,
             duration: self.duration,
             output: self.output,
             format: self.format,

@@ -76,6 +76,11 @@ pub fn run_subcommand(model_dir: &Path, arguments: &[&str]) -> anyhow::Result<Ou
 /// Opens the status page in a browser, and returns its HTML after its scripts have run. The browser stores its files in
 /// `home`.
 pub fn render_page(port: SocketAddr, home: &Path) -> anyhow::Result<String> {
+    render_url(&format!("http://{port}/"), home)
+}
+
+/// As [`render_page`], for any page.
+pub fn render_url(url: &str, home: &Path) -> anyhow::Result<String> {
     let mut command = Command::new("chromium");
     command
         .args([
@@ -83,11 +88,13 @@ pub fn render_page(port: SocketAddr, home: &Path) -> anyhow::Result<String> {
             "--no-sandbox",
             "--disable-gpu",
             "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
             "--dump-dom",
             VIRTUAL_TIME_BUDGET,
         ])
         .arg(format!("--user-data-dir={}", home.join("browser").display()))
-        .arg(format!("http://{port}/"))
+        .arg(url)
         .env("HOME", home)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

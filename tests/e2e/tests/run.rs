@@ -28,6 +28,7 @@ mod settings;
 mod shared_cache;
 mod signals;
 mod sudo;
+mod trace;
 mod url_cache;
 mod url_versions;
 mod urls;

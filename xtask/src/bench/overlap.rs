@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+pub(super) use self::host::traced::report as trace_report;
 use self::host::{Case, Engine, Host, Model, User, Way};
 use super::columns::NetworkPath;
 use super::contenders::Tool;

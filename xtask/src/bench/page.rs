@@ -38,7 +38,7 @@ const METHOD: &str = "\
   registry has ossutil, and neither Debian nor PyPI has ossfs.
 - **llama.cpp** starts and answers a request.
 
-Other measurements: [starting during the download, and the learned order](overlap.md), [a model of a large machine](large.md), [slow and small disks](disk.md), [compressed layers](layers.md), [cold starts of vLLM and transformers](starts.md), [a short read during a load](reads.md), [TCP with a queue and loss](tcp.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [a share](share.md), [many nodes](cluster.md).
+Other measurements: [starting during the download, and the learned order](overlap.md), [a model of a large machine](large.md), [slow and small disks](disk.md), [compressed layers](layers.md), [cold starts of vLLM and transformers](starts.md), [the cost of a trace](trace.md), [a short read during a load](reads.md), [TCP with a queue and loss](tcp.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [a share](share.md), [many nodes](cluster.md).
 ";
 
 /// A measured column and its heading.

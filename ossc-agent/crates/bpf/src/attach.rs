@@ -60,6 +60,11 @@ const AROUND: &str = "how many pages of the model files a page fault maps";
 const MEMORY: &str = "when mappings of the model files are changed or removed";
 const HOLES: &str = "which programs search the model files for holes";
 const PROCESSES: &str = "which child processes the targets start, and when they end";
+const STATES: &str = "where the time of a start goes";
+const PATHS: &str = "which weights are opened, and the time of Python's imports";
+const LIBRARY: &str = "the time waiting for the model in the library, which counts as idle";
+const HUB_LOCKS: &str = "the time waiting for the model at a hub's lock, which counts as idle";
+const PORTS: &str = "when a program listens, and so is ready";
 
 /// Child processes of the targets; not needed if all processes are targets. Attached first, because a child that starts
 /// earlier would not be traced.
@@ -111,6 +116,24 @@ const HOLE_PROBES: [Probe; 2] =
 /// arm64 never had open(2).
 const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", OPENS)];
 
+/// What explains a start. The probes that end a state come before those that begin it.
+const START_PROBES: [Probe; 9] = [
+    raw("sched_wakeup", "thread_wakeup", STATES),
+    raw("sched_switch", "thread_switch", STATES),
+    raw("sched_wakeup_new", "thread_new", STATES),
+    call("sys_exit_ppoll", "ppoll_exit", LIBRARY),
+    call("sys_enter_ppoll", "ppoll_enter", LIBRARY),
+    call("sys_exit_flock", "flock_exit", HUB_LOCKS),
+    raw("inet_sock_set_state", "socket_state", PORTS),
+    call("sys_enter_openat", "openat_enter", PATHS),
+    call(
+        if cfg!(target_arch = "x86_64") { "sys_enter_mkdir" } else { "sys_enter_mkdirat" },
+        "mkdir_enter",
+        PATHS,
+    ),
+];
+const OLD_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", PATHS)];
+
 const fn raw(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Raw(name), consequence }
 }
@@ -146,6 +169,14 @@ impl AttachedProbes {
             config.faults == FaultProbeMode::Auto && attached.attach(&CACHE_FAULT_PROBES);
         if config.mappings {
             attached.attach_memory_probes();
+        }
+        if config.starts {
+            // The programs watch weights by themselves, on any file system.
+            attached.attach_address_probes();
+            attached.attach(&START_PROBES);
+            if cfg!(target_arch = "x86_64") {
+                attached.attach(&OLD_START_PROBES);
+            }
         }
         attached
     }

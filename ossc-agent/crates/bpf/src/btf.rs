@@ -23,7 +23,7 @@ const BTRFS_STRUCTURES: [&str; 3] = ["btrfs_inode", "btrfs_root", "btrfs_root_it
 const BITS_PER_BYTE: u32 = 8;
 
 /// Kernel structures whose members the programs read.
-const STRUCTURES: [&str; 18] = [
+const STRUCTURES: [&str; 19] = [
     "address_space",
     "dentry",
     "fdtable",
@@ -36,6 +36,7 @@ const STRUCTURES: [&str; 18] = [
     "kiocb",
     "path",
     "pt_regs",
+    "qstr",
     "sighand_struct",
     "signal_struct",
     "super_block",
@@ -133,6 +134,12 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         task_tgid: at("task_struct", "tgid")?,
         task_signal: at("task_struct", "signal")?,
         task_files: at("task_struct", "files")?,
+        // Linux 5.14 has renamed it.
+        task_state: at("task_struct", "__state").or_else(|_| at("task_struct", "state"))?,
+        task_iowait_bit: types.bits("task_struct", "in_iowait")?,
+        task_name: at("task_struct", "comm")?,
+        inode_size: at("inode", "i_size")?,
+        dentry_name: at("dentry", "d_name")? + at("qstr", "name")?,
         // `lock` checks these.
         task_leader: optional("task_struct", "group_leader"),
         task_started: optional("task_struct", "start_time"),
@@ -218,10 +225,14 @@ impl KernelTypes {
 
     /// Bytes from the start of `structure` to `member`, which may lie in an anonymous struct or union.
     fn offset(&self, structure: &str, member: &str) -> Result<u32, String> {
+        Ok(self.bits(structure, member)? / BITS_PER_BYTE)
+    }
+
+    /// As [`Self::offset`], in bits.
+    fn bits(&self, structure: &str, member: &str) -> Result<u32, String> {
         let mut candidates = self.found.get(structure).into_iter().flatten();
         candidates
             .find_map(|(_, candidate)| bit_offset(&self.btf, candidate, member))
-            .map(|bits| bits / BITS_PER_BYTE)
             .ok_or_else(|| format!("this kernel has no {structure}.{member}"))
     }
 }

@@ -50,6 +50,8 @@ pub struct Config {
     pub mappings: bool,
     /// Whether the time is measured that calls wait for a fanotify permission.
     pub stalls: bool,
+    /// Whether [`ThreadEvent`](super::ThreadEvent)s are reported, and the weights that targets open are watched. Needs `mappings`.
+    pub starts: bool,
 }
 
 impl Config {
@@ -57,6 +59,6 @@ impl Config {
     #[must_use]
     pub fn new(targets: Targets) -> Self {
         let (reads, faults) = (ReadProbeMode::default(), FaultProbeMode::default());
-        Self { targets, reads, faults, mappings: false, stalls: false }
+        Self { targets, reads, faults, mappings: false, stalls: false, starts: false }
     }
 }

@@ -54,8 +54,7 @@ impl Consumer {
                 timeout_ms = IDLE_TIMEOUT_MS;
                 while let Some(entry) = records.next() {
                     timeout_ms = BUSY_TIMEOUT_MS;
-                    let record = decode::decode_record(&entry);
-                    if record.and_then(|record| lock(&resolver).handle(&record, &mut sink)).is_none() {
+                    if decode::handle_entry(&entry, &mut lock(&resolver), &mut sink).is_none() {
                         tracing::debug!(
                             event = "probe_record_malformed",
                             bytes = entry.len(),

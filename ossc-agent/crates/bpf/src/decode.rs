@@ -2,6 +2,25 @@
 
 use ossc_common::Record;
 
+use super::address_resolver::AddressResolver;
+use super::{ProbeEvent, Step, thread_event};
+
+/// Passes the events of an entry to `sink`.
+pub(super) fn handle_entry(
+    entry: &[u8],
+    resolver: &mut AddressResolver,
+    sink: &mut impl FnMut(ProbeEvent),
+) -> Option<()> {
+    let (record, path) = entry.split_at_checked(size_of::<Record>())?;
+    let record = decode_record(record)?;
+    let Some(event) = thread_event::decode(&record, path) else { return resolver.handle(&record, sink) };
+    if let Step::FoundWeights(file, _) = event.step {
+        resolver.resolve_by_address(file);
+    }
+    sink(ProbeEvent::Thread(event));
+    Some(())
+}
+
 pub(super) fn decode_record(bytes: &[u8]) -> Option<Record> {
     if bytes.len() != size_of::<Record>() {
         return None;
@@ -24,8 +43,6 @@ pub(super) fn decode_record(bytes: &[u8]) -> Option<Record> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ProbeEvent;
-    use crate::address_resolver::AddressResolver;
     use ossc_base::{Access, AccessKind, ByteRange, FileId};
     use ossc_common::{KIND_MAP, KIND_READ};
 

@@ -1,9 +1,10 @@
 //! Events that the probes report.
 
+use super::ThreadEvent;
 use ossc_base::{Access, FileId};
 
 /// An event that the probes report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeEvent {
     /// A file was accessed.
     Access(Access),
@@ -11,6 +12,8 @@ pub enum ProbeEvent {
     Stall(Stall),
     /// A file with a fanotify permission mark was searched for holes.
     Holes(HoleSearch),
+    /// A thread has done something that explains a start.
+    Thread(ThreadEvent),
 }
 
 /// A search for holes: lseek(2) with SEEK_DATA or SEEK_HOLE, or FIEMAP.

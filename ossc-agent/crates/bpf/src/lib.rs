@@ -28,6 +28,7 @@ mod mapping_table;
 mod probes;
 mod summary;
 mod targets;
+mod thread_event;
 
 #[cfg(test)]
 mod tests;
@@ -41,3 +42,4 @@ pub use fanotify_marks::PermissionMarks;
 pub use load::raise_memlock_limit;
 pub use lockdown::Lockdown;
 pub use summary::{MissingFeature, ProbeSummary};
+pub use thread_event::{Step, ThreadEvent, ThreadState};

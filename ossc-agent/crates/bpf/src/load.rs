@@ -2,6 +2,7 @@
 //! by one in `attach`, so that a rejected program costs only its own probe.
 
 use std::fs::File;
+use std::io::{BufRead as _, BufReader};
 use std::process;
 
 use aya::maps::{CgroupArray, Map, MapError};
@@ -9,7 +10,7 @@ use aya::{Ebpf, EbpfError, EbpfLoader};
 use aya_log::EbpfLogger;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use ossc_base::error_chain;
-use ossc_common::{CGROUPS_MAX, Offsets, Settings};
+use ossc_common::{CGROUPS_MAX, Offsets, Settings, THREADS_MAX};
 use tracing::level_filters::LevelFilter;
 
 use super::consumer::Logger;
@@ -19,6 +20,9 @@ use ossc_sys::{procfs, seccomp};
 
 /// The object that build.rs compiled from `ossc-ebpf`. It is aligned, because aya reads ELF structures in place.
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("OSSC_EBPF_OBJECT"));
+
+/// The function in which a thread waits for a fanotify permission (fs/notify/fanotify/fanotify.c).
+const GATE_FUNCTION: &str = "fanotify_handle_event";
 
 /// Log levels of the programs, as aya-log numbers them.
 static LOG_NOTHING: u8 = 0;
@@ -38,7 +42,20 @@ pub(super) fn load(
     let filled = u32::try_from(cgroups.len()).ok().filter(|&n| n <= CGROUPS_MAX).ok_or_else(too_many)?;
     check_pid_namespace(summary);
     raise_memlock_limit();
+    let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
+    if gate.is_none() {
+        let why = "/proc/kallsyms shows no address of it; set kernel.kptr_restrict below 2".into();
+        summary.add_missing(
+            GATE_FUNCTION,
+            why,
+            "the time waiting for the model at a gate, which counts as idle",
+        );
+    }
+    let (gate_function, gate_function_bytes) = gate.unwrap_or_default();
     let settings = Settings {
+        starts: config.starts.into(),
+        gate_function,
+        gate_function_bytes,
         own_tgid: process::id(),
         all_processes,
         cgroups: filled,
@@ -60,6 +77,15 @@ pub(super) fn load(
     Ok(programs)
 }
 
+/// The lower half of the address of a function of the kernel, and its length. Symbols are sorted by address (proc_kallsyms(5)).
+fn kernel_function(name: &str) -> Option<(u32, u32)> {
+    let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
+    let from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
+    let mut addresses = from_function.map(|line| u32::from_str_radix(line.get(8..16)?, 16).ok());
+    let (begin, end) = (addresses.next()??, addresses.next()??);
+    Some((begin, end.checked_sub(begin).filter(|bytes| *bytes > 0)?))
+}
+
 /// Creates the maps for the programs of the lock of incomplete files. Of the settings, these use only the offsets.
 pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
     raise_memlock_limit();
@@ -76,6 +102,7 @@ fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)
+        .map_max_entries("THREADS", if settings.starts == 0 { 1 } else { THREADS_MAX })
         .override_global("SETTINGS", &*Box::leak(Box::new(settings)), true)
         .override_global(aya_log::LEVEL, level, false)
         .load(OBJECT)

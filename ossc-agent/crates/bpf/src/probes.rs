@@ -140,6 +140,12 @@ impl Probes {
         Ok(())
     }
 
+    /// Whether a process that was named by its id is still alive, or one of its descendants.
+    #[must_use]
+    pub fn has_live_pid(&self) -> bool {
+        lock(&self.targets).pids().into_iter().any(procfs::is_alive)
+    }
+
     /// Number of records, and of children of targets, that are missing since the start: they did not fit into the
     /// programs' buffers, or the kernel did not call the programs.
     #[must_use]

@@ -87,6 +87,8 @@ enum Reach {
     AnyLoad,
     /// One load of this user.
     Address(Address),
+    /// The load of a known process, whichever user it has.
+    Process(Address),
 }
 
 impl Client {
@@ -100,6 +102,12 @@ impl Client {
     #[must_use]
     pub fn of_any_load(model_dir: &Path) -> Self {
         Self { model_dir: model_dir.to_owned(), reach: Reach::AnyLoad }
+    }
+
+    /// Creates a client for the load of this process, if it has one.
+    #[must_use]
+    pub fn of_process(pid: u32) -> Option<Self> {
+        Some(Self { model_dir: PathBuf::new(), reach: Reach::Process(discovery::of_process(pid).pop()?) })
     }
 
     /// The running loads of this user, each with its status, in the order of their directories.
@@ -168,14 +176,16 @@ impl Client {
     fn discover(&self, kind: SocketKind) -> Option<UnixStream> {
         match self.reach {
             Reach::AnyLoad => discovery::connect(kind, &self.model_dir),
-            Reach::Agent | Reach::Address(_) => None,
+            Reach::Agent | Reach::Address(_) | Reach::Process(_) => None,
         }
     }
 
     fn connect(&self, method: &Method) -> Result<UnixStream, Error> {
         let model_dir = || self.model_dir.clone();
-        if let Reach::Address(address) = &self.reach {
-            return address.connect(false).ok_or_else(|| Error::NoAgent(model_dir()));
+        if let Reach::Address(address) | Reach::Process(address) = &self.reach {
+            return address
+                .connect(matches!(self.reach, Reach::Process(_)))
+                .ok_or_else(|| Error::NoAgent(model_dir()));
         } else if let Some(download) = self.discover(SocketKind::Download) {
             return Ok(download);
         }

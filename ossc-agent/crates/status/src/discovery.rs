@@ -47,11 +47,25 @@ pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListe
 
 /// The loads of all users.
 pub(super) fn all() -> Vec<Address> {
+    with_inode(|_| true)
+}
+
+/// The loads of a process.
+pub(super) fn of_process(pid: u32) -> Vec<Address> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let files: Vec<_> = descriptors.filter_map(|entry| entry.path().read_link().ok()).collect();
+    with_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
+}
+
+/// The loads whose socket has a wanted inode number, which is the word before its name.
+fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
     let names = table.lines().filter_map(|line| line.rsplit_once(" @"));
     let mut all: Vec<_> = names
-        .filter(|(_, name)| name.starts_with(PREFIX))
+        .filter(|(before, name)| {
+            name.starts_with(PREFIX) && before.rsplit(' ').next().is_some_and(&is_wanted)
+        })
         .map(|(_, name)| Address(name.to_owned()))
         .collect();
     // Each accepted connection has the name, too.

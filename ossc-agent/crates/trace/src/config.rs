@@ -15,8 +15,11 @@ pub struct Config {
     pub cgroups: Vec<PathBuf>,
     /// Program to start and trace, if not empty. Without any target, all processes are traced.
     pub command: Vec<OsString>,
-    /// Files, and directories whose files are traced with those of all directories below.
+    /// Files, and directories whose files are traced with those of all directories below. Without any, the weights
+    /// that the targets open are traced.
     pub paths: Vec<PathBuf>,
+    /// Shell command that succeeds when the program is ready.
+    pub ready: Option<OsString>,
     /// Time after which the trace ends.
     pub duration: Option<Duration>,
     /// File for the trace, instead of standard output.
@@ -31,6 +34,13 @@ pub struct Config {
     pub faults: FaultProbeMode,
 }
 
+impl Config {
+    /// Whether processes are named. Only their start can be explained.
+    pub(super) fn has_target(&self) -> bool {
+        !(self.pids.is_empty() && self.cgroups.is_empty() && self.command.is_empty())
+    }
+}
+
 /// Output format of a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
@@ -41,6 +51,6 @@ pub enum Format {
     Json,
     /// Chrome trace events, for ui.perfetto.dev
     Perfetto,
-    /// An HTML page with a plot of offset against time
+    /// An HTML page with the timeline of the start, and a plot of offset against time
     Html,
 }

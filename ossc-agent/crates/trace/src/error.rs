@@ -11,7 +11,9 @@ pub enum Error {
     #[error("cannot trace {}", path.display())]
     Path { path: PathBuf, source: io::Error },
     /// The paths hold nothing to trace.
-    #[error("no regular file is at or below the given paths, so there is nothing to trace")]
+    #[error(
+        "no regular file is at or below the given paths, so there is nothing to trace; to trace weights that appear later, name a PROGRAM, --pid or --cgroup"
+    )]
     NoFiles,
     /// The probes refuse a target or a file, or the kernel refuses the probes.
     #[error(transparent)]

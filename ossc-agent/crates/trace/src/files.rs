@@ -1,10 +1,10 @@
 //! Collects the files to trace: the given ones, and all files below given directories. Called once at the start. A path
-//! that cannot be read ends the trace.
+//! that cannot be read ends the trace. The probes find weights that appear later.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::libc::O_PATH;
 
@@ -13,12 +13,14 @@ use ossc_modeldir::STATE_DIR;
 use ossc_sys::file_tree::FileTree;
 
 /// A file to trace. Its index in the list of all files is its id.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TracedFile {
     /// Path of the file, as reached from the given paths.
     pub(super) path: PathBuf,
-    /// Size when the trace began.
+    /// Size when the trace began, or when the probes found the file.
     pub(super) size: u64,
+    /// If the probes have found the file: its path in /proc through the process that opened it, which may be in a container.
+    pub(super) through_process: Option<PathBuf>,
 }
 
 impl TracedFile {
@@ -32,10 +34,11 @@ impl TracedFile {
     }
 }
 
-/// All regular files at and below `paths`, in the order of the paths and by name within each.
-pub(super) fn collect_files(paths: &[PathBuf]) -> Result<Vec<TracedFile>, Error> {
+/// All regular files at and below `paths`, in the order of the paths and by name within each. With `may_appear`, a
+/// path may be empty or missing.
+pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<TracedFile>, Error> {
     let mut found = FileTree::default();
-    for path in paths {
+    for path in paths.iter().filter(|path| !may_appear || !matches!(path.try_exists(), Ok(false))) {
         // The agent's own state directory does not belong to the model.
         found.add(path, |name| name == STATE_DIR).map_err(|(path, source)| Error::Path { path, source })?;
         if !path.is_file() && !path.is_dir() {
@@ -43,9 +46,20 @@ pub(super) fn collect_files(paths: &[PathBuf]) -> Result<Vec<TracedFile>, Error>
             return Err(Error::Path { path: path.clone(), source });
         }
     }
-    let file = |(path, metadata): (PathBuf, Metadata)| TracedFile { path, size: metadata.len() };
+    let file = |(path, metadata): (PathBuf, Metadata)| TracedFile {
+        path,
+        size: metadata.len(),
+        through_process: None,
+    };
     let files: Vec<_> = found.files.into_iter().map(file).collect();
-    if files.is_empty() { Err(Error::NoFiles) } else { Ok(files) }
+    if files.is_empty() && !may_appear { Err(Error::NoFiles) } else { Ok(files) }
+}
+
+/// Whether a path is at or below one of `paths`, also through links to folders.
+pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
+    let real = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
+    let paths: Vec<_> = paths.iter().map(|path| real(path)).collect();
+    std::path::absolute(path).is_ok_and(|path| path.ancestors().any(|above| paths.contains(&real(above))))
 }
 
 #[cfg(test)]
@@ -61,10 +75,11 @@ mod tests {
         fs::create_dir_all(root.join("empty").join(STATE_DIR)).unwrap();
         fs::write(root.join("empty").join(STATE_DIR).join("lock"), "x").unwrap();
         fs::write(root.join("z.gguf"), "12345").unwrap();
-        let file = TracedFile { path: root.join("z.gguf"), size: 5 };
-        assert_eq!(collect_files(&[root.to_owned()]).unwrap(), std::slice::from_ref(&file));
-        assert!(matches!(collect_files(&[root.join("empty")]), Err(Error::NoFiles)));
-        assert!(matches!(collect_files(&["/dev/null".into()]), Err(Error::Path { .. })));
+        let file = TracedFile { path: root.join("z.gguf"), size: 5, through_process: None };
+        assert_eq!(collect_files(&[root.to_owned()], false).unwrap(), std::slice::from_ref(&file));
+        assert!(matches!(collect_files(&[root.join("empty")], false), Err(Error::NoFiles)));
+        assert_eq!(collect_files(&[root.join("empty"), root.join("none")], true).unwrap(), []);
+        assert!(matches!(collect_files(&["/dev/null".into()], true), Err(Error::Path { .. })));
         assert!(io::read_to_string(file.open_path().unwrap()).is_err(), "the descriptor cannot read");
     }
 }

@@ -5,20 +5,28 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 
+use super::arrivals::{Arrival, Arrivals};
 use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
 use super::recorder::{Thread, Threads};
 use super::summary::Summary;
 use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, FileId};
+use ossc_order::model_header::Tensor;
 
 /// Files and threads that the lines refer to.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TraceInfo {
     pub(super) files: Vec<TracedFile>,
     /// Short names of the files, in the same order.
     pub(super) names: Vec<String>,
     pub(super) threads: Threads,
+    /// The tensors of the files, in the same order, as far as they are known. Empty until the end.
+    pub(super) tensors: Vec<Vec<Tensor>>,
+    /// When the bytes of files have arrived. Empty until the end.
+    pub(super) arrivals: Arrivals,
+    /// Whether the user has named files, and so gets their accesses as text, too.
+    pub(super) has_paths: bool,
     /// When the trace began, in the format of RFC 3339, and by `CLOCK_MONOTONIC`.
     pub(super) started: String,
     pub(super) start_ns: u64,
@@ -28,6 +36,10 @@ pub(super) struct TraceInfo {
 pub(super) trait FormatWriter {
     /// Called once, before any line.
     fn begin(&mut self, _info: &TraceInfo, _out: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+    /// Called for each file that is found after the beginning, before its first line.
+    fn file(&mut self, _index: usize, _file: &TracedFile, _out: &mut dyn Write) -> io::Result<()> {
         Ok(())
     }
     /// Called for each thread before its first line.
@@ -48,7 +60,20 @@ pub(super) trait FormatWriter {
 
 impl TraceInfo {
     pub(super) fn new(files: Vec<TracedFile>, started: String, start_ns: u64) -> Self {
-        Self { names: short_names(&files), files, threads: Threads::new(), started, start_ns }
+        Self { names: short_names(&files), files, started, start_ns, ..Self::default() }
+    }
+
+    pub(super) fn add_files(&mut self, files: &[TracedFile]) {
+        if !files.is_empty() {
+            self.files.extend_from_slice(files);
+            self.names = short_names(&self.files);
+        }
+    }
+
+    /// When the bytes of a file have arrived, if a load was seen to have it.
+    pub(super) fn arrival(&self, file: &TracedFile) -> Option<&Arrival> {
+        let is_file = |(name, size): &(String, u64)| *size == file.size && file.path.ends_with(name);
+        self.arrivals.iter().find_map(|(key, arrival)| is_file(key).then_some(arrival))
     }
 
     /// The short name of a file.
@@ -92,7 +117,7 @@ mod tests {
     #[test]
     fn names_are_short_where_that_is_enough() {
         let files = ["/m/a/x.gguf", "/m/b/x.gguf", "/m/b/y\n"];
-        let files = files.map(|path| TracedFile { path: path.into(), size: 1 });
+        let files = files.map(|path| TracedFile { path: path.into(), size: 1, through_process: None });
         assert_eq!(short_names(&files), ["/m/a/x.gguf", "/m/b/x.gguf", "y\\n"]);
     }
 }

@@ -1,4 +1,5 @@
-//! Renders a trace as a self-contained HTML page. It plots offset against time for each file, and contains all it
+//! Renders a trace as a self-contained HTML page. It shows the start, plots offset against time for each
+//! file, and contains all it
 //! needs, so that it can be sent and opened anywhere. The page (`html/page.html`) draws the plot; this module inserts
 //! the data as JSON.
 //!
@@ -10,6 +11,7 @@ use std::io::{self, Write};
 use serde_json::{Value, json};
 
 use super::coalesce::CoalescedAccess;
+use super::files::TracedFile;
 use super::format_writer::{FormatWriter, TraceInfo};
 use super::plot::{Plot, PlotMark};
 use super::summary::Summary;
@@ -29,6 +31,9 @@ const KINDS: [AccessKind; 6] = [
     AccessKind::Fault,
 ];
 
+/// Most tensors whose names a page has, in about a megabyte.
+const TENSORS_MAX: usize = 10_000;
+
 const NS_PER_US: u64 = 1000;
 const NS_PER_MS: u64 = 1_000_000;
 
@@ -45,6 +50,11 @@ impl Html {
 }
 
 impl FormatWriter for Html {
+    fn file(&mut self, _index: usize, file: &TracedFile, _out: &mut dyn Write) -> io::Result<()> {
+        self.plot.sizes.push(file.size);
+        Ok(())
+    }
+
     fn access(&mut self, _info: &TraceInfo, line: &CoalescedAccess, _out: &mut dyn Write) -> io::Result<()> {
         self.plot.add(line);
         Ok(())
@@ -100,6 +110,7 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
                 "threads": counts.threads,
                 "order": describe_pattern(counts),
                 "marks": marks,
+                "arrival": info.arrival(file),
             })
         })
         .collect();
@@ -117,6 +128,8 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         "kinds": KINDS.map(super::format_writer::kind_name),
         "threads": threads,
         "files": files,
+        "tensors": (info.tensors.iter().map(Vec::len).sum::<usize>() <= TENSORS_MAX).then_some(&info.tensors),
+        "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), start.advice())),
     })
 }
 
@@ -133,7 +146,6 @@ fn encode_mark(mark: &PlotMark, before_us: &mut u64, thread: u64) -> [u64; 8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::TracedFile;
     use crate::recorder::Recorder;
     use crate::recorder::Thread;
     use ossc_base::{Access, ByteRange, FileId};
@@ -181,7 +193,7 @@ mod tests {
             tid: 8,
             at_ns,
         };
-        let files = vec![TracedFile { path: name.into(), size: 1000 }];
+        let files = vec![TracedFile { path: name.into(), size: 1000, through_process: None }];
         let data = data_of(&page(files, [access(0, 1000), access(10, 3000), access(500, 9000)].into_iter()));
         assert_eq!(data["files"][0]["path"], name);
         let expected = [1, 2, 0, 20, 0, 4, 2, 1, 8, 0, 500, 10, 0, 4, 1, 1];
@@ -194,7 +206,8 @@ mod tests {
         const PIECE: u64 = 4 << 20;
         let size = 44_u64 << 30;
         let names = (1..=15).map(|n| format!("/m/model-{n:05}-of-00015.gguf"));
-        let files: Vec<_> = names.map(|name| TracedFile { path: name.into(), size }).collect();
+        let files: Vec<_> =
+            names.map(|name| TracedFile { path: name.into(), size, through_process: None }).collect();
         let per_file = size / PIECE;
         let page = page(
             files,

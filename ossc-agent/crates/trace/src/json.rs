@@ -5,10 +5,14 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
+use super::arrivals::Arrival;
 use super::coalesce::CoalescedAccess;
+use super::files::TracedFile;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::recorder::Thread;
+use super::start::{Advice, Start};
 use super::summary::{FileSummary, Summary};
+use ossc_order::model_header::Tensor;
 
 /// Version of the format.
 const VERSION: u32 = 1;
@@ -46,6 +50,21 @@ enum Record<'a> {
         #[serde(flatten)]
         summary: &'a FileSummary,
     },
+    Tensor {
+        file: usize,
+        #[serde(flatten)]
+        tensor: &'a Tensor,
+    },
+    Arrival {
+        file: usize,
+        #[serde(flatten)]
+        arrival: &'a Arrival,
+    },
+    Start {
+        #[serde(flatten)]
+        start: &'a Start,
+        advice: Vec<Advice>,
+    },
     Summary(&'a Summary),
 }
 
@@ -63,10 +82,11 @@ impl FormatWriter for Json {
             monotonic_ns: info.start_ns,
         };
         write(&header, out)?;
-        for (file, traced) in info.files.iter().enumerate() {
-            write(&Record::File { file, path: &traced.path.to_string_lossy(), size: traced.size }, out)?;
-        }
-        Ok(())
+        info.files.iter().enumerate().try_for_each(|(file, traced)| self.file(file, traced, out))
+    }
+
+    fn file(&mut self, file: usize, traced: &TracedFile, out: &mut dyn Write) -> io::Result<()> {
+        write(&Record::File { file, path: &traced.path.to_string_lossy(), size: traced.size }, out)
     }
 
     fn thread(&mut self, thread: &Thread, out: &mut dyn Write) -> io::Result<()> {
@@ -88,9 +108,18 @@ impl FormatWriter for Json {
         write(&access, out)
     }
 
-    fn end(&mut self, _info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+    fn end(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
         for (file, of_file) in summary.files.iter().enumerate() {
             write(&Record::FileSummary { file, summary: of_file }, out)?;
+            for tensor in info.tensors.get(file).into_iter().flatten() {
+                write(&Record::Tensor { file, tensor }, out)?;
+            }
+            if let Some(arrival) = info.files.get(file).and_then(|traced| info.arrival(traced)) {
+                write(&Record::Arrival { file, arrival }, out)?;
+            }
+        }
+        if let Some(start) = &summary.start {
+            write(&Record::Start { start, advice: start.advice() }, out)?;
         }
         write(&Record::Summary(summary), out)
     }

@@ -1,12 +1,14 @@
-//! Implements `ossc-agent trace`, which records the file accesses of processes. It shows which bytes of which files the
-//! chosen processes access, in which order, and whether by system call or by page fault. It works with any files, and
-//! fetches, holds and changes nothing.
+//! Implements `ossc-agent trace`, which explains a start and records file accesses. It shows where the time of the
+//! chosen processes goes, and which bytes of which files they access, in which order, and whether by system call or by page
+//! fault. It works with any files, and holds and changes nothing.
 //!
 //! `cli` calls [`run()`]. The eBPF probes pass each access to a [`recorder`], which counts it and merges related accesses
-//! into lines. An event loop writes these lines in the requested format, and the summary at the end. The summary always
+//! into lines, and each state of a thread to a [`timeline`].
+//! An event loop writes these lines in the requested format, and the summary at the end. The summary always
 //! states what the probes lost and what this kernel does not show.
 
 mod access_pattern;
+mod arrivals;
 mod coalesce;
 mod config;
 mod error;
@@ -19,8 +21,12 @@ mod plot;
 mod range_set;
 mod recorder;
 mod run;
+mod start;
 mod summary;
+mod tensors;
 mod text;
+mod timeline;
+mod waits;
 
 pub use config::{Config, Format};
 pub use error::Error;

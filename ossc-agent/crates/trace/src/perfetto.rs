@@ -2,7 +2,8 @@
 //! Format" (Google, docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU).
 //!
 //! Slices of one track must not overlap, but lines of one thread may, if it reads two files at a time: a thread has as
-//! many tracks as it needs. Each process has a counter of the bytes that it read and faulted in.
+//! many tracks as it needs. Each process has a counter of the bytes that it read and faulted in, and a track
+//! with the rows of the start.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -12,12 +13,15 @@ use serde_json::{Value, json};
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::recorder::Thread;
+use super::start::{Interval, Row};
 use super::summary::Summary;
 use ossc_base::AccessKind;
 
 /// Further tracks of a thread have its id plus a multiple of this: one more than any thread's id (`PID_MAX_LIMIT`,
 /// include/linux/threads.h).
 const TRACK_ID_STRIDE: u64 = 1 << 22;
+/// The track with the rows of a process has its id plus this. The program as a whole has the id 0.
+const ROWS_TRACK: u64 = 255 * TRACK_ID_STRIDE;
 
 /// Writes a trace as Chrome trace events, each on a line.
 #[derive(Debug, Default)]
@@ -36,6 +40,22 @@ impl Perfetto {
         self.has_events = true;
         serde_json::to_writer(out, event)?;
         Ok(())
+    }
+
+    /// Writes a slice for each interval of a process, with the name of its longest row.
+    fn rows(&mut self, pid: u32, name: &str, intervals: &[Interval], out: &mut dyn Write) -> io::Result<()> {
+        let tid = ROWS_TRACK + u64::from(pid);
+        self.write(&json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}}), out)?;
+        self.write(
+            &json!({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": "start"}}),
+            out,
+        )?;
+        intervals.iter().try_for_each(|Interval { begin_ns, times }| {
+            let name = Row::ALL.into_iter().max_by_key(|row| times[*row]).map(Row::label);
+            let (ts, dur) = (microseconds(*begin_ns), microseconds(times.total()));
+            let slice = json!({"ph": "X", "name": name, "cat": "start", "pid": pid, "tid": tid, "ts": ts, "dur": dur, "args": times});
+            self.write(&slice, out)
+        })
     }
 
     /// The first track of the thread that is free from `first_ns`; whether it is a new one.
@@ -108,8 +128,17 @@ impl FormatWriter for Perfetto {
     }
 
     fn end(&mut self, _info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
-        let lost = json!({"dropped": summary.dropped, "accesses_left_out": summary.accesses_left_out});
-        writeln!(out, "\n],\"metadata\":{lost}}}")
+        let mut metadata =
+            json!({"dropped": summary.dropped, "accesses_left_out": summary.accesses_left_out});
+        if let Some(start) = &summary.start {
+            self.rows(0, &start.headline(), &start.intervals, out)?;
+            start.processes.iter().try_for_each(|it| self.rows(it.pid, &it.name, &it.intervals, out))?;
+            metadata["start"] = json!({
+                "duration_ns": start.duration_ns, "end": start.end, "rows_ns": start.times, "python": start.python,
+                "waits": start.waits, "advice": start.advice(),
+            });
+        }
+        writeln!(out, "\n],\"metadata\":{metadata}}}")
     }
 }
 
@@ -127,7 +156,9 @@ mod tests {
 
     #[test]
     fn it_is_json_with_named_tracks_on_which_no_slices_overlap() {
-        let files = ["a", "b"].map(|path| TracedFile { path: path.into(), size: 1 << 20 }).to_vec();
+        let files = ["a", "b"]
+            .map(|path| TracedFile { path: path.into(), size: 1 << 20, through_process: None })
+            .to_vec();
         let mut info = TraceInfo::new(files, "now".into(), 0);
         let thread = Thread { pid: 7, tid: 8, process: "cp".into(), name: "cp".into() };
         info.threads.insert(8, thread.clone());

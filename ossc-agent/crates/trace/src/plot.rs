@@ -29,7 +29,7 @@ pub(super) struct PlotMark {
 #[derive(Debug)]
 pub(super) struct Plot {
     /// Sizes of the files.
-    sizes: Vec<u64>,
+    pub(super) sizes: Vec<u64>,
     marks: Vec<PlotMark>,
     limit: usize,
     /// Length of a time bin in nanoseconds; 0 = nothing had to be merged.

@@ -1,28 +1,44 @@
 //! Records the accesses that the probes report. It clips each access to its file, counts it, and merges it into a line.
+//! It also adds the weights that the probes find, and passes the steps of threads to the timeline and to the waits.
 //! The thread of the probes calls [`Recorder::record`], and the event loop takes the lines. The caller provides the
 //! lock around the recorder.
 //!
 //! The number of lines that wait to be taken is limited. Further accesses are left out of the lines and counted, so
 //! that a slow reader of the output costs detail, but never memory or the accuracy of the summary.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
 
 use super::coalesce::{CoalescedAccess, Coalescer};
-use super::files::TracedFile;
+use super::files::{self, TracedFile};
 use super::summary::{FileCounts, Summary};
-use ossc_base::Access;
-use ossc_bpf::Stall;
+use super::timeline::Timeline;
+use super::waits::Waits;
+use ossc_base::{Access, AccessKind, FileId};
+use ossc_bpf::{Stall, Step, ThreadEvent};
 use ossc_sys::procfs;
 
 /// Lines that wait to be written: some 100 MB, ten seconds of a machine that does nothing but random reads.
 const MAX_PENDING: usize = 1 << 20;
+/// A header lies within these first bytes of a file. A file of this size counts as weights, whatever its name.
+const HEADER_BYTES: u64 = 32 << 20;
+/// The probes name a model's file in anonymous memory by this, and its name in the model.
+const IN_MEMORY: &str = "memfd:ossc-model";
 
 /// Counts accesses and merges them into lines.
 #[derive(Debug)]
 pub(super) struct Recorder {
     /// `CLOCK_MONOTONIC` when the trace began, if it has.
     start_ns: Option<u64>,
-    files: Vec<(u64, FileCounts)>,
+    files: Vec<(TracedFile, FileCounts)>,
+    /// The number of files that a batch or the caller has had.
+    told_files: usize,
+    /// The files that the probes have found to be weights, by the ids that their events have.
+    weights: HashMap<FileId, FileId>,
+    /// If there are any, only weights at or below these paths are traced.
+    pub(super) paths: Vec<PathBuf>,
+    pub(super) timeline: Timeline,
+    pub(super) waits: Waits,
     threads: Threads,
     /// Threads that were first seen since the last batch.
     new_threads: Vec<Thread>,
@@ -32,9 +48,11 @@ pub(super) struct Recorder {
     left_out: u64,
 }
 
-/// New threads and finished lines since the last batch.
+/// New files, new threads and finished lines since the last batch.
 #[derive(Debug)]
 pub(super) struct Batch {
+    /// New files.
+    pub(super) files: Vec<TracedFile>,
     /// New threads.
     pub(super) threads: Vec<Thread>,
     /// Finished lines, in the order of their first access.
@@ -46,7 +64,12 @@ impl Recorder {
     pub(super) fn new(files: &[TracedFile], resolve_thread: fn(u32, u32) -> Thread) -> Self {
         Self {
             start_ns: None,
-            files: files.iter().map(|file| (file.size, FileCounts::new(file.size))).collect(),
+            files: files.iter().map(|file| (file.clone(), FileCounts::new(file.size))).collect(),
+            told_files: files.len(),
+            weights: HashMap::new(),
+            paths: Vec::new(),
+            timeline: Timeline::default(),
+            waits: Waits::default(),
             threads: Threads::new(),
             new_threads: Vec::new(),
             coalescer: Coalescer::default(),
@@ -59,9 +82,24 @@ impl Recorder {
     /// Records an access that the probes reported.
     pub(super) fn record(&mut self, access: Access) {
         let Some(start_ns) = self.start_ns else { return };
-        let Some((size, counts)) = self.files.get_mut(access.file.index()) else { return };
+        let weights = self.weights.get(&access.file).copied();
+        let id = weights.unwrap_or(access.file);
+        let Some((file, counts)) = self.files.get_mut(id.index()) else { return };
         let at_ns = access.at_ns.saturating_sub(start_ns);
-        let access = Access { range: access.range.clip(*size), at_ns, ..access };
+        let access = Access { file: id, range: access.range.clip(file.size), at_ns, ..access };
+        if !self.timeline.is_ossc(access.pid) {
+            let is_past_header = access.range.end() > HEADER_BYTES.min(file.size / 2);
+            if is_past_header && (weights.is_some() || file.size >= HEADER_BYTES) {
+                self.timeline.access_weights(at_ns);
+            }
+            let waited_ns = self.waits.access(&access);
+            // The probes time the other calls themselves.
+            if waited_ns > 0 && access.kind == AccessKind::Open {
+                counts.record_stall(waited_ns);
+            }
+        } else if file.through_process.is_some() {
+            return;
+        }
         self.accesses += 1;
         counts.record(&access);
         self.threads.entry(access.tid).or_insert_with(|| {
@@ -76,10 +114,54 @@ impl Recorder {
         }
     }
 
+    /// Records a step of a thread.
+    pub(super) fn record_step(&mut self, event: &ThreadEvent) {
+        let Some(start_ns) = self.start_ns else { return };
+        let at_ns = event.at_ns.saturating_sub(start_ns);
+        self.timeline.record(event, at_ns);
+        if self.timeline.is_ossc(event.pid) {
+            return;
+        }
+        self.waits.is_closed = !self.timeline.is_running_at(at_ns);
+        self.waits.record(event.tid, &event.step, at_ns);
+        if let Step::FoundWeights(id, size) = event.step
+            && let Some(index) = self.index_of_weights(event, id, size).and_then(|it| u32::try_from(it).ok())
+        {
+            self.weights.insert(id, FileId(index));
+        }
+    }
+
+    /// The index of weights that a thread has opened, which are added if they are new. `None` if they are not traced.
+    fn index_of_weights(&mut self, event: &ThreadEvent, id: FileId, size: u64) -> Option<usize> {
+        let index = self.weights.get(&id).unwrap_or(&id).index();
+        if self.files.get(index).is_some_and(|(file, _)| file.through_process.is_none() || file.size == size)
+        {
+            return Some(index);
+        }
+        let opened = self.waits.path_of(event.tid)?;
+        let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
+        let known = self.files.iter().position(|(file, _)| file.size == size && file.path.ends_with(path));
+        if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
+        {
+            return known;
+        }
+        let base = if path.is_absolute() { "root" } else { "cwd" };
+        let through_process = Some(format!("/proc/{}/{base}/{}", event.pid, path.display()).into());
+        self.files.push((TracedFile { path: path.into(), size, through_process }, FileCounts::new(size)));
+        Some(self.files.len() - 1)
+    }
+
+    /// The processes and the folders that may have a load of the traced files.
+    pub(super) fn possible_loads(&self) -> (Vec<u32>, BTreeSet<PathBuf>) {
+        let weights = self.weights.values().filter_map(|file| self.files[file.index()].0.path.parent());
+        (self.timeline.ossc_pids(), weights.map(Path::to_owned).collect())
+    }
+
     /// Records a call that was held.
     pub(super) fn record_stall(&mut self, stall: &Stall) {
         if self.start_ns.is_some_and(|start_ns| stall.at_ns >= start_ns)
-            && let Some((_, counts)) = self.files.get_mut(stall.file.index())
+            && let Some((_, counts)) =
+                self.files.get_mut(self.weights.get(&stall.file).unwrap_or(&stall.file).index())
         {
             counts.record_stall(stall.duration_ns);
         }
@@ -89,7 +171,9 @@ impl Recorder {
     /// With `u64::MAX`, it takes all.
     pub(super) fn take(&mut self, now_ns: u64) -> Batch {
         let lines = self.coalescer.take_finished(now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns)));
-        Batch { threads: std::mem::take(&mut self.new_threads), accesses: lines }
+        let told = std::mem::replace(&mut self.told_files, self.files.len());
+        let files = self.files[told..].iter().map(|(file, _)| file.clone()).collect();
+        Batch { files, threads: std::mem::take(&mut self.new_threads), accesses: lines }
     }
 
     /// Starts the trace at this `CLOCK_MONOTONIC` time; earlier accesses are ignored.
@@ -109,6 +193,7 @@ impl Recorder {
             dropped: 0,
             accesses_left_out: self.left_out,
             blind_spots: Vec::new(),
+            start: None,
         }
     }
 }
@@ -138,7 +223,7 @@ pub(super) fn resolve_thread(pid: u32, tid: u32) -> Thread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ossc_base::{AccessKind, ByteRange, FileId};
+    use ossc_base::ByteRange;
 
     fn nobody(pid: u32, tid: u32) -> Thread {
         Thread { pid, tid, process: String::new(), name: String::new() }
@@ -146,7 +231,7 @@ mod tests {
 
     #[test]
     fn accesses_are_clipped_counted_and_told() {
-        let files = [TracedFile { path: "a".into(), size: 100 }];
+        let files = [TracedFile { path: "a".into(), size: 100, through_process: None }];
         let mut recorder = Recorder::new(&files, nobody);
         recorder.start(1000);
         let access = |file, start, end, at_ns| Access {

@@ -1,19 +1,24 @@
 //! Runs a trace from start to end. It starts the probes first, then the command, and then a loop that writes the
-//! recorded accesses until a signal arrives, the command ends or the duration is over. The probes end before the last
+//! recorded accesses until a signal arrives, the program is ready or ends, or the duration is over. The probes end before the last
 //! line is written, so that no recorded access is missing.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nix::sys::prctl;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::files::{self, TracedFile};
 use super::format_writer::{FormatWriter, TraceInfo};
 use super::recorder::{Batch, Recorder};
+use super::start::{End, Start};
 use super::summary::Summary;
-use super::{Config, Error, Format, html, json, perfetto, recorder, text};
+use super::timeline::Timeline;
+use super::{Config, Error, Format, arrivals, html, json, perfetto, recorder, tensors, text};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::command::{ChildProcess, shell_status};
@@ -26,7 +31,11 @@ const TICK: Duration = Duration::from_millis(100);
 /// Interval between two drawings of the table, long enough to read it.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Traces until a signal arrives, the command ends or the duration is over. `stdout` gets the trace, or the summary if
+/// Time within which the events of the probes have reached the recorder, in nanoseconds.
+const EVENT_DELAY_NS: u64 = 500_000_000;
+
+/// Traces until a signal arrives, the program is ready or ends, or the duration is over.
+/// `stdout` gets the trace, or the summary if
 /// the trace goes to a file. `stderr` gets the summary if the trace on `stdout` is in a format for programs. Returns the
 /// status of the command, if there is one.
 ///
@@ -42,13 +51,15 @@ async fn trace<'a>(
     stdout: &'a mut dyn Write,
     stderr: &'a mut dyn Write,
 ) -> Result<Option<u8>, Error> {
-    let files = files::collect_files(&config.paths)?;
+    let files = files::collect_files(&config.paths, config.has_target())?;
     let failed = |source| {
         let path = config.output.clone().unwrap_or_else(|| "-".into());
         Error::Output { path, source }
     };
     let mut file = config.output.as_ref().map(File::create).transpose().map_err(failed)?.map(BufWriter::new);
-    let recorder = Arc::new(Mutex::new(Recorder::new(&files, recorder::resolve_thread)));
+    let mut recorder = Recorder::new(&files, recorder::resolve_thread);
+    (recorder.paths, recorder.timeline) = (config.paths.clone(), Timeline::new(config.ready.is_none()));
+    let recorder = Arc::new(Mutex::new(recorder));
     let probes = start_probes(config, &files, &recorder)?;
     // Until here, a signal ends the process at once, even if the kernel takes long to attach the probes.
     let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
@@ -56,7 +67,7 @@ async fn trace<'a>(
     let (start_ns, started) = (monotonic_ns(), jiff::Timestamp::now().to_string());
     lock(&recorder).start(start_ns);
     let blind_spots = blind_spots(&probes);
-    let info = TraceInfo::new(files, started, start_ns);
+    let info = TraceInfo { has_paths: !config.paths.is_empty(), ..TraceInfo::new(files, started, start_ns) };
     let mut writer = TraceOutput {
         format_writer: writer_for(config, &info),
         info,
@@ -66,6 +77,9 @@ async fn trace<'a>(
         },
     };
     writer.begin().map_err(failed)?;
+    // The child has the name of this thread until its exec, and must not count as a process of ossc.
+    let own_name = prctl::get_name().unwrap_or_default();
+    prctl::set_name(c"trace").ok();
     let mut command =
         ChildProcess::start(&config.command, &[], &[], ossc_sys::command::OnParentDeath::Continue, |pid| {
             if let Err(error) = probes.add_pid(pid) {
@@ -81,22 +95,33 @@ async fn trace<'a>(
             let program = config.command.first().map(|word| word.to_string_lossy().into_owned());
             Error::Command { program: program.unwrap_or_default(), source }
         })?;
-    let summary_so_far = || Summary {
-        duration_ns: monotonic_ns().saturating_sub(start_ns),
-        dropped: probes.dropped(),
-        ..lock(&recorder).summary()
+    prctl::set_name(&own_name).ok();
+    let mut arrivals = arrivals::Arrivals::new();
+    let follow_load = async {
+        // Only these outputs have the arrivals.
+        if matches!(config.format, Format::Html | Format::Json) {
+            arrivals::follow(&recorder, &config.paths, start_ns, &mut arrivals).await;
+        }
+        std::future::pending().await
     };
-    let result =
-        event_loop(config, &mut signals, command.as_mut(), &recorder, &summary_so_far, &mut writer).await;
+    let result = tokio::select! {
+        result = event_loop(config, &mut signals, command.as_mut(), &recorder, &probes, &mut writer) => result,
+        never = follow_load => never,
+    };
     let duration_ns = monotonic_ns().saturating_sub(start_ns);
+    let end = if matches!(result, Ok(Some(_))) { End::Exited } else { End::Stopped };
+    lock(&recorder).timeline.end(duration_ns, end);
     let dropped = probes.dropped();
     // When this returns, the recorder has all accesses.
     drop(probes);
-    let summary = Summary { duration_ns, dropped, blind_spots, ..lock(&recorder).summary() };
-    let result = result.and_then(|status| {
-        writer.write(&lock(&recorder).take(u64::MAX))?;
-        writer.end(&summary).map(|()| status)
-    });
+    let result = result.and_then(|status| writer.write(&lock(&recorder).take(u64::MAX)).map(|()| status));
+    let mut summary = Summary { duration_ns, dropped, blind_spots, ..lock(&recorder).summary() };
+    (writer.info.tensors, writer.info.arrivals) =
+        (tensors::read(&writer.info.files, &summary.files), arrivals);
+    let waits = lock(&recorder).waits.longest(&writer.info);
+    summary.start =
+        std::mem::take(&mut lock(&recorder).timeline).finish().map(|start| Start { waits, ..start });
+    let result = result.and_then(|status| writer.end(&summary).map(|()| status));
     let info = writer.info;
     let status = match result {
         // The reader of the output has closed it.
@@ -137,7 +162,7 @@ async fn event_loop(
     signals: &mut Signals,
     mut command: Option<&mut ChildProcess>,
     recorder: &Mutex<Recorder>,
-    summary_so_far: &dyn Fn() -> Summary,
+    probes: &Probes,
     writer: &mut TraceOutput<'_>,
 ) -> io::Result<Option<u8>> {
     let mut tick = interval(TICK);
@@ -145,6 +170,9 @@ async fn event_loop(
     let mut redraw = interval(REDRAW_INTERVAL);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
+    let mut ready = std::pin::pin!(succeeds(config.ready.as_deref()));
+    let start_ns = writer.info.start_ns;
+    let elapsed_ns = || monotonic_ns().saturating_sub(start_ns);
     loop {
         tokio::select! {
             biased;
@@ -155,15 +183,47 @@ async fn event_loop(
             },
             status = command_exit(command.as_deref_mut()) => return Ok(Some(status)),
             () = &mut time_limit => return Ok(None),
+            () = &mut ready => {
+                lock(recorder).timeline.end(elapsed_ns(), End::Command);
+                return Ok(None);
+            }
             _ = tick.tick() => {
                 let batch = lock(recorder).take(monotonic_ns());
                 writer.write(&batch)?;
+                let has_only_pids = !config.pids.is_empty() && config.cgroups.is_empty() && command.is_none();
+                let has_exited = has_only_pids && !probes.has_live_pid();
+                let timeline = &mut lock(recorder).timeline;
+                timeline.advance(elapsed_ns().saturating_sub(EVENT_DELAY_NS));
+                if has_exited {
+                    timeline.end(elapsed_ns(), End::Exited);
+                }
+                // The accesses to named files are traced beyond the start.
+                if has_exited || config.paths.is_empty() && !timeline.is_running_at(u64::MAX) {
+                    return Ok(None);
+                }
             }
             _ = redraw.tick(), if config.top => {
-                writer.format_writer.redraw(&writer.info, &summary_so_far(), writer.out)?;
+                let summary = Summary { duration_ns: elapsed_ns(), dropped: probes.dropped(), ..lock(recorder).summary() };
+                writer.format_writer.redraw(&writer.info, &summary, writer.out)?;
                 writer.out.flush()?;
             }
         }
+    }
+}
+
+/// Repeats a shell command until it succeeds; forever if there is none.
+async fn succeeds(line: Option<&OsStr>) {
+    let Some(line) = line else { return std::future::pending().await };
+    let mut shell = tokio::process::Command::new("/bin/sh");
+    shell
+        .arg("-c")
+        .arg(line)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true);
+    while !shell.status().await.is_ok_and(|status| status.success()) {
+        sleep(TICK).await;
     }
 }
 
@@ -180,22 +240,25 @@ fn start_probes(
     files: &[TracedFile],
     recorder: &Arc<Mutex<Recorder>>,
 ) -> Result<Probes, Error> {
-    let has_no_target = config.pids.is_empty() && config.cgroups.is_empty() && config.command.is_empty();
-    let targets = if has_no_target {
-        ossc_bpf::Targets::AllProcesses
-    } else {
+    let starts = config.has_target();
+    let targets = if starts {
         ossc_bpf::Targets::Selected { pids: config.pids.clone(), cgroups: config.cgroups.clone() }
+    } else {
+        ossc_bpf::Targets::AllProcesses
     };
     let recorder = Arc::clone(recorder);
     let sink = move |event| match event {
         ProbeEvent::Access(access) => lock(&recorder).record(access),
         ProbeEvent::Stall(stall) => lock(&recorder).record_stall(&stall),
+        ProbeEvent::Thread(event) => lock(&recorder).record_step(&event),
         ProbeEvent::Holes(_) => {}
     };
     let handles = files.iter().map(TracedFile::open_path).collect::<Result<Vec<_>, _>>()?;
     let (reads, faults) = (config.reads, config.faults);
-    let stalls = PermissionMarks::find().contains_any(&handles);
-    let probes = Probes::start(&ossc_bpf::Config { targets, reads, faults, mappings: true, stalls }, sink)?;
+    // Files that are found later may be behind a gate, or on a tmpfs.
+    let stalls = files.is_empty() || PermissionMarks::find().contains_any(&handles);
+    let probes =
+        Probes::start(&ossc_bpf::Config { targets, reads, faults, mappings: true, stalls, starts }, sink)?;
     if probes.summary().attached.is_empty() {
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });
@@ -231,6 +294,10 @@ impl TraceOutput<'_> {
     }
 
     fn write(&mut self, batch: &Batch) -> io::Result<()> {
+        for (index, file) in (self.info.files.len()..).zip(&batch.files) {
+            self.format_writer.file(index, file, self.out)?;
+        }
+        self.info.add_files(&batch.files);
         for thread in &batch.threads {
             self.info.threads.insert(thread.tid, thread.clone());
             self.format_writer.thread(thread, self.out)?;

@@ -8,7 +8,12 @@ use serde::Serialize;
 
 use super::access_pattern::{AccessPattern, PatternDetector};
 use super::range_set::RangeSet;
+use super::start::Start;
+use super::waits;
 use ossc_base::{Access, AccessKind};
+
+/// Most [`FileSummary::positions`].
+const POSITIONS_MAX: usize = 1024;
 
 /// Counts the accesses of one file.
 #[derive(Debug, Clone, Default)]
@@ -59,6 +64,9 @@ pub(super) struct FileSummary {
     /// Nanoseconds since the start of the trace; absent without any access.
     pub(super) first_ns: Option<u64>,
     pub(super) last_ns: Option<u64>,
+    /// Offsets of the first reads and faults, and of the last one.
+    #[serde(skip)]
+    pub(super) positions: Vec<u64>,
 }
 
 impl FileCounts {
@@ -87,6 +95,8 @@ impl FileCounts {
             AccessKind::Map | AccessKind::Remap => self.mapped.insert(access.range),
             AccessKind::Read | AccessKind::Fault => {
                 self.touched.insert(access.range);
+                counts.positions.truncate(POSITIONS_MAX - 1);
+                counts.positions.extend(waits::position(access).filter(|_| bytes > 0));
                 self.steps.entry(access.tid).or_default().record(access.kind, access.range);
                 self.all_threads.record(access.kind, access.range);
             }
@@ -145,6 +155,9 @@ pub(super) struct Summary {
     pub(super) accesses_left_out: u64,
     /// What this kernel does not show, a sentence each.
     pub(super) blind_spots: Vec<String>,
+    /// `None` without a target, or if none of its threads was seen.
+    #[serde(skip)]
+    pub(super) start: Option<Start>,
 }
 
 #[cfg(test)]
@@ -199,6 +212,7 @@ mod tests {
                 threads: 3,
                 first_ns: Some(5),
                 last_ns: Some(40),
+                positions: Vec::new(),
             }
         );
     }

@@ -8,11 +8,15 @@ use std::io::{self, Write};
 use super::access_pattern::AccessPattern;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
+use super::start::{Process, Row, Start, seconds};
 use super::summary::{FileSummary, Summary};
+use super::tensors;
 use ossc_base::text::escape_control;
-use ossc_base::{AccessKind, ByteSize};
+use ossc_base::{AccessKind, ByteSize, FileId};
 
 const NS_PER_MS: u64 = 1_000_000;
+/// Most processes, and most waits, in the summary of a start, so that it fits one screen.
+const LISTED_MAX: usize = 4;
 
 /// Writes a trace as lines of text, and a summary.
 #[derive(Debug)]
@@ -20,6 +24,9 @@ pub(super) struct Text;
 
 impl FormatWriter for Text {
     fn begin(&mut self, info: &TraceInfo, out: &mut dyn Write) -> io::Result<()> {
+        if !info.has_paths {
+            return Ok(());
+        }
         let total = info.files.iter().map(|file| file.size).fold(0, u64::saturating_add);
         writeln!(out, "# {} files, {}", info.files.len(), ByteSize(total))?;
         writeln!(
@@ -29,6 +36,9 @@ impl FormatWriter for Text {
     }
 
     fn access(&mut self, info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {
+        if !info.has_paths {
+            return Ok(());
+        }
         let process = info.threads.get(&line.tid).map_or("", |thread| thread.process.as_str());
         let reader = format!("{} {}/{}", escape_control(process), line.pid, line.tid);
         let name = info.name(line.file);
@@ -57,6 +67,12 @@ impl FormatWriter for Text {
 
 /// Writes only the summary, for standard output if the trace goes to a file.
 pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+    if let Some(start) = &summary.start {
+        write_start(start, out)?;
+        if !info.has_paths {
+            return write_limitations(summary, out);
+        }
+    }
     let has_accesses = |file: &&FileSummary| file.first_ns.is_some();
     let sum = |of: fn(&FileSummary) -> u64| summary.files.iter().map(of).fold(0, u64::saturating_add);
     let (touched, size) = (sum(|file| file.touched), sum(|file| file.size));
@@ -82,8 +98,16 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
             pluralize(stalls, "call", "calls")
         )?;
     }
-    for (name, file) in info.names.iter().zip(&summary.files).filter(|(_, file)| has_accesses(file)) {
-        write_file(name, file, out)?;
+    for (id, file) in (0..).map(FileId).zip(&summary.files).filter(|(_, file)| has_accesses(file)) {
+        write_file(info.name(id), file, out)?;
+        let mut names: Vec<_> =
+            file.positions.iter().filter_map(|at| tensors::name_at(info, id, *at)).collect();
+        names.dedup();
+        match &names[..] {
+            [] => {}
+            [first, second, _, .., last] => writeln!(out, "  tensors  {first}, {second}, ..., {last}")?,
+            few => writeln!(out, "  tensors  {}", few.join(", "))?,
+        }
     }
     let untouched: Vec<_> =
         info.names.iter().zip(&summary.files).filter(|(_, file)| !has_accesses(file)).collect();
@@ -92,6 +116,43 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
         untouched.iter().try_for_each(|(name, file)| writeln!(out, "  {name}  {}", ByteSize(file.size)))?;
     }
     write_limitations(summary, out)
+}
+
+fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "\n{}", start.headline())?;
+    for (row, label, ns) in start.lines() {
+        let indent = if row.is_some() { "" } else { "  of that, " };
+        writeln!(out, "{:>10} {:>8}  {indent}{label}", seconds(ns), format_percent(ns, start.duration_ns))?;
+    }
+    let mut processes: Vec<_> =
+        start.processes.iter().filter(|it| it.duration_ns >= start.duration_ns / 100).collect();
+    processes.sort_by_key(|process| {
+        Reverse(process.duration_ns - process.times[Row::Idle].min(process.duration_ns))
+    });
+    processes.truncate(LISTED_MAX);
+    processes.sort_by_key(|process| process.begin_ns);
+    let title = format!("Processes ({} of {})", processes.len(), start.processes.len());
+    writeln!(out, "\n{title:<26}   begins     model      disk processor computing      idle")?;
+    for Process { pid, name, begin_ns, times, .. } in processes {
+        write!(out, "  {:<23}", format!("{} {pid}", escape_control(name)))?;
+        let [model, disk, processor, before, afterwards, idle] = Row::ALL.map(|row| times[row]);
+        for ns in [begin_ns - start.begin_ns, model, disk, processor, before + afterwards, idle] {
+            write!(out, "{:>10}", seconds(ns))?;
+        }
+        writeln!(out)?;
+    }
+    let mut title = "\nLongest waits\n";
+    for wait in start.waits.iter().take(LISTED_MAX).filter(|wait| wait.waited_ns >= 5 * NS_PER_MS) {
+        let (what, tensor) = (wait.row.label().trim_start_matches("waiting "), wait.tensor.as_deref());
+        let line =
+            format!("{:>10}  {what:<13}  {}  {}", seconds(wait.waited_ns), wait.name, tensor.unwrap_or(""));
+        writeln!(out, "{}{}", std::mem::take(&mut title), line.trim_end())?;
+    }
+    title = "\nAdvice\n";
+    for advice in start.advice() {
+        writeln!(out, "{}{:>10}  {}", std::mem::take(&mut title), seconds(advice.concerns_ns), advice.text)?;
+    }
+    Ok(())
 }
 
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
@@ -265,12 +326,17 @@ mod tests {
     use super::*;
     use crate::files::TracedFile;
     use crate::recorder::{Recorder, Thread};
-    use ossc_base::{Access, AccessKind, ByteRange, FileId};
+    use ossc_base::{Access, ByteRange};
 
     #[test]
     fn it_is_drawn_over_itself_with_the_last_touched_first() {
-        let files: Vec<_> =
-            (0..30).map(|n| TracedFile { path: format!("/m/shard-{n:02}").into(), size: 1000 }).collect();
+        let files: Vec<_> = (0..30)
+            .map(|n| TracedFile {
+                path: format!("/m/shard-{n:02}").into(),
+                size: 1000,
+                through_process: None,
+            })
+            .collect();
         let mut recorder = Recorder::new(&files, |pid, tid| Thread {
             pid,
             tid,

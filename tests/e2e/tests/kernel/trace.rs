@@ -108,6 +108,9 @@ pub(super) fn check(kernel: &Kernel, file_system: FileSystem) -> anyhow::Result<
             records.iter().filter(|record| record["kind"] == pattern.kind).filter_map(accessed_range);
         let seen = classify(pattern.kind, (pattern.accessed)(), ranges.collect(), kernel.page_size);
         ensure!(seen == Ok(expected), "{}: {seen:?}, expected {expected:?}", pattern.name);
+        let start =
+            records.iter().find(|record| record["type"] == "start").context("no start is explained")?;
+        ensure!(start["end"] == "exited" && start["python"][0]["imports_ns"] != 0, "{}", start["rows_ns"]);
         missing.extend(records.last().into_iter().flat_map(missing_probes));
     }
     Ok(missing)

@@ -1,5 +1,7 @@
 //! Starts an engine as one of three users, and times its first token.
 
+pub(super) mod traced;
+
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;

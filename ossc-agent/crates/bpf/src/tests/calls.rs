@@ -118,5 +118,5 @@ for path in sys.argv[1:]:
     reader.run();
     drop(probes);
     let search = ProbeEvent::Holes(HoleSearch { file: FileId(3), pid });
-    assert_eq!(seen.iter().collect::<Vec<_>>(), [search, search]);
+    assert_eq!(seen.iter().collect::<Vec<_>>(), [search.clone(), search]);
 }

@@ -1,0 +1,84 @@
+//! Events that explain a start, and their decoding. The probes report them with [`Config::starts`](super::Config::starts).
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+
+use ossc_base::FileId;
+use ossc_common::{self as common, Record};
+
+/// What a thread of a target has done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ThreadEvent {
+    /// Process id.
+    pub pid: u32,
+    /// Thread id.
+    pub tid: u32,
+    /// `CLOCK_MONOTONIC` in nanoseconds.
+    pub at_ns: u64,
+    /// What has happened.
+    pub step: Step,
+}
+
+/// The kinds of [`ThreadEvent`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// The thread has a new state. Its process has this name, which ends at the first zero.
+    State(ThreadState, [u8; 16]),
+    /// The thread opens the source of a Python module.
+    OpensSource,
+    /// The thread opens the bytecode of a Python module.
+    OpensBytecode,
+    /// That bytecode does not exist.
+    LacksBytecode,
+    /// The thread opens weights, or a hub's lock of a blob, by this path.
+    OpensModel(PathBuf),
+    /// That path leads to weights of this size, which are watched with this id.
+    FoundWeights(FileId, u64),
+    /// The thread opens any other file, creates a folder, or maps a watched file.
+    OtherCall,
+    /// The thread listens on this TCP port; 0 if the kernel has yet to choose it.
+    Listens(u64),
+}
+
+/// What a thread does, in the order of the `STATE_` values of `ossc-common`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ThreadState {
+    /// It waits for the model: at a gate, in the preloaded library, or for a lock of a hub's client.
+    Model,
+    /// It waits for I/O.
+    Disk,
+    /// It could run, but has no processor.
+    Runnable,
+    /// It runs.
+    Running,
+    /// It sleeps uninterruptibly, as for a journal or a share, but also for a lock of the kernel.
+    Blocked,
+    /// It sleeps for any other reason.
+    Asleep,
+    /// It has ended.
+    Ended,
+}
+
+/// The event of a record and of the bytes behind it. `None` for records of other kinds.
+pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
+    use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
+    let step = match (record.kind, u32::try_from(record.address).ok()?) {
+        (common::KIND_STATE, state) => {
+            let name = [record.offset, record.length].map(u64::to_ne_bytes);
+            let state = *[Model, Disk, Runnable, Running, Blocked, Asleep, Ended].get(state as usize)?;
+            Step::State(state, name.as_flattened().try_into().ok()?)
+        }
+        (common::KIND_CALL, common::PATH_OTHER) => Step::OtherCall,
+        (common::KIND_CALL, common::PATH_SOURCE) => Step::OpensSource,
+        (common::KIND_CALL, common::PATH_BYTECODE) => Step::OpensBytecode,
+        (common::KIND_CALL, _) => {
+            Step::OpensModel(OsStr::from_bytes(path.split(|byte| *byte == 0).next()?).into())
+        }
+        (common::KIND_NO_BYTECODE, _) => Step::LacksBytecode,
+        (common::KIND_WEIGHTS, _) => Step::FoundWeights(FileId(record.file), record.length),
+        (common::KIND_LISTEN, _) => Step::Listens(record.address),
+        _ => return None,
+    };
+    Some(ThreadEvent { pid: record.tgid, tid: record.tid, at_ns: record.at_ns, step })
+}

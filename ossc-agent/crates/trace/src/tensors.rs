@@ -1,0 +1,51 @@
+//! Reads the names of tensors from the headers of traced files, when the trace ends.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::files::TracedFile;
+use super::format_writer::TraceInfo;
+use super::summary::FileSummary;
+use ossc_base::FileId;
+use ossc_base::text::escape_control;
+use ossc_order::model_header::{HeaderError, Tensor, header_and_tensors};
+
+/// How long the headers of all files may take. A gate may hold their reads for as long as a load takes.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The tensors of each file from which bytes were read. The list ends early if a file takes too long.
+pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<Tensor>> {
+    let wanted = |(file, summary): (&TracedFile, &FileSummary)| (summary.touched > 0).then(|| file.clone());
+    let files: Vec<_> = files.iter().zip(summaries).map(wanted).collect();
+    let ((sender, receiver), deadline) = (mpsc::channel(), Instant::now() + TIMEOUT);
+    let read_all = move || {
+        files.iter().try_for_each(|file| sender.send(file.as_ref().and_then(of_file).unwrap_or_default()))
+    };
+    // Without the thread, the channel is closed.
+    std::thread::Builder::new().name("ossc-headers".into()).spawn(read_all).ok();
+    std::iter::from_fn(|| receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
+        .collect()
+}
+
+fn of_file(file: &TracedFile) -> Option<Vec<Tensor>> {
+    let is_same =
+        |path: &&std::path::PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() == file.size);
+    let opened = File::open(file.through_process.iter().chain([&file.path]).find(is_same)?).ok()?;
+    let (mut prefix, mut more) = (Vec::new(), 64 << 10);
+    while (&opened).take(more).read_to_end(&mut prefix).ok()? > 0 {
+        match header_and_tensors(&file.path.to_string_lossy(), &prefix) {
+            Err(HeaderError::NeedMore(length)) => more = length,
+            parsed => return Some(parsed.ok()?.1),
+        }
+    }
+    None
+}
+
+/// The name of the tensor at an offset, without control characters.
+pub(super) fn name_at(info: &TraceInfo, file: FileId, offset: u64) -> Option<String> {
+    let tensors = info.tensors.get(file.index())?;
+    let before = tensors.partition_point(|tensor| tensor.start <= offset);
+    Some(escape_control(&tensors[..before].last()?.name))
+}

@@ -1,0 +1,385 @@
+//! Assigns each moment of a start to one row, from the states of threads. The module is pure.
+//!
+//! The first of these that holds for any thread decides: it waits for the model, it waits for the disk, it runs, it could
+//! run. Waits come first, because the other threads of an engine often spin until the waiting one goes on. A thread that is
+//! blocked in the kernel counts for the disk only if no other one can run, because that one may hold a lock. Threads of ossc
+//! itself count as asleep.
+
+use std::collections::{HashMap, HashSet};
+
+use super::start::{End, Interval, Process, Python, Row, Start, Times};
+use ossc_bpf::{Step, ThreadEvent, ThreadState};
+
+const MS: u64 = 1_000_000;
+/// An interval lasts 10 ms or this fraction of the time so far, whichever is longer. An hour has 2,100 intervals.
+const INTERVALS: u64 = 256;
+/// Most processes that are listed. Further ones count for the program as a whole.
+const PROCESSES_MAX: usize = 4096;
+/// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries is below it.
+const IMPORT_MAX_NS: u64 = 1000 * MS;
+/// A program that listens already is ready when it stays idle for so long.
+const IDLE_NS: u64 = 2000 * MS;
+/// Time of work within [`IDLE_NS`] that is allowed, as for timers and health checks.
+const IDLE_WORK_NS: u64 = 40 * MS;
+
+/// Ports that people choose. The kernel chooses higher ones (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
+const CHOSEN_PORTS: std::ops::Range<u64> = 1..32768;
+
+/// The times of one process, or of all.
+#[derive(Debug, Default)]
+struct Lane {
+    /// Number of threads in each [`ThreadState`] but the last.
+    threads: [u32; 6],
+    /// The time up to which `times` is counted.
+    counted_ns: u64,
+    /// Times of the current interval.
+    times: Times,
+    intervals: Vec<Interval>,
+}
+
+impl Lane {
+    /// The row of this moment. `computing` is that of a running thread.
+    fn row(&self, computing: Row) -> Row {
+        match self.threads.map(|count| count > 0) {
+            [true, ..] => Row::Model,
+            [_, true, ..] => Row::Disk,
+            [_, _, _, true, ..] => computing,
+            [_, _, true, ..] => Row::Processor,
+            [.., true, _] => Row::Disk,
+            _ => Row::Idle,
+        }
+    }
+
+    /// Counts the time until `now_ns` for `row`, and returns it.
+    fn count(&mut self, now_ns: u64, row: Row) -> u64 {
+        let elapsed = now_ns.saturating_sub(self.counted_ns);
+        self.times[row] += elapsed;
+        self.counted_ns += elapsed;
+        elapsed
+    }
+
+    fn change(&mut self, from: ThreadState, to: ThreadState) {
+        self.threads.get_mut(from as usize).into_iter().for_each(|count| *count = count.saturating_sub(1));
+        self.threads.get_mut(to as usize).into_iter().for_each(|count| *count += 1);
+    }
+
+    /// Ends the current interval, and keeps it unless it was idle. Returns its time that was not idle.
+    fn cut(&mut self) -> u64 {
+        let times = std::mem::take(&mut self.times);
+        let busy_ns = times.total() - times[Row::Idle];
+        if busy_ns > 0 {
+            self.intervals.push(Interval { begin_ns: self.counted_ns - times.total(), times });
+        }
+        busy_ns
+    }
+}
+
+/// The state of all threads, and the times so far. Times are nanoseconds since the start of the trace.
+#[derive(Debug, Default)]
+pub(super) struct Timeline {
+    program: Lane,
+    processes: Vec<(Process, Lane)>,
+    /// Index in `processes` of each live process.
+    indexes: HashMap<u32, usize>,
+    threads: HashMap<u32, ThreadState>,
+    /// When the first thread was seen.
+    begin_ns: Option<u64>,
+    cut_ns: u64,
+    weights_ns: Option<u64>,
+    /// Whether ossc has started and the program has not run since, as when `run` downloads the model first.
+    awaits_ossc: bool,
+    /// The time of computing since the last module was opened, if one was.
+    since_import_ns: Option<u64>,
+    /// Threads that compile a module.
+    compilers: HashSet<u32>,
+    /// Before the first access to weights, and afterwards.
+    python: [Python; 2],
+    /// Whether ports tell when the program is ready.
+    watches_ports: bool,
+    /// The last of the [`CHOSEN_PORTS`] on which the program has begun to listen, or else its first port.
+    port: Option<u64>,
+    /// Since when the program is all but idle, and its time of work since then.
+    idle: (u64, u64),
+    end: Option<(u64, End)>,
+}
+
+impl Timeline {
+    pub(super) fn new(watches_ports: bool) -> Self {
+        Self { watches_ports, ..Self::default() }
+    }
+
+    /// Takes an event that happened at `at_ns`.
+    pub(super) fn record(&mut self, event: &ThreadEvent, at_ns: u64) {
+        if self.begin_ns.is_none() {
+            (self.begin_ns, self.cut_ns, self.program.counted_ns) = (Some(at_ns), at_ns, at_ns);
+        }
+        self.advance(at_ns);
+        match event.step {
+            Step::State(state, name) => self.set_state(event, state, &name),
+            Step::Listens(port) if self.watches_ports && !self.is_ossc(event.pid) => {
+                self.cut();
+                self.idle = (self.cut_ns, 0);
+                let is_chosen = CHOSEN_PORTS.contains(&port);
+                if self.port.is_none() || is_chosen && self.is_running_at(at_ns) {
+                    self.port = Some(port);
+                }
+                if is_chosen && self.weights_ns.is_some() {
+                    self.end(at_ns, End::Listens);
+                }
+            }
+            Step::OpensBytecode => self.count_python(event.tid),
+            Step::LacksBytecode => drop(self.compilers.insert(event.tid)),
+            Step::OtherCall if self.compilers.contains(&event.tid) => self.count_python(event.tid),
+            _ => {}
+        }
+    }
+
+    /// The program accesses weights.
+    pub(super) fn access_weights(&mut self, at_ns: u64) {
+        if self.weights_ns.is_none() && self.is_running_at(at_ns) {
+            self.advance(at_ns);
+            self.cut();
+            (self.weights_ns, self.since_import_ns, self.idle) = (Some(self.cut_ns), None, (self.cut_ns, 0));
+        }
+    }
+
+    /// Ends the start, unless it has ended earlier. Events up to that time are still taken.
+    pub(super) fn end(&mut self, at_ns: u64, end: End) {
+        // Only the end of an interval can lie in the time that is counted already.
+        let at_ns = if end == End::Idle { at_ns } else { at_ns.max(self.program.counted_ns) };
+        if self.is_running_at(at_ns) {
+            self.end = Some((at_ns, end));
+        }
+    }
+
+    /// Whether the start has not ended by this time.
+    pub(super) fn is_running_at(&self, at_ns: u64) -> bool {
+        self.end.is_none_or(|(end_ns, _)| at_ns < end_ns)
+    }
+
+    /// Whether a live process is one of ossc's.
+    pub(super) fn is_ossc(&self, pid: u32) -> bool {
+        self.indexes.get(&pid).is_some_and(|index| self.processes[*index].0.is_ossc)
+    }
+
+    /// The live processes of ossc.
+    pub(super) fn ossc_pids(&self) -> Vec<u32> {
+        self.indexes.keys().copied().filter(|pid| self.is_ossc(*pid)).collect()
+    }
+
+    /// Lets time pass. All events before `now_ns` must have been recorded.
+    pub(super) fn advance(&mut self, now_ns: u64) {
+        let Some(begin_ns) = self.begin_ns else { return };
+        loop {
+            let now_ns = self.end.map_or(now_ns, |(end_ns, _)| end_ns.min(now_ns));
+            let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVALS).max(10 * MS);
+            let row = match self.program.row(self.computing()) {
+                Row::Idle if self.awaits_ossc => Row::Model,
+                row => row,
+            };
+            let elapsed = self.program.count(now_ns.min(next_cut_ns), row);
+            if row == self.computing() {
+                self.since_import_ns = self.since_import_ns.map(|ns| ns + elapsed);
+            }
+            if now_ns < next_cut_ns {
+                return;
+            }
+            self.cut();
+        }
+    }
+
+    fn computing(&self) -> Row {
+        if self.weights_ns.is_some() { Row::Afterwards } else { Row::BeforeWeights }
+    }
+
+    /// Ends the current interval of all lanes.
+    fn cut(&mut self) {
+        let (now_ns, computing) = (self.program.counted_ns, self.computing());
+        for index in self.indexes.values() {
+            let lane = &mut self.processes[*index].1;
+            lane.count(now_ns, lane.row(computing));
+            lane.cut();
+        }
+        let busy_ns = self.program.cut();
+        self.idle.1 += busy_ns;
+        if busy_ns > (now_ns - self.cut_ns) / 2 || self.idle.1 > IDLE_WORK_NS {
+            self.idle = (now_ns, 0);
+        } else if self.port.and(self.weights_ns).is_some() && now_ns - self.idle.0 >= IDLE_NS {
+            self.end(self.idle.0, End::Idle);
+        }
+        self.cut_ns = now_ns;
+    }
+
+    fn set_state(&mut self, event: &ThreadEvent, mut state: ThreadState, name: &[u8]) {
+        let (now_ns, computing) = (self.program.counted_ns, self.computing());
+        let name = String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default());
+        if !self.indexes.contains_key(&event.pid) && self.processes.len() < PROCESSES_MAX {
+            self.indexes.insert(event.pid, self.processes.len());
+            let process = Process { pid: event.pid, begin_ns: now_ns, ..Process::default() };
+            self.processes.push((process, Lane { counted_ns: now_ns, ..Lane::default() }));
+        }
+        // ossc executes /proc/self/exe for its keeper.
+        let is_ossc = name.starts_with("ossc-") || name == "exe" && self.is_ossc(event.pid);
+        if is_ossc && state != ThreadState::Ended {
+            state = ThreadState::Asleep;
+        }
+        self.awaits_ossc &= state != ThreadState::Running;
+        let before = if state == ThreadState::Ended {
+            self.compilers.remove(&event.tid);
+            self.threads.remove(&event.tid)
+        } else {
+            self.threads.insert(event.tid, state)
+        };
+        let before = before.unwrap_or(ThreadState::Ended);
+        self.program.change(before, state);
+        let Some(index) = self.indexes.get(&event.pid) else { return };
+        let (process, lane) = &mut self.processes[*index];
+        if process.name != name && !name.is_empty() {
+            self.awaits_ossc |= is_ossc && !process.is_ossc && self.weights_ns.is_none();
+            (process.name, process.is_ossc) = (name.into_owned(), is_ossc);
+        }
+        lane.count(now_ns, lane.row(computing));
+        lane.change(before, state);
+        if lane.threads == [0; 6] {
+            lane.cut();
+            self.indexes.remove(&event.pid);
+        }
+    }
+
+    /// Counts the computing since the last module for Python. The thread compiles no more.
+    fn count_python(&mut self, tid: u32) {
+        let python = &mut self.python[usize::from(self.weights_ns.is_some())];
+        match self.since_import_ns.replace(0).unwrap_or(0) {
+            ns if !self.compilers.is_empty() => python.compiling_ns += ns,
+            ns @ ..IMPORT_MAX_NS => python.imports_ns += ns,
+            _ => {}
+        }
+        self.compilers.remove(&tid);
+    }
+
+    /// The start, without its waits. `None` if no thread was seen, or if the start has not ended.
+    pub(super) fn finish(mut self) -> Option<Start> {
+        self.advance(self.end?.0);
+        self.cut();
+        let (begin_ns, (end_ns, end)) = (self.begin_ns?, self.end?);
+        let close = |process: Process, mut lane: Lane| {
+            lane.intervals.retain(|interval| interval.begin_ns < end_ns);
+            let duration_ns = lane.counted_ns.min(end_ns).saturating_sub(process.begin_ns);
+            let times = Times::sum(&lane.intervals, duration_ns);
+            Process { duration_ns, times, intervals: lane.intervals, ..process }
+        };
+        let program = close(Process { begin_ns, ..Process::default() }, self.program);
+        let listed = self.processes.into_iter().filter(|(it, _)| !it.is_ossc && it.begin_ns < end_ns);
+        Some(Start {
+            begin_ns,
+            duration_ns: program.duration_ns,
+            end,
+            port: self.port,
+            weights_ns: self.weights_ns,
+            times: program.times,
+            python: self.python,
+            intervals: program.intervals,
+            processes: listed.map(|(process, lane)| close(process, lane)).collect(),
+            waits: Vec::new(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ossc_bpf::ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
+
+    use super::*;
+
+    fn state(state: ThreadState, name: &str) -> Option<Step> {
+        Some(Step::State(state, std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))))
+    }
+
+    /// The start of processes with one thread each. A step has milliseconds and process, and `None` accesses weights.
+    fn start(steps: &[(u64, u32, Option<Step>)], end_ms: u64) -> Start {
+        let mut timeline = Timeline::new(true);
+        for (ms, pid, step) in steps.iter().cloned() {
+            match step {
+                Some(step) => timeline.record(&ThreadEvent { pid, tid: pid, at_ns: 0, step }, ms * MS),
+                None => timeline.access_weights(ms * MS),
+            }
+        }
+        timeline.advance(end_ms * MS);
+        timeline.end(end_ms * MS, End::Exited);
+        timeline.finish().unwrap()
+    }
+
+    fn ms(times: &Times) -> [u64; 6] {
+        Row::ALL.map(|row| times[row] / MS)
+    }
+
+    #[test]
+    fn each_moment_has_one_row_and_waits_come_first() {
+        let steps = [
+            (5, 1, state(Runnable, "a")),
+            (15, 2, state(Running, "b")),
+            (35, 1, state(Disk, "a")),
+            (75, 2, state(Model, "b")),
+            (155, 1, state(Ended, "a")),
+            (155, 2, None),
+            (155, 2, state(Running, "b")),
+            (200, 3, state(Blocked, "c")),
+            (315, 2, state(Asleep, "b")),
+            (320, 3, state(Ended, "c")),
+        ];
+        let start = start(&steps, 635);
+        assert_eq!((ms(&start.times), start.duration_ns), ([80, 45, 10, 20, 160, 315], 630 * MS));
+        let processes: Vec<_> = start.processes.iter().map(|process| ms(&process.times)).collect();
+        assert_eq!(processes, [[0, 120, 30, 0, 0, 0], [80, 0, 0, 60, 160, 320], [0, 120, 0, 0, 0, 0]]);
+    }
+
+    #[test]
+    fn ossc_counts_only_until_the_program_runs() {
+        let steps = [
+            (0, 1, state(Running, "ossc-agent")),
+            (10, 2, state(Disk, "ossc-agent")),
+            (100, 1, state(Running, "vllm")),
+            (150, 1, state(Asleep, "vllm")),
+            (150, 1, None),
+            (160, 2, Some(Step::Listens(80))),
+        ];
+        let start = start(&steps, 400);
+        assert_eq!((ms(&start.times), start.end), ([100, 0, 0, 50, 0, 250], End::Exited));
+        assert_eq!(start.processes.len(), 1);
+    }
+
+    #[test]
+    fn a_program_is_ready_when_it_listens_with_weights_or_then_idles() {
+        let (runs, listens) = ((0, 1, state(Running, "a")), Some(Step::Listens(80)));
+        let ready = |steps: &[_]| {
+            let start = start(steps, 9000);
+            assert_eq!(start.times.total(), start.duration_ns);
+            (start.end, start.duration_ns / MS)
+        };
+        assert_eq!(ready(&[runs.clone(), (10, 1, None), (700, 1, listens.clone())]), (End::Listens, 700));
+        assert_eq!(
+            ready(&[runs.clone(), (10, 1, None), (700, 1, Some(Step::Listens(40_000)))]).0,
+            End::Exited
+        );
+        let early = [runs, (5, 1, listens), (10, 1, None), (700, 1, state(Asleep, "a"))];
+        assert_eq!(ready(&early), (End::Idle, 700));
+        assert_eq!(ready(&early[..3]), (End::Exited, 9000));
+        assert_eq!(ready(&[&early[..2], &early[3..]].concat()), (End::Exited, 9000));
+    }
+
+    #[test]
+    fn imports_and_compiling_are_parts_of_computing() {
+        let steps = [
+            (0, 1, state(Running, "python3")),
+            (10, 1, Some(Step::OpensBytecode)),
+            (30, 1, Some(Step::OpensBytecode)),
+            (30, 1, Some(Step::LacksBytecode)),
+            (31, 1, Some(Step::OpensSource)),
+            (330, 1, Some(Step::OtherCall)),
+            (370, 1, Some(Step::OpensBytecode)),
+            (5000, 1, Some(Step::OpensBytecode)),
+        ];
+        let [before, _] = start(&steps, 6000).python;
+        assert_eq!((before.imports_ns, before.compiling_ns), (60 * MS, 300 * MS));
+    }
+}

@@ -1,0 +1,163 @@
+//! Tells from their paths which files a start opens, and watches the weights.
+//!
+//! The path is the caller's, because a hub's cache has the weights behind links, under the names of their hashes. A file
+//! is watched before its open(2) returns, so that no access to it is missed.
+
+use core::mem::MaybeUninit;
+
+use aya_ebpf::{
+    helpers::{bpf_probe_read_user, generated},
+    macros::tracepoint,
+    programs::TracePointContext,
+};
+use ossc_common::{
+    KIND_CALL, KIND_NO_BYTECODE, KIND_WEIGHTS, LOST_RECORDS, PATH_BYTECODE, PATH_BYTES, PATH_HUB_LOCK,
+    PATH_OTHER, PATH_SOURCE, PATH_WEIGHTS, Record,
+};
+
+use crate::filter::{NO_FILE, Thread, now_ns, watched};
+use crate::kernel::{Address, file_of_descriptor, identity, inode_of_file, member, read};
+use crate::maps::{RECORDS, WATCHED, count_loss, send, setting, wake};
+use crate::syscall::{argument, result};
+use crate::threads;
+
+/// In place of a `PATH_` value: the path of weights was a placeholder, and the preloaded library opens the file next.
+const BEHIND_PLACEHOLDER: u32 = u32::MAX;
+/// Smaller files are no weights, whatever their names. Python's `.pth` files are an example.
+const WEIGHTS_BYTES_MIN: u64 = 64 << 10;
+/// Set in the numbers of the files that these programs watch by themselves.
+const FOUND: u32 = 1 << 31;
+/// include/uapi/asm-generic/errno-base.h and errno.h.
+const ENOENT: u64 = 2;
+const ELOOP: u64 = 40;
+#[expect(clippy::cast_possible_truncation, reason = "the length is small")]
+const PATH_LIMIT: u32 = PATH_BYTES as u32;
+
+#[repr(C)]
+struct RecordWithPath {
+    record: Record,
+    path: [u8; PATH_BYTES],
+}
+
+#[tracepoint]
+pub(crate) fn openat_enter(ctx: TracePointContext) -> Option<()> {
+    enter(argument::<1>(&ctx) as Address)
+}
+
+#[tracepoint]
+pub(crate) fn open_enter(ctx: TracePointContext) -> Option<()> {
+    enter(argument::<0>(&ctx) as Address)
+}
+
+/// When Python has compiled a module, it creates the file for the bytecode, or first its folder.
+#[tracepoint]
+pub(crate) fn mkdir_enter(_ctx: TracePointContext) -> Option<()> {
+    other_call()
+}
+
+/// Tells that the running thread begins a call that opens no file.
+pub(crate) fn other_call() -> Option<()> {
+    threads::current()?;
+    send(&call(PATH_OTHER));
+    Some(())
+}
+
+#[inline(always)]
+fn call(path: u32) -> Record {
+    Record { address: path.into(), ..Thread::current().record(NO_FILE, KIND_CALL) }
+}
+
+#[inline(always)]
+fn enter(path: Address) -> Option<()> {
+    let activity = threads::current()?;
+    let mut copy = MaybeUninit::<[u8; PATH_BYTES]>::uninit();
+    // SAFETY: the buffer has this size, and the helper checks the address itself.
+    let length =
+        unsafe { generated::bpf_probe_read_user_str(copy.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
+    let length = usize::try_from(length).ok().filter(|length| (5..PATH_BYTES).contains(length));
+    let kind = length.and_then(|length| classify(path.wrapping_add(length - 1))).unwrap_or(PATH_OTHER);
+    if kind != PATH_OTHER || activity.path != BEHIND_PLACEHOLDER {
+        activity.path = kind;
+    }
+    activity.awaits_model = 0;
+    if kind >= PATH_WEIGHTS {
+        send_path(kind, copy.as_ptr().cast())
+    } else {
+        send(&call(kind))
+    };
+    Some(())
+}
+
+/// Sends the record of a call with a path from kernel memory. The stack has no room for both.
+#[inline(always)]
+fn send_path(kind: u32, path: Address) {
+    let Some(mut entry) = RECORDS.reserve::<RecordWithPath>(0) else { return count_loss(LOST_RECORDS) };
+    // SAFETY: the entry is reserved for this program, and any bytes are a valid one.
+    let RecordWithPath { record, path: to } = unsafe { entry.assume_init_mut() };
+    *record = call(kind);
+    // SAFETY: the buffer has this size, and the helper checks the address itself.
+    unsafe { generated::bpf_probe_read_kernel_str(to.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
+    entry.submit(wake(now_ns()).into());
+}
+
+/// The `PATH_` value of the path that ends at this address.
+#[inline(always)]
+fn classify(end: Address) -> Option<u32> {
+    // SAFETY: the helper checks the address itself.
+    let before = |bytes| unsafe { bpf_probe_read_user::<[u8; 4]>(end.wrapping_sub(bytes).cast()) }.ok();
+    // A blob's name is a SHA-256 or a SHA-1 in hexadecimal digits.
+    let is_blob_lock = || matches!(before(70), Some([b'/', ..])) || matches!(before(46), Some([b'/', ..]));
+    Some(match &before(4)? {
+        [_, b'.', b'p', b'y'] => PATH_SOURCE,
+        b".pyc" => PATH_BYTECODE,
+        b"sors" | b"gguf" | b"onnx" | b".bin" | b".pth" | [_, b'.', b'p', b't'] => PATH_WEIGHTS,
+        b"lock" if is_blob_lock() => PATH_HUB_LOCK,
+        _ => PATH_OTHER,
+    })
+}
+
+/// An open(2) returns.
+#[inline(always)]
+pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
+    let activity = threads::current()?;
+    match (activity.path, argument::<0>(ctx).wrapping_neg()) {
+        (PATH_BYTECODE, ENOENT) => send(&Thread::current().record(NO_FILE, KIND_NO_BYTECODE)),
+        (PATH_WEIGHTS, ELOOP) => activity.path = BEHIND_PLACEHOLDER,
+        (PATH_WEIGHTS | BEHIND_PLACEHOLDER, _) => {
+            watch(inode_of_file(file_of_descriptor(result(ctx)?)?)?)?;
+            activity.path = PATH_OTHER;
+        }
+        _ => {}
+    }
+    Some(())
+}
+
+/// Watches a `struct file` if it is a model's file in anonymous memory, which a program gets without an open(2). Its name
+/// is `memfd:ossc-model/NAME` (ossc-agent/crates/sys/src/anonymous_file.rs).
+#[inline(always)]
+pub(crate) fn watch_if_in_memory(file: Address, inode: Address) -> Option<u32> {
+    const PREFIX: &[u8; 16] = b"memfd:ossc-model";
+    if setting!(starts) == 0 || member::<u32>(inode, setting!(offsets.inode_links))? != 0 {
+        return None;
+    }
+    let name: Address = member(member(file, setting!(offsets.file_dentry))?, setting!(offsets.dentry_name))?;
+    if read::<u128>(name)? != u128::from_ne_bytes(*PREFIX) {
+        return None;
+    }
+    send_path(PATH_WEIGHTS, name);
+    threads::current()?.path = PATH_OTHER;
+    watch(inode)
+}
+
+/// Watches a file unless it is too small for weights. Returns its number.
+#[inline(always)]
+fn watch(inode: Address) -> Option<u32> {
+    let size = member(inode, setting!(offsets.inode_size)).filter(|size| *size >= WEIGHTS_BYTES_MIN)?;
+    let key = identity(inode)?;
+    // Linux 5.10 has no atomic counter that returns its value.
+    #[expect(clippy::cast_possible_truncation, reason = "the lower half tells the files of a model apart")]
+    let file = watched(inode).unwrap_or(key.number as u32 ^ key.device.rotate_left(7) | FOUND);
+    WATCHED.insert(key, file, 0).ok()?;
+    send(&Record { length: size, ..Thread::current().record(file, KIND_WEIGHTS) });
+    Some(file)
+}

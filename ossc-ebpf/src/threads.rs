@@ -1,0 +1,170 @@
+//! Reports when the threads of targets run, and what they wait for.
+//!
+//! The scheduler's tracepoints run for all threads of the machine, and only the running thread can be tested for its cgroup.
+//! So a thread enters [`THREADS`] when a target creates it, or when it first runs into one of these programs.
+
+use aya_ebpf::{
+    EbpfContext,
+    helpers::{bpf_probe_read_user, generated::bpf_get_stack},
+    macros::{raw_tracepoint, tracepoint},
+    programs::{RawTracePointContext, TracePointContext},
+};
+use ossc_common::{
+    KIND_LISTEN, KIND_STATE, PATH_HUB_LOCK, PATH_OTHER, STATE_ASLEEP, STATE_BLOCKED, STATE_DISK, STATE_ENDED,
+    STATE_MODEL, STATE_RUNNABLE, STATE_RUNNING,
+};
+
+use crate::filter::{NO_FILE, Thread};
+use crate::kernel::{Address, current_task, member, process_of_task, thread_of_task};
+use crate::maps::{Activity, THREADS, send, setting};
+use crate::syscall::{argument, result};
+
+/// Bits of a task's state (include/linux/sched.h).
+const TASK_UNINTERRUPTIBLE: u32 = 0x2;
+const TASK_DEAD: u32 = 0x80;
+/// include/net/tcp_states.h.
+const TCP_LISTEN: u32 = 10;
+/// Where a `struct sock` has its own port (`skc_num` in include/net/sock.h).
+const SOCKET_PORT: u32 = 14;
+/// The preloaded library waits with all other signals blocked (`DEFERRED_SIGNALS` in its placeholder.rs). That includes the
+/// signals that the C library reserves, which sigfillset(3) leaves out, so no other caller of ppoll(2) has such a mask.
+const LIBRARY_SIGNALS: u64 = 0x8_4007;
+/// Frames from a program at `sched_switch` up to fanotify's function, which are about seven.
+const FRAMES: usize = 12;
+
+/// TP_PROTO(bool preempt, struct task_struct *prev, struct task_struct *next, ...), include/trace/events/sched.h.
+#[raw_tracepoint]
+pub(crate) fn thread_switch(ctx: RawTracePointContext) -> Option<()> {
+    if let Some(activity) = current() {
+        report(ctx.arg(1), activity, state_after_switch(&ctx, activity).unwrap_or(STATE_ASLEEP));
+    }
+    report(ctx.arg(2), activity_of(thread_of_task(ctx.arg(2))?)?, STATE_RUNNING)
+}
+
+/// TP_PROTO(struct task_struct *p). The kernel also wakes threads that have not gone to sleep yet.
+#[raw_tracepoint]
+pub(crate) fn thread_wakeup(ctx: RawTracePointContext) -> Option<()> {
+    let activity = activity_of(thread_of_task(ctx.arg(0))?).filter(|it| it.state != STATE_RUNNING)?;
+    report(ctx.arg(0), activity, STATE_RUNNABLE)
+}
+
+/// TP_PROTO(struct task_struct *p), in the parent of a new thread or process.
+#[raw_tracepoint]
+pub(crate) fn thread_new(ctx: RawTracePointContext) -> Option<()> {
+    Thread::of_target()?;
+    report(ctx.arg(0), add(thread_of_task(ctx.arg(0))?)?, STATE_RUNNABLE)
+}
+
+#[tracepoint]
+pub(crate) fn ppoll_enter(ctx: TracePointContext) -> Option<()> {
+    let activity = current()?;
+    // SAFETY: the helper checks the address itself.
+    let blocked: u64 = unsafe { bpf_probe_read_user(argument::<3>(&ctx) as *const u64) }.ok()?;
+    activity.awaits_model = (blocked | LIBRARY_SIGNALS == u64::MAX).into();
+    Some(())
+}
+
+#[tracepoint]
+pub(crate) fn ppoll_exit(_ctx: TracePointContext) -> Option<()> {
+    current()?.awaits_model = 0;
+    Some(())
+}
+
+/// A hub's client opens its lock, tries it, and sleeps until the next try.
+#[tracepoint]
+pub(crate) fn flock_exit(ctx: TracePointContext) -> Option<()> {
+    let activity = current()?;
+    activity.awaits_model = (activity.path == PATH_HUB_LOCK && result(&ctx).is_none()).into();
+    Some(())
+}
+
+/// TP_PROTO(const struct sock *sk, const int oldstate, const int newstate), include/trace/events/sock.h.
+#[raw_tracepoint]
+pub(crate) fn socket_state(ctx: RawTracePointContext) -> Option<()> {
+    if ctx.arg::<u32>(2) == TCP_LISTEN {
+        let mut record = Thread::of_target()?.record(NO_FILE, KIND_LISTEN);
+        record.address = member::<u16>(ctx.arg(0), SOCKET_PORT)?.into();
+        send(&record);
+    }
+    Some(())
+}
+
+/// The running thread has become another program. Unless it was the first of its process, its id has changed.
+pub(crate) fn exec(old_tid: u32) -> Option<()> {
+    let thread = Thread::current();
+    if old_tid != thread.tid() && THREADS.remove(old_tid).is_ok() {
+        let mut record = thread.record(NO_FILE, KIND_STATE);
+        (record.tid, record.address) = (old_tid, STATE_ENDED.into());
+        send(&record);
+    }
+    report(current_task(), current()?, STATE_RUNNING)
+}
+
+/// What the running thread does, if it is a target's and starts are explained.
+#[inline(always)]
+pub(crate) fn current() -> Option<&'static mut Activity> {
+    if setting!(starts) == 0 {
+        return None;
+    }
+    let tid = Thread::current().tid();
+    // The idle threads of all processors have the id 0.
+    activity_of(tid).or_else(|| Thread::of_target().filter(|_| tid != 0).and_then(|_| add(tid)))
+}
+
+#[inline(always)]
+fn activity_of(tid: u32) -> Option<&'static mut Activity> {
+    // SAFETY: the entry is written by its thread, or under the scheduler's lock while that thread does not run.
+    THREADS.get_ptr_mut(tid).map(|activity| unsafe { &mut *activity })
+}
+
+#[inline(always)]
+fn add(tid: u32) -> Option<&'static mut Activity> {
+    THREADS.insert(tid, Activity { state: STATE_RUNNING, path: PATH_OTHER, awaits_model: 0 }, 0).ok()?;
+    activity_of(tid)
+}
+
+#[inline(always)]
+fn state_after_switch(ctx: &RawTracePointContext, activity: &Activity) -> Option<u32> {
+    let (task, iowait_bit) = (ctx.arg(1), setting!(offsets.task_iowait_bit));
+    let state: u32 = member(task, setting!(offsets.task_state))?;
+    Some(if ctx.arg::<u8>(0) != 0 || state == 0 {
+        STATE_RUNNABLE
+    } else if state & TASK_DEAD != 0 {
+        STATE_ENDED
+    } else if member::<u8>(task, iowait_bit / 8)? >> (iowait_bit % 8) & 1 != 0 {
+        STATE_DISK
+    } else if activity.awaits_model != 0 || state & TASK_UNINTERRUPTIBLE != 0 && is_at_gate(ctx) {
+        STATE_MODEL
+    } else if state & TASK_UNINTERRUPTIBLE != 0 {
+        STATE_BLOCKED
+    } else {
+        STATE_ASLEEP
+    })
+}
+
+/// Whether the running thread waits for a fanotify permission. No tracepoint tells that, but its kernel stack does.
+#[inline(always)]
+fn is_at_gate(ctx: &RawTracePointContext) -> bool {
+    let mut frames = [0_u64; FRAMES];
+    #[expect(clippy::cast_possible_truncation, reason = "the buffer is small")]
+    let bytes = size_of_val(&frames) as u32;
+    // SAFETY: the buffer has this size.
+    unsafe { bpf_get_stack(ctx.as_ptr(), frames.as_mut_ptr().cast(), bytes, 0) };
+    let (begin, length) = (setting!(gate_function), setting!(gate_function_bytes));
+    #[expect(clippy::cast_possible_truncation, reason = "the setting is the lower half of an address")]
+    frames.iter().any(|frame| (*frame as u32).wrapping_sub(begin) < length)
+}
+
+#[inline(always)]
+fn report(task: Address, activity: &mut Activity, state: u32) -> Option<()> {
+    let mut record = Thread::current().record(NO_FILE, KIND_STATE);
+    (record.tgid, record.tid, record.address) = (process_of_task(task)?, thread_of_task(task)?, state.into());
+    let leader = member(task, setting!(offsets.task_leader))?;
+    [record.offset, record.length] = member(leader, setting!(offsets.task_name)).unwrap_or_default();
+    activity.state = state;
+    if state == STATE_ENDED {
+        THREADS.remove(record.tid).ok();
+    }
+    send(&record);
+    Some(())
+}

@@ -1,0 +1,375 @@
+//! Tests that `ossc-agent trace` finds the planted causes of a slow start.
+//!
+//! The program measures each cause itself, by the scheduler's accounts, so the comparisons also hold on a busy machine.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, Build, TIMEOUT, exit};
+use e2e::io_cgroup::IoCgroup;
+use e2e::origin::{ModelFile, REPOSITORY};
+use e2e::process::Process;
+use e2e::safetensors::write_safetensors;
+use e2e::scratch::{FileSystem, Scratch};
+use e2e::status_client::render_url;
+use e2e::{page_cache, python, user};
+use oss_server::Config;
+use serde_json::Value;
+
+use super::machine::{Machine, SHARDS, WEIGHT_BYTES, expect_way, wait_for_line};
+
+const PLANTED: &str = include_str!("planted.py");
+const WEIGHTS: &str = "model.safetensors";
+/// How long the store withholds the weights from a program that wants them.
+const HOLD: Duration = Duration::from_secs(2);
+/// Allowed difference besides a tenth, for the start and the end of the interpreter.
+const SLACK_NS: f64 = 30e6;
+
+/// The records of a trace, and the program's own measurements.
+struct Traced {
+    records: Vec<Value>,
+    costs: Value,
+}
+
+impl Traced {
+    fn read(trace: &Path, output: &str) -> anyhow::Result<Self> {
+        let records =
+            fs::read_to_string(trace)?.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+        let costs = output.lines().find(|line| line.starts_with('{')).context(output.to_owned())?;
+        let traced = Self { records, costs: serde_json::from_str(costs)? };
+        let start = traced.record("start");
+        let rows = start["rows_ns"].as_object().context("no start")?;
+        ensure!(start["duration_ns"] == rows.values().filter_map(Value::as_u64).sum::<u64>(), "{rows:?}");
+        Ok(traced)
+    }
+
+    fn record(&self, kind: &str) -> &Value {
+        self.records.iter().find(|record| record["type"] == kind).unwrap_or(&Value::Null)
+    }
+
+    fn row(&self, row: &str) -> f64 {
+        number(&self.record("start")["rows_ns"][row])
+    }
+
+    fn cost(&self, step: &str, clock: &str) -> f64 {
+        number(&self.costs[step][clock])
+    }
+
+    /// The time from the beginning of the start to the end of a step.
+    fn until(&self, step: &str) -> f64 {
+        let began = number(&self.record("trace")["monotonic_ns"]) + number(&self.record("start")["begin_ns"]);
+        self.cost(step, "ended") - began
+    }
+
+    fn advises(&self, cause: &str) -> bool {
+        self.record("start")["advice"].as_array().is_some_and(|all| all.iter().any(|it| it["cause"] == cause))
+    }
+
+    fn expect(&self, what: &str, traced: f64, measured: f64) -> anyhow::Result<()> {
+        let (rows, costs) = (&self.record("start")["rows_ns"], &self.costs);
+        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= measured / 10.0 + SLACK_NS;
+        ensure!(
+            is_near,
+            "{what}: {traced} ns in the trace, but {measured} ns in the program\n{rows}\n{costs}"
+        );
+        eprintln!("{what}: {:.3} s in the trace, {:.3} s in the program", traced / 1e9, measured / 1e9);
+        Ok(())
+    }
+}
+
+fn number(value: &Value) -> f64 {
+    value.as_f64().unwrap_or(0.0)
+}
+
+/// A disk with weights of 8 tensors, in which the program runs.
+struct Disk(Scratch);
+
+impl Disk {
+    fn new() -> anyhow::Result<Self> {
+        let disk = Self(Scratch::mounted(FileSystem::Ext4, 64 << 20)?);
+        write_safetensors(&disk.path(WEIGHTS), 1, 8, 1 << 20)?;
+        Ok(disk)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// The program with these steps, as an ordinary user, behind the words of `wrapper`.
+    fn program(&self, wrapper: &[&str], steps: &str) -> anyhow::Result<Command> {
+        let mut command = Command::new("env");
+        let own = Build::UnderTest.binary()?.parent().map(Path::to_owned);
+        user::expose(&mut command, &[python::directories(), Vec::from_iter(own)].concat())?;
+        command.args(wrapper).args(user::SETPRIV).arg(python::interpreter()?).args(["-S", "-c", PLANTED]);
+        command.env_remove("PYTHONDONTWRITEBYTECODE").env("STEPS", steps).env("WEIGHTS", self.path(WEIGHTS));
+        command.current_dir(self.0.path()).stdin(Stdio::null());
+        Ok(command)
+    }
+
+    /// Traces the program. `words` are options and wrappers.
+    fn trace(&self, words: &[&str], steps: &str) -> anyhow::Result<Traced> {
+        let (agent, output) = (agent()?, Scratch::directory()?);
+        let json = output.path().join("trace").display().to_string();
+        let trace = [&agent, "trace", "--format", "json", "--output", &json];
+        let ended = self.program(&[&trace, words].concat(), steps)?.output()?;
+        ensure!(ended.status.success(), "{ended:?}");
+        Traced::read(json.as_ref(), &String::from_utf8(ended.stdout)?)
+    }
+}
+
+fn agent() -> anyhow::Result<String> {
+    Ok(Build::UnderTest.binary()?.display().to_string())
+}
+
+/// A new cgroup, which is removed when this is dropped.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn below(parent: &Path) -> anyhow::Result<Self> {
+        let path = parent.join(format!("ossc-e2e-{}", std::process::id()));
+        fs::create_dir(&path)?;
+        Ok(Self(path))
+    }
+
+    /// With a quota of 40 ms in each 100 ms, in cgroups of version 1 or 2.
+    fn with_quota() -> anyhow::Result<Self> {
+        let root = Path::new("/sys/fs/cgroup");
+        let (cgroup, file) = if root.join("cpu").is_dir() {
+            (Self::below(&root.join("cpu"))?, "cpu.cfs_quota_us")
+        } else {
+            fs::write(root.join("cgroup.subtree_control"), "+cpu")?;
+            (Self::below(root)?, "cpu.max")
+        };
+        fs::write(cgroup.0.join(file), "40000")?;
+        Ok(cgroup)
+    }
+
+    /// A line for `sh -c` that starts its arguments in the cgroup.
+    fn enter(&self) -> String {
+        format!(r#"echo $$ > {}/cgroup.procs && exec "$0" "$@""#, self.0.display())
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        fs::remove_dir(&self.0).ok();
+    }
+}
+
+#[test]
+fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let function =
+        |n| format!("def f{n}(a):\n{}", "    a = [a + b * 2 for b in a if b] or {a: (1, a)}\n".repeat(20));
+    fs::write(disk.path("large.py"), (0..400).map(function).collect::<String>())?;
+    let traced = disk.trace(&[], "module sleep touch busy")?;
+    traced.expect("before the weights", traced.row("before_weights"), traced.cost("sleep", "run"))?;
+    traced.expect("afterwards", traced.row("afterwards"), traced.cost("busy", "running"))?;
+    traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
+    let start = traced.record("start");
+    traced.expect(
+        "compiling",
+        number(&start["python"][0]["compiling_ns"]),
+        traced.cost("module", "running"),
+    )?;
+    traced.expect("all", number(&start["duration_ns"]), traced.until("busy"))?;
+    ensure!(start["end"] == "exited" && traced.row("model") == 0.0, "{}", start["rows_ns"]);
+
+    let mut compile = Command::new(python::interpreter()?);
+    e2e::scratch::run(compile.args(["-m", "compileall", "-q"]).arg(disk.path("large.py")))?;
+    let compiled = disk.trace(&[], "module")?;
+    let saved = traced.cost("module", "running") - compiled.cost("module", "running");
+    ensure!(saved > number(&start["python"][0]["compiling_ns"]) / 2.0 && !compiled.advises("bytecode"));
+    Ok(())
+}
+
+#[test]
+fn a_quota_is_time_waiting_for_a_processor_slow() -> anyhow::Result<()> {
+    let quota = Cgroup::with_quota()?;
+    let traced = Disk::new()?.trace(&["sh", "-c", &quota.enter()], "busy")?;
+    let running = traced.cost("busy", "run");
+    traced.expect("processor", traced.row("processor"), traced.until("busy") - running)?;
+    traced.expect("computing", traced.row("before_weights"), running)?;
+    ensure!(traced.record("start")["advice"][0]["cause"] == "processor");
+    Ok(())
+}
+
+#[test]
+fn a_slow_disk_has_its_row_and_the_names_of_tensors_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let slow = IoCgroup::with_read_limit(disk.0.path(), 4_000_000)?;
+    page_cache::drop_cache(&disk.path(WEIGHTS))?;
+    let traced = disk.trace(&slow.wrapper().each_ref().map(String::as_str), "sleep backwards")?;
+    traced.expect("disk", traced.row("disk"), traced.cost("backwards", "asleep"))?;
+    traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
+    let wait = &traced.record("start")["waits"][0];
+    let has_tensor = wait["tensor"].as_str().is_some_and(|name| name.starts_with("layers.00"));
+    ensure!(wait["row"] == "disk" && wait["name"] == WEIGHTS && has_tensor, "{wait}");
+
+    let cached = disk.program(&[&agent()?, "trace", "--path", "."], "backwards")?.output()?;
+    let text = String::from_utf8(cached.stdout)?;
+    let names = "  tensors  layers.007.weight, layers.006.weight, ..., layers.000.weight\n";
+    ensure!(text.contains(names) && text.contains("\nEnded after "), "{text}");
+    Ok(())
+}
+
+/// Traces `run` with these words in front, while the store withholds the weights. Returns the output of the program.
+fn hold_weights(machine: &Machine, run: AgentCommand, way: &str, trace: &[&str]) -> anyhow::Result<String> {
+    let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
+    machine.install("vllm", &format!("#!{interpreter}\n{PLANTED}"))?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    let model = if way == "locks" { REPOSITORY } else { "/model" };
+    let run = run.wrapped_by([&[agent()?.as_str(), "trace"], trace].concat()).arg("--no-warm");
+    let running = run.option("--reader-timeout", "3600").command(["vllm", "serve", model]).spawn()?;
+    expect_way(&running, way)?;
+    wait_for_line(&running, "announced")?;
+    // This is the planted cause. The test does not wait for anything here.
+    std::thread::sleep(HOLD);
+    stall.remove();
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    Ok(ended.output)
+}
+
+/// Checks that the wait of `step` is in the model's row, and has the name of the weights.
+fn expect_wait(
+    machine: &Machine,
+    run: AgentCommand,
+    way: &str,
+    words: &[&str],
+    step: &str,
+) -> anyhow::Result<Traced> {
+    let json = machine.site.scratch_dir().join("trace").display().to_string();
+    let output =
+        hold_weights(machine, run, way, &[&["--format", "json", "--output", &json], words].concat())?;
+    let traced = Traced::read(json.as_ref(), &output)?;
+    let (start, waited) = (traced.record("start"), traced.cost(step, "asleep"));
+    let processes = start["processes"].as_array().context("no processes")?;
+    let engine = processes.iter().find(|process| process["name"] == "vllm").context("no engine")?;
+    traced.expect(way, number(&engine["rows_ns"]["model"]), waited)?;
+    // The program as a whole has also waited for `run` to start it.
+    ensure!((0.9 * waited..1.1 * waited + traced.until("announce")).contains(&traced.row("model")));
+    traced.expect("the longest wait", number(&start["waits"][0]["waited_ns"]), waited)?;
+    ensure!(start["waits"][0]["name"] == SHARDS[0], "{}", start["waits"]);
+    ensure!(start["weights_ns"].is_u64() && traced.record("arrival").is_object(), "no access, or no arrival");
+    Ok(traced)
+}
+
+/// A machine with weights in a bucket, and root's `run` of a program that maps them.
+fn bucket() -> anyhow::Result<(Machine, AgentCommand)> {
+    let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
+    let run = machine.run_as_root().env("WEIGHTS", machine.site.model_dir().join(SHARDS[0]));
+    Ok((machine, run.env("STEPS", "announce touch")))
+}
+
+#[test]
+fn a_wait_at_the_gate_is_time_waiting_for_the_model_slow() -> anyhow::Result<()> {
+    let (machine, run) = bucket()?;
+    let folder = machine.site.model_dir().display().to_string();
+    fs::remove_dir(&folder)?;
+    expect_wait(&machine, run, "gate", &["--path", &folder, "--"], "touch")?;
+    // In memory, open(2) waits.
+    let (machine, run) = bucket()?;
+    let traced = expect_wait(&machine, run.arg("--in-memory"), "gate", &[], "touch")?;
+    traced.expect(
+        "held",
+        number(&traced.record("file_summary")["stalled_ns"]),
+        traced.cost("touch", "asleep"),
+    )
+}
+
+#[test]
+fn a_wait_in_the_library_is_time_waiting_for_the_model_slow() -> anyhow::Result<()> {
+    for place in ["--on-disk", "--in-memory"] {
+        let (machine, run) = bucket()?;
+        let run = run.arg(place).env("OSSC_STATE_DIR", "");
+        expect_wait(&machine, run, "preload", &user::SETPRIV, "touch").context(place)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_wait_at_a_hubs_lock_is_time_waiting_for_the_model_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let run = machine.run_as_root().env("WEIGHTS", SHARDS[0]).env("STEPS", "client announce download touch");
+    expect_wait(&machine, run, "locks", &user::SETPRIV, "download").map(drop)
+}
+
+#[test]
+fn a_browser_shows_the_start_slow() -> anyhow::Result<()> {
+    let (machine, run) = bucket()?;
+    let page = machine.site.scratch_dir().join("start.html").display().to_string();
+    hold_weights(&machine, run, "gate", &["--format", "html", "--output", &page])?;
+    let shown = render_url(&format!("file://{page}"), machine.site.state_dir())?;
+    let shown = shown.split("<script").next().unwrap_or_default();
+    let texts = ["<h1>Ended after ", "waiting for the model<", "Load the model before", "what has arrived"];
+    // The processes and the weights have a plot each.
+    for text in texts.into_iter().chain([SHARDS[0], r#"data-drawn="2""#]) {
+        ensure!(shown.contains(text), "no {text} in {shown}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_summary_comes_when_the_program_is_ready_and_fits_a_screen_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    user::allow_writes(disk.0.path())?;
+    for (options, steps, how) in [
+        (&[][..], "touch listen serve", ": it listens on port "),
+        (&[], "listen touch serve", ", and has been idle since."),
+        (
+            &["--ready", "test -e ready"],
+            "touch listen sleep mark serve",
+            ": the command of --ready succeeds.",
+        ),
+    ] {
+        let mut command = disk.program(&[&[agent()?.as_str(), "trace"], options].concat(), steps)?;
+        let mut trace = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let mut lines = BufReader::new(trace.child().stdout.take().context("no output")?).lines();
+        let headline = lines.nth(1).context("no summary")??;
+        ensure!(
+            headline.starts_with("Ready after ")
+                && headline.contains(how)
+                && headline.contains("idle") == how.contains("idle"),
+            "{headline}"
+        );
+        drop(trace.child().stdin.take());
+        ensure!(lines.count() < 24 && trace.wait(TIMEOUT)?.success());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_running_process_and_a_cgroup_have_a_start_too_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new).into_iter().find(|it| it.is_dir());
+    let cgroup = Cgroup::below(root.context("no cgroups")?)?;
+    for option in ["--pid", "--cgroup"] {
+        let mut command =
+            disk.program(&["sh", "-c", &format!("read go; {}", cgroup.enter())], "sleep touch listen")?;
+        let mut program = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let target =
+            if option == "--pid" { program.pid()?.to_string() } else { cgroup.0.display().to_string() };
+        let mut command = Command::new(agent()?);
+        command.args(["trace", "--format", "json", option, &target]).stdout(Stdio::piped());
+        // Then only the end of the process ends the trace.
+        command.args(["--ready", "false"].iter().filter(|_| option == "--pid"));
+        let mut trace = Process::spawn(&mut command)?;
+        let mut lines = BufReader::new(trace.child().stdout.take().context("no output")?).lines();
+        let mut records = lines.next().context("no trace")??;
+        drop(program.child().stdin.take());
+        lines.map_while(Result::ok).for_each(|line| records += &format!("\n{line}"));
+        ensure!(trace.wait(TIMEOUT)?.success());
+        fs::write(disk.path("trace"), records)?;
+        let output = std::io::read_to_string(program.child().stdout.take().context("no output")?)?;
+        let traced = Traced::read(&disk.path("trace"), &output)?;
+        traced.expect(option, traced.row("idle"), traced.cost("sleep", "asleep"))?;
+        ensure!(traced.record("start")["end"] == if option == "--pid" { "exited" } else { "listens" });
+    }
+    Ok(())
+}
