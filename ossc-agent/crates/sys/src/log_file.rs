@@ -5,7 +5,7 @@
 //! calls on SIGHUP, or automatically in a process that gets no signal ([`LogFile::open_auto_reopen`]). Each write
 //! consists of whole lines and goes to one file as a whole, so that a rotation neither tears nor loses a line.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -34,13 +34,15 @@ struct OpenFile {
 }
 
 impl LogFile {
-    /// Opens the file, or creates it.
+    /// Opens the file, or creates it and its missing folders.
     ///
     /// # Errors
-    /// Those of open(2).
+    /// Those of mkdir(2) and open(2).
     pub fn open(path: &Path) -> io::Result<Self> {
         // The working directory may be another one when the file is reopened.
         let path = std::path::absolute(path)?;
+        // The OSS Connector's config.json names files in /var/log/oss-connector, which only its own package creates.
+        path.parent().map(fs::create_dir_all).transpose()?;
         let open = OpenFile { file: open_append(&path)?, has_partial_line: false }.into();
         Ok(Self { path, auto_reopen: false, open })
     }
@@ -91,8 +93,8 @@ impl LogFile {
     fn is_at_path(&self) -> bool {
         let open = lock(&self.open);
         let inode =
-            |metadata: io::Result<std::fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
-        let (named, own) = (inode(std::fs::metadata(&self.path)), inode(open.file.metadata()));
+            |metadata: io::Result<fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
+        let (named, own) = (inode(fs::metadata(&self.path)), inode(open.file.metadata()));
         named.is_some() && named == own
     }
 }
@@ -120,7 +122,6 @@ fn open_append(path: &Path) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn rotation_of_either_kind_loses_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, old) = (dir.path().join("log"), dir.path().join("log.1"));
+        let (path, old) = (dir.path().join("new/folder/log"), dir.path().join("log.1"));
         let log = LogFile::open(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         log.append(b"one\n").unwrap();
