@@ -9,18 +9,50 @@ use std::sync::Mutex;
 
 use ossc_base::lock;
 use ossc_config::Targets;
+use ossc_origin::SettingError;
 use ossc_sys::procfs;
 
 /// Most ancestors looked up. A deeper process tree is a loop of reused pids.
 const MAX_DEPTH: usize = 64;
 /// Most processes in the cache. On a node that starts more during a load, some are looked up again.
 const MAX_CACHED: usize = 4096;
-/// Where the cgroup v2 tree is mounted on every distribution (file-hierarchy(7)).
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+
+/// Refuses a process or a cgroup that does not exist, because nothing would be learned from it.
+pub(super) fn check(targets: &Targets) -> Result<(), ossc_config::Error> {
+    if let Some(pid) = targets.pids.iter().find(|pid| procfs::process_id_of(**pid).is_err()) {
+        let wanted = "there is no such process; name one that `ps` shows beside the agent";
+        return Err(SettingError::invalid("--pid", &pid.to_string(), wanted).into());
+    }
+    let mounts = procfs::own_mount_table().unwrap_or_default();
+    let Some(path) = targets.cgroups.iter().find(|path| cgroup_name(path, &mounts).is_none()) else {
+        return Ok(());
+    };
+    let wanted = match cgroup_mounts(&mounts).next() {
+        Some(tree) => format!(
+            "there is no such cgroup of version 2; name a directory in {}, such as the slice of a service that starts later",
+            tree.mount_point
+        ),
+        None => "cgroups of version 2 are not mounted; use --pid".to_owned(),
+    };
+    Err(SettingError::invalid("--cgroup", &path.to_string_lossy(), wanted).into())
+}
+
+/// The mounts of the cgroup v2 tree, the latest first. Beside version 1, systemd mounts it at /sys/fs/cgroup/unified.
+fn cgroup_mounts(mounts: &str) -> impl Iterator<Item = procfs::Mount<'_>> {
+    procfs::parse_mounts(mounts).rev().filter(|mount| mount.file_system == "cgroup2")
+}
+
+/// The path by which /proc/PID/cgroup names this directory. `None` if it is no directory of the cgroup v2 tree.
+fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
+    let directory = directory.canonicalize().ok().filter(|path| path.is_dir())?;
+    cgroup_mounts(mounts)
+        .find_map(|mount| Some(Path::new(mount.root).join(directory.strip_prefix(mount.mount_point).ok()?)))
+}
 
 /// Matches the target processes of a load, or all processes.
 pub(super) struct TargetFilter {
     is_match_all: bool,
+    /// As /proc/PID/cgroup names them.
     cgroups: Vec<PathBuf>,
     /// Whether each process matches, by pid.
     cache: Mutex<HashMap<u32, bool>>,
@@ -29,10 +61,10 @@ pub(super) struct TargetFilter {
 impl TargetFilter {
     /// Matches these targets, or every process if `is_match_all`. A PROGRAM is added later (`add_pid`).
     pub(super) fn new(targets: &Targets, is_match_all: bool) -> Self {
-        let canonical = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+        let mounts = procfs::own_mount_table().unwrap_or_default();
         Self {
             is_match_all,
-            cgroups: targets.cgroups.iter().map(canonical).collect(),
+            cgroups: targets.cgroups.iter().filter_map(|path| cgroup_name(path, &mounts)).collect(),
             cache: Mutex::new(targets.pids.iter().map(|pid| (*pid, true)).collect()),
         }
     }
@@ -78,8 +110,7 @@ impl TargetFilter {
             return false;
         }
         let Ok(Some(path)) = procfs::cgroup_v2_path(pid) else { return false };
-        let path = Path::new(CGROUP_ROOT).join(path.trim_start_matches('/'));
-        self.cgroups.iter().any(|cgroup| path.starts_with(cgroup))
+        self.cgroups.iter().any(|cgroup| Path::new(&path).starts_with(cgroup))
     }
 }
 
@@ -126,7 +157,32 @@ mod tests {
         let in_cgroup =
             |path: &str| TargetFilter::new(&Targets { pids: vec![], cgroups: vec![path.into()] }, false);
         let own = std::process::id();
-        assert!(in_cgroup(CGROUP_ROOT).matches(own));
+        let mounts = procfs::own_mount_table().unwrap();
+        assert!(in_cgroup(cgroup_mounts(&mounts).next().unwrap().mount_point).matches(own));
         assert!(!in_cgroup("/sys/fs/cgroup/does/not/exist").matches(own));
+    }
+
+    #[test]
+    fn a_cgroup_has_its_name_wherever_the_tree_is_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().canonicalize().unwrap();
+        for folder in ["unified/a.slice", "memory/a.slice", "pod/engine"] {
+            std::fs::create_dir_all(top.join(folder)).unwrap();
+        }
+        let mounts = format!(
+            "1 0 0:1 / {0}/unified rw - cgroup2 cgroup2 rw\n\
+             2 0 0:2 / {0}/memory rw - cgroup cgroup rw,memory\n\
+             3 0 0:1 /pods/7 {0}/pod rw - cgroup2 cgroup2 rw\n",
+            top.display()
+        );
+        for (folder, name) in [
+            ("unified/a.slice", Some("/a.slice")),
+            ("unified", Some("/")),
+            ("pod/engine", Some("/pods/7/engine")),
+            ("unified/b.slice", None),
+            ("memory/a.slice", None),
+        ] {
+            assert_eq!(cgroup_name(&top.join(folder), &mounts), name.map(PathBuf::from), "{folder}");
+        }
     }
 }
