@@ -26,7 +26,7 @@ use super::stall_detector::StallDetector;
 use super::sync::Lock;
 use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
-use ossc_base::{BlockIndex, FileId};
+use ossc_base::{BlockIndex, FileId, Nic};
 use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
@@ -46,6 +46,8 @@ pub(super) struct FetchContext {
     pub(super) queue: Queue,
     pub(super) write_slots: Arc<WriteSlots>,
     pub(super) nics: NicBalancer,
+    /// Address or name of each NIC, by its number.
+    pub(super) sources: Vec<Nic>,
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
     /// Requests are sized as if at least this many connections shared the work.
@@ -133,6 +135,7 @@ impl FetchContext {
             model,
             queue,
             nics: NicBalancer::new(config.nics.len(), now),
+            sources: config.nics.clone(),
             stall_detector: StallDetector::new(retry.stall_timeout),
             connections: Connections::new(max, threads, config.is_paused),
             min_shares: connections,

@@ -392,12 +392,13 @@ impl<C: Connection + 'static> Worker<C> {
             trouble = ?error,
             "request stalled or is too slow; requesting the remaining range on a new connection"
         );
-        self.reconnect(match error {
+        let failure = match error {
             RequestError::Straggler { of_nic: true } => Some(NicFailure::Slow),
             RequestError::Stalled { silent: true } => Some(NicFailure::Broken),
             // The NIC still receives for other requests, so it has not failed.
             _ => None,
-        });
+        };
+        self.reconnect(failure, error);
         transfer.on_retryable_failure(error);
         self.shared.queue.count_retry(false);
     }
@@ -445,7 +446,7 @@ impl<C: Connection + 'static> Worker<C> {
         );
         let is_broken = action == RetryAction::TryAgain;
         if is_broken {
-            self.reconnect(Some(NicFailure::Broken));
+            self.reconnect(Some(NicFailure::Broken), &error);
         }
         let is_awaited = is_broken && transfer.is_awaited();
         tokio::select! {
@@ -463,12 +464,14 @@ impl<C: Connection + 'static> Worker<C> {
     }
 
     /// Replaces a connection that failed or stalled by a new one, through another NIC if there is one.
-    fn reconnect(&mut self, failure: Option<NicFailure>) {
+    fn reconnect(&mut self, failure: Option<NicFailure>, error: &RequestError) {
         let nics = &self.shared.nics;
         if failure.is_some_and(|failure| nics.on_failure(self.nic, failure, Instant::now())) {
             tracing::warn!(
                 event = "nic_failed",
                 nic = self.nic,
+                source = self.shared.sources.get(self.nic).map(tracing::field::display),
+                cause = error_chain(error),
                 "NIC fails or is far slower than the others; its connections use the others until it recovers"
             );
         }

@@ -37,7 +37,12 @@ fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream>
     match source {
         Some(Nic::Address(address)) => {
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-            socket.bind(&SocketAddr::new(*address, 0).into())?;
+            socket.bind(&SocketAddr::new(*address, 0).into()).map_err(|error| match error.kind() {
+                kind @ io::ErrorKind::AddrNotAvailable => {
+                    io::Error::new(kind, "no NIC of this machine has the source address; see `ip address`")
+                }
+                _ => error,
+            })?;
         }
         Some(Nic::Interface(name)) => socket.bind_device(Some(name.as_bytes()))?,
         None => {}

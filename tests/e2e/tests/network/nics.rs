@@ -81,6 +81,21 @@ fn unequal_nics_named_by_name_carry_unequal_shares_slow() -> anyhow::Result<()> 
     })
 }
 
+#[test]
+fn a_mistyped_source_address_is_named_with_its_cause() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let links = Links::new(&[100])?;
+        let site = site(&links, 8 * MIB)?;
+        let mistyped = address(1);
+        let agent = site.agent().env("HTTP_SOURCE_IP", format!("{mistyped},{}", address(0)));
+        let agent = agent.option("--block-size", "256K").spawn()?;
+        let warning = agent.wait_for(NIC_FAILED)?;
+        let has_cause = warning.str_field("cause").contains("no NIC of this machine has");
+        ensure!(warning.str_field("source") == mistyped && has_cause, "{}", warning.line());
+        complete(&site, agent).map(drop)
+    })
+}
+
 /// Runs a load over two equal NICs, and changes the links after a fifth of it.
 fn change_links_mid_load(
     change: impl FnOnce(&Links, &TestNode, &Agent) -> anyhow::Result<()> + Send,

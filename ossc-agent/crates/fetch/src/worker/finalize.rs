@@ -63,7 +63,7 @@ impl<C: Connection + 'static> Worker<C> {
                 });
                 return false;
             };
-            self.reconnect(Some(NicFailure::Broken));
+            self.reconnect(Some(NicFailure::Broken), &error);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = self.shared.reached(ShutdownPhase::Draining) => return false,
