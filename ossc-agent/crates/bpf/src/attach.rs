@@ -50,6 +50,10 @@ enum AttachPoint {
     Raw(&'static str),
 }
 
+const NO_TRACEFS: &str = "tracefs is not mounted; run `mount -t tracefs tracefs /sys/kernel/tracing`";
+
+const EVERYTHING: &str = "everything that the probes observe";
+const CALLS: &str = "which system calls open, map and read the model files";
 const OPENS: &str = "when the model files are opened";
 const MAPS: &str = "when the model files are mapped";
 const READS: &str = "which bytes of the model files are read with this call";
@@ -227,18 +231,25 @@ impl AttachedProbes {
     ///
     /// Each place is tried only once.
     fn attach(&mut self, probes: &[Probe]) -> bool {
-        let missing = self.summary.missing.len();
+        let mut has_all = true;
         for Probe { program, at, consequence } in probes.iter().filter(|probe| self.tried.insert(probe.at)) {
-            let attached = self.layout.clone().and_then(|()| attach_one(&mut self.programs, program, *at));
+            let attached = match (&self.layout, at) {
+                (Err(why), _) => Err(("BTF".to_owned(), why.clone(), EVERYTHING)),
+                (_, AttachPoint::Syscall(_)) if !has_tracefs() => {
+                    Err(("tracefs".to_owned(), NO_TRACEFS.to_owned(), CALLS))
+                }
+                _ => attach_one(&mut self.programs, program, *at).map_err(|why| (at.name(), why, *consequence)),
+            };
+            has_all &= attached.is_ok();
             match attached {
                 Ok(link) => {
                     self.links.push(link);
                     self.summary.attached.push(at.name());
                 }
-                Err(why) => self.summary.add_missing(at.name(), why, consequence),
+                Err((feature, why, consequence)) => self.summary.add_missing(feature, why, consequence),
             }
         }
-        self.summary.missing.len() == missing
+        has_all
     }
 }
 
@@ -258,12 +269,7 @@ impl Drop for AttachedProbes {
 
 fn attach_one(programs: &mut Ebpf, name: &str, at: AttachPoint) -> Result<Link, String> {
     let program = programs.program_mut(name).ok_or("the eBPF object has no such program")?;
-    load_and_attach(program, at).map_err(|error| match at {
-        AttachPoint::Syscall(_) if !has_tracefs() => {
-            "tracefs is not mounted; run `mount -t tracefs tracefs /sys/kernel/tracing`".to_owned()
-        }
-        _ => describe_load_error(&error),
-    })
+    load_and_attach(program, at).map_err(|error| describe_load_error(&error))
 }
 
 /// Why a program cannot be attached, in one line. Of the verifier's log, that is only the last line before the

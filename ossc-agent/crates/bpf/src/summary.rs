@@ -28,7 +28,7 @@ impl ProbeSummary {
         tracing::info!(event = "probes_attached", probes, missing, "eBPF probes attached");
     }
 
-    /// Records a missing feature, and logs it.
+    /// Records a missing feature and logs it, once however many probes need it.
     pub(super) fn add_missing(
         &mut self,
         feature: impl Into<String>,
@@ -36,6 +36,9 @@ impl ProbeSummary {
         consequence: &'static str,
     ) {
         let feature = feature.into();
+        if self.missing.iter().any(|known| known.feature == feature) {
+            return;
+        }
         tracing::warn!(
             event = "probe_feature_missing",
             what = %feature,

@@ -7,6 +7,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -18,7 +19,7 @@ use e2e::content::Target;
 use e2e::events::{Event, named};
 use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, shards};
-use e2e::scratch::FileSystem;
+use e2e::scratch::{FileSystem, run};
 use e2e::test_node::TestNode;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Object};
@@ -181,6 +182,28 @@ fn no_observe_disables_order_learning() -> anyhow::Result<()> {
             ended.log_text()
         );
         std::fs::remove_dir_all(site.state_dir().join("orders")).ok();
+    }
+    Ok(())
+}
+
+#[test]
+fn a_kernel_feature_that_many_probes_lack_is_one_warning() -> anyhow::Result<()> {
+    // Without BTF no probe is tried, so tracefs comes first.
+    for (feature, folders) in
+        [("tracefs", &["/sys/kernel/tracing", "/sys/kernel/debug"][..]), ("BTF", &["/sys/kernel/btf"])]
+    {
+        let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))?;
+        // Only the processes of this test see these mounts.
+        for folder in folders.iter().filter(|folder| Path::new(folder).is_dir()) {
+            run(Command::new("mount").args(["-t", "tmpfs", "none", folder]))?;
+        }
+        let agent = site.agent().spawn()?;
+        agent.wait_for(PROBES_ATTACHED)?;
+        agent.wait_for(ALL_COMPLETE)?;
+        let ended = agent.terminate()?;
+        let missing: Vec<_> = named(&ended.log, "probe_feature_missing").map(|it| it.str_field("what")).collect();
+        ensure!(missing == [feature], "{}", ended.log_text());
+        site.verify_files()?;
     }
     Ok(())
 }
