@@ -3,7 +3,7 @@
 mod congestion;
 mod connections;
 mod distant;
-mod nics;
+pub(crate) mod nics;
 mod proxy;
 pub(crate) mod real_tcp;
 mod slow_tail;

@@ -26,12 +26,12 @@ const NIC_FAILED: &str = "nic_failed";
 const NIC_RECOVERED: &str = "nic_recovered";
 
 /// Runs a test in a new thread, which may enter another network namespace.
-fn run_in_own_thread(test: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
+pub(crate) fn run_in_own_thread(test: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
     std::thread::scope(|scope| scope.spawn(test).join()).map_err(|_| anyhow::anyhow!("the test panicked"))?
 }
 
 /// A node whose server is at the other end of the links, with two files of `shard` bytes.
-fn site(links: &Links, shard: u64) -> anyhow::Result<TestNode> {
+pub(crate) fn site(links: &Links, shard: u64) -> anyhow::Result<TestNode> {
     links.on_server(move || {
         let listen = format!("{SERVER}:0").parse().context("the server's address")?;
         TestNode::on_disk(Scratch::directory()?, Config { listen, ..Config::default() }, shards(2, shard))
@@ -39,7 +39,7 @@ fn site(links: &Links, shard: u64) -> anyhow::Result<TestNode> {
 }
 
 /// Bytes of objects that the server has sent over a link.
-fn bytes_over_link(site: &TestNode, link: usize) -> u64 {
+pub(crate) fn bytes_over_link(site: &TestNode, link: usize) -> u64 {
     let own = address(link);
     let through = |peer: std::net::SocketAddr| peer.ip().to_string() == own;
     site.origin().server().log().bytes_sent(|entry| entry.operation == Operation::Get && through(entry.peer))
