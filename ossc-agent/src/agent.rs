@@ -44,7 +44,7 @@ pub use crate::error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use outcome::Outcome;
 pub use service::ListenFds;
-pub use start_mode::{COMMAND_VARIABLE, READY_LINE, RUN_TARGET, RUN_VARIABLES, StartMode};
+pub use start_mode::{BEGAN_VARIABLE, COMMAND_VARIABLE, READY_LINE, RUN_TARGET, RUN_VARIABLES, StartMode};
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, is_whole_in_memory, verify};
 
 use std::fs::File;

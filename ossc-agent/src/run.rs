@@ -14,6 +14,7 @@ mod other_load;
 pub(crate) mod preload;
 mod program;
 pub(crate) mod readahead;
+pub(crate) mod ready;
 pub(crate) mod role;
 pub(crate) mod seeder;
 pub(crate) mod strategy;

@@ -13,8 +13,10 @@ pub const RUN_TARGET: &str = "ossc_agent::run";
 pub const READY_LINE: &str = "ossc-agent: ready\n";
 /// Has the words of the program for the processes of `run`.
 pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
+/// Has the time at which `run` was started, in nanoseconds of the monotonic clock.
+pub const BEGAN_VARIABLE: &str = "OSSC_RUN_BEGAN";
 /// The variables that only the processes of `run` have.
-pub const RUN_VARIABLES: [&str; 3] = [COMMAND_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
+pub const RUN_VARIABLES: [&str; 4] = [COMMAND_VARIABLE, BEGAN_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

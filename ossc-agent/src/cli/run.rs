@@ -20,7 +20,7 @@ use crate::run::preload::downloader::{self, Report};
 use crate::run::preload::library::LdPreload;
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{oom_watcher, readahead, seeder, sudo, url_version};
+use crate::run::{oom_watcher, readahead, ready, seeder, sudo, url_version};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::{Destination, Error as LoadError};
@@ -140,6 +140,10 @@ fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit
         }
         Some(Role::Seeder(program)) => {
             seeder::seed(config, program);
+            return Exit::SUCCESS;
+        }
+        Some(Role::Timer(program)) => {
+            ready::report(config, program);
             return Exit::SUCCESS;
         }
         Some(Role::Attached(_)) => launch.attach(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::program;
+use super::ready::wait_mark::Wait;
 use super::role::Role;
 use crate::agent::dependents::{Evidence, has_joined_program};
 use crate::agent::download::{StopSignals, block_on, with_monitor};
@@ -54,6 +55,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         StartMode::announce_other_load(&config.url());
     }
     while is_taken() {
+        let _mark = Wait::Unknown.mark(program);
         if !program::is_alive(program) {
             return Ok(());
         }
@@ -63,7 +65,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen()?;
-        let mut downloader = LockDownloader { cache, locks, program, stop, is_announced };
+        let mut downloader = LockDownloader { cache, locks, program, stop, is_announced, wait_mark: None };
         log_completion(&with_monitor(config, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             while downloader.next_demand().await.is_some() {}
@@ -81,6 +83,8 @@ struct LockDownloader<'a> {
     stop: StopSignals,
     /// Whether the log has said how the program gets its files.
     is_announced: bool,
+    /// Exists while the client waits at a lock.
+    wait_mark: Option<std::fs::File>,
 }
 
 impl DownloadObserver for LockDownloader<'_> {
@@ -119,11 +123,13 @@ impl DownloadObserver for LockDownloader<'_> {
 
     fn completed(&mut self, object: &Object) {
         self.locks.release(object);
+        self.wait_mark = None;
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
             let names = self.locks.new_demands();
+            self.wait_mark = self.locks.is_tried().then(|| Wait::Model.mark(self.program)).flatten();
             if !names.is_empty() {
                 return Some(names);
             }

@@ -16,7 +16,7 @@ use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{LaunchFacts, Privileges, Strategy, Unprivileged};
 use super::url_version::Contents;
-use super::{cache_entries, downloader, oom_watcher, program, seeder, sudo, url_version};
+use super::{cache_entries, downloader, oom_watcher, program, ready, seeder, sudo, url_version};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
 use crate::error::{Error, LoadError};
@@ -94,6 +94,7 @@ impl Launch<'_> {
         let (words, variables) = match next? {
             Next::Execute(mut variables) => {
                 seeder::start(self.config);
+                ready::start_timer();
                 variables.extend(self.config.run.variables.iter().cloned());
                 variables
                     .extend((self.config.peers.is_some() || self.config.run.is_ray_node).then(program::mark));

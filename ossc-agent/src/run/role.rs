@@ -13,7 +13,7 @@ use std::{env, io};
 
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 
-use crate::agent::COMMAND_VARIABLE;
+use crate::agent::{BEGAN_VARIABLE, COMMAND_VARIABLE};
 use ossc_config::{Environment, RunProcess};
 use ossc_sys::start_state;
 
@@ -38,6 +38,8 @@ pub(crate) enum Role {
     Seeder(u32),
     /// Reports a kill for lack of memory, after so many earlier ones, while so many files of the model are in memory.
     OomWatcher { program: u32, files: usize, earlier_kills: u64 },
+    /// Says when the program is ready.
+    Timer(u32),
     /// The launcher of a program that runs already, and whose library has started it. It has the process id of that program.
     Attached(u32),
 }
@@ -59,6 +61,7 @@ impl Role {
                 files: parts.next()?.parse().ok()?,
                 earlier_kills: parts.next()?.parse().ok()?,
             }),
+            "timer" => Some(Self::Timer(pid)),
             "attached" => Some(Self::Attached(pid)),
             _ => None,
         }
@@ -71,7 +74,7 @@ impl Role {
             Self::Downloader(..) | Self::Seeder(_) => RunProcess::Downloader,
             Self::PreloadDownloader(_) => RunProcess::PreloadDownloader,
             Self::Elevated(_) => RunProcess::ElevatedAgent,
-            Self::Readahead(_) | Self::Cleaner(_) | Self::OomWatcher { .. } | Self::Attached(_) => {
+            Self::Readahead(_) | Self::Cleaner(_) | Self::OomWatcher { .. } | Self::Timer(_) | Self::Attached(_) => {
                 RunProcess::Launcher
             }
         }
@@ -89,6 +92,7 @@ impl Role {
             Self::OomWatcher { program, files, earlier_kills } => {
                 format!("oom-watcher:{program}:{files}:{earlier_kills}")
             }
+            Self::Timer(pid) => format!("timer:{pid}"),
             Self::Attached(pid) => format!("attached:{pid}"),
         };
         (VARIABLE, value)
@@ -135,6 +139,7 @@ pub(super) fn execute_again(
 ) -> io::Result<Infallible> {
     let mut again = Command::new(env::current_exe()?);
     again.arg0(arguments.next().unwrap_or_default()).args(arguments).env(variable, value);
+    again.env(BEGAN_VARIABLE, env::var(BEGAN_VARIABLE).unwrap_or(ossc_sys::process::monotonic_ns().to_string()));
     let error = start_state::restore(&mut again).exec();
     ossc_sys::signals::unblock().ok();
     Err(error)

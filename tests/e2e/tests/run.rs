@@ -24,6 +24,7 @@ mod partial_files;
 mod preload;
 mod programs;
 mod readahead;
+mod ready;
 mod settings;
 mod shared_cache;
 mod signals;

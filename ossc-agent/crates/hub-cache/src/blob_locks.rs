@@ -22,6 +22,8 @@ use ossc_spec::HubCache;
 
 /// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time between two looks of a client that waits without a pause: 2 of its intervals.
+const TRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (`WeakFileLock` of the client).
 const LOCK_MODE: u32 = 0o664;
 
@@ -139,6 +141,11 @@ impl BlobLocks {
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
     pub fn is_awaited(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
+    }
+
+    /// Like [`Self::is_awaited`], but false as soon as the client has missed a look.
+    pub fn is_tried(&self) -> bool {
+        self.last_wait.is_some_and(|time| time.elapsed() < TRY_TIMEOUT)
     }
 
     /// Whether no lock of a blob is held.

@@ -16,6 +16,9 @@ use super::pages::PIECE_SIZE;
 use super::procfs::fd_path;
 use ossc_base::ByteRange;
 
+/// The folder that /proc shows for each of these files (memfd_create(2)).
+pub const PATH_IN_PROC: &str = "/memfd:ossc-model";
+
 /// Creates a file of this fixed size, which takes memory as it is written. /proc and `ossc-agent trace` show its `name`, or the
 /// first 200 bytes of that.
 pub fn create(name: &str, size: u64) -> io::Result<File> {

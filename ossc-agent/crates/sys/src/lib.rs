@@ -30,6 +30,7 @@ pub mod page_cache;
 pub mod pages;
 pub mod privileges;
 pub mod process;
+pub mod process_tree;
 pub mod processors;
 pub mod procfs;
 pub mod seccomp;

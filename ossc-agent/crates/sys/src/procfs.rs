@@ -3,6 +3,7 @@
 //! Every part of the agent that examines processes, mounts or memory uses these functions. Each result is the state at
 //! one moment: the process may have ended since. The parsers skip text that they do not understand.
 
+mod activity;
 mod fanotify_group;
 mod maps;
 mod mountinfo;
@@ -15,8 +16,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+pub use activity::{activity, tcp_listeners};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
-pub use maps::{FileMapping, file_mappings, touched_code};
+pub use maps::{FileMapping, file_mappings, mapped_paths, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 use text::OWN;

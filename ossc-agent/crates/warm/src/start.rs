@@ -6,7 +6,7 @@
 mod import_watcher;
 mod replay;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use self::import_watcher::ImportWatcher;
 use self::replay::Replay;
 pub use self::replay::StartReport;
 use ossc_order::{Error, PlanStore, StartRecord};
+use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 
 /// Interval of looks at whether the program has ended. Its caller may wait for the standard error, which this process has, too.
@@ -39,7 +40,7 @@ pub fn observe(
     let (watcher, mut report) =
         (ImportWatcher::start(Box::new(move |step| recorder.on_access(step))), Some(report));
     replay.start(&watcher);
-    let mut processes = ProcessTree { members: [program].into(), ..ProcessTree::default() };
+    let mut processes = Processes { tree: ProcessTree::new(program), libraries: HashSet::new() };
     let (began, mut saved_at) = (Instant::now(), Instant::now());
     loop {
         let (polled_at, has_program) = (Instant::now(), procfs::is_alive(program));
@@ -66,30 +67,20 @@ pub fn observe(
 }
 
 /// A program and its descendants.
-#[derive(Default)]
-struct ProcessTree {
-    members: BTreeSet<u32>,
-    /// All processes whose parent was looked up.
-    examined: HashSet<u32>,
+struct Processes {
+    tree: ProcessTree,
     /// The programs and libraries that were seen in each process.
     libraries: HashSet<(u32, String)>,
 }
 
-impl ProcessTree {
+impl Processes {
     /// Records the code that the processes have touched. Returns whether any is left.
     fn poll(&mut self, replay: &Replay, watcher: &Arc<ImportWatcher>) -> bool {
         let mut new = Vec::new();
-        for pid in
-            procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))
-        {
-            let is_member = procfs::parent_pid(pid).is_ok_and(|parent| self.members.contains(&parent));
-            self.members.extend(is_member.then_some(pid));
-        }
-        self.members.retain(|pid| procfs::is_alive(*pid));
         // `run` itself is the first member, until it becomes the program. The processes of other users are closed.
         let (exe, mut is_left) = (|pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok(), false);
         for &pid in
-            self.members.iter().filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
+            self.tree.poll().iter().filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
         {
             is_left = true;
             // Later libraries have lower addresses.

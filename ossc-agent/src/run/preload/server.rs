@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
 use crate::agent::learn::AccessLearner;
+use crate::run::ready::wait_mark::Wait;
 use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
 use ossc_config::Config;
 use ossc_fetch::{FetchError, Fetcher};
@@ -97,13 +98,14 @@ struct HeldReader {
     readers: GateMetrics,
     id: u64,
     since: Instant,
+    _mark: Option<std::fs::File>,
 }
 
 impl HeldReader {
     fn new(socket: OwnedFd, file: &File, range: ByteRange, readers: &GateMetrics) -> Self {
         let (pid, since) = (unix_socket::peer_pid(socket.as_fd()).unwrap_or(0), Instant::now());
         let id = readers.on_held(WaitingReader { pid, file: file.id(), range, since });
-        Self { socket, readers: readers.clone(), id, since }
+        Self { socket, readers: readers.clone(), id, since, _mark: Wait::Model.mark(pid) }
     }
 
     /// After a stop of the download, the library gets no answer, and asks the downloader that takes over.

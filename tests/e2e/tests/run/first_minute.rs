@@ -21,7 +21,7 @@ import glob, os, sys, time
 while not os.path.exists(sys.argv[1]): time.sleep(0.01)
 try: print('child', os.wait())
 except ChildProcessError: pass
-while len(glob.glob('/proc/[0-9]*')) > 4: time.sleep(0.01)
+while len(glob.glob('/proc/[0-9]*')) > 6: time.sleep(0.01)
 print(os.getpid(), [stat for stat in glob.glob('/proc/[0-9]*/stat') if ') Z ' in open(stat).read()])
 ";
 

@@ -274,11 +274,12 @@ impl Machine {
         kill_together(&processes)
     }
 
-    /// Waits until only the program and the process that reads its files ahead are left.
+    /// Waits until only the program, its timer and the process that reads its files ahead are left.
     pub(super) fn wait_until_load_is_gone(&self) -> anyhow::Result<()> {
         eventually(|| {
+            let beside = [self.processes("readahead")?, self.processes("timer")?].concat();
             let left = self.processes("")?;
-            ensure!(left == self.processes("readahead")?, "processes are left: {left:?}");
+            ensure!(left.iter().all(|pid| beside.contains(pid)), "processes are left: {left:?}");
             Ok(())
         })?;
         wait_for_exiting()

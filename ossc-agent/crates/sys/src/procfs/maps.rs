@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use ossc_base::ByteRange;
 
@@ -24,6 +25,13 @@ pub struct FileMapping {
 /// The files that a process has mapped. Reading them takes `PTRACE_MODE_READ` (ptrace(2)).
 pub fn file_mappings(pid: impl std::fmt::Display) -> io::Result<Vec<FileMapping>> {
     Ok(super::read(pid, "maps")?.lines().filter_map(parse_line).collect())
+}
+
+/// The paths of the files that a process has mapped; none if its mappings cannot be read.
+#[must_use]
+pub fn mapped_paths(pid: u32) -> HashSet<PathBuf> {
+    let maps = super::read(pid, "maps").unwrap_or_default();
+    maps.lines().filter_map(|line| Some(line.get(line.find('/')?..)?.into())).collect()
 }
 
 /// The mapped ranges of the programs and libraries of a process, each with the numbers of the grains that it has touched. A page is

@@ -1,0 +1,33 @@
+//! Follows a process and its descendants by looks at /proc, without privileges.
+
+use std::collections::{BTreeSet, HashSet};
+
+use crate::procfs;
+
+/// A process and its descendants. One whose parent has ended before the next look is missed.
+#[derive(Debug)]
+pub struct ProcessTree {
+    members: BTreeSet<u32>,
+    /// All processes whose parent was looked up.
+    examined: HashSet<u32>,
+}
+
+impl ProcessTree {
+    /// The tree below the process `root`.
+    #[must_use]
+    pub fn new(root: u32) -> Self {
+        Self { members: [root].into(), examined: HashSet::new() }
+    }
+
+    /// The members that are alive.
+    pub fn poll(&mut self) -> &BTreeSet<u32> {
+        for pid in
+            procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))
+        {
+            let is_member = procfs::parent_pid(pid).is_ok_and(|parent| self.members.contains(&parent));
+            self.members.extend(is_member.then_some(pid));
+        }
+        self.members.retain(|pid| procfs::is_alive(*pid));
+        &self.members
+    }
+}

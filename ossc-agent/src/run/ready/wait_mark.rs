@@ -1,0 +1,37 @@
+//! Lets a downloader tell the timer that a process waits for the model.
+//!
+//! The mark is a read lock of one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). It needs no channel
+//! between the two, so any downloader can set it. It never blocks, and ends with its descriptor, also after a kill.
+
+use std::fs::File;
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK, c_int, c_short, flock};
+
+/// What a mark says of a process. The value is the offset of its byte.
+#[derive(Clone, Copy)]
+pub(crate) enum Wait {
+    /// The process waits for bytes of its model.
+    Model,
+    /// The process waits at the locks of another download, which cannot tell its programs apart.
+    Unknown,
+}
+
+impl Wait {
+    /// Marks the process until the result is dropped.
+    pub(crate) fn mark(self, pid: u32) -> Option<File> {
+        let folder = File::open(format!("/proc/{pid}")).ok()?;
+        fcntl(&folder, FcntlArg::F_OFD_SETLK(&self.lock(F_RDLCK)?)).ok().map(|_| folder)
+    }
+
+    pub(super) fn is_marked(self, pid: u32) -> bool {
+        let conflict = File::open(format!("/proc/{pid}")).ok().zip(self.lock(F_WRLCK));
+        conflict.is_some_and(|(folder, mut lock)| {
+            fcntl(&folder, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && c_int::from(lock.l_type) != F_UNLCK
+        })
+    }
+
+    fn lock(self, kind: c_int) -> Option<flock> {
+        Some(flock { l_type: c_short::try_from(kind).ok()?, l_whence: 0, l_start: self as i64, l_len: 1, l_pid: 0 })
+    }
+}
