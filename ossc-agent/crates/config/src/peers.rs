@@ -38,9 +38,10 @@ pub struct PeerFlags {
     #[arg(long, value_name = "HOW")]
     pub peers_discovery: Option<Discovery>,
 
-    /// Address at which other nodes reach this one, if it is not the one of --peers-listen [JSON: peers.advertise]
+    /// Address at which other nodes reach this one, if it is not the one of --peers-listen; IP alone means the port on
+    /// which it listens [JSON: peers.advertise]
     #[arg(long, value_name = "IP:PORT")]
-    pub peers_advertise: Option<SocketAddr>,
+    pub peers_advertise: Option<String>,
 
     /// Name of the cluster; nodes of other clusters are refused [JSON: peers.cluster] [default: ossc]
     #[arg(long, value_name = "NAME")]
@@ -160,7 +161,7 @@ pub(super) fn resolve(
         is_automatic: settings.peers_listen.is_none(),
         seeds,
         gossip: settings.peers_discovery != Some(Discovery::List),
-        advertise: settings.peers_advertise,
+        advertise: settings.peers_advertise.as_deref().map(advertise).transpose()?,
         cluster,
         node: name("OSSC_PEERS_NODE", settings.peers_node.as_deref())?,
         zone: name("OSSC_PEERS_ZONE", settings.peers_zone.as_deref())?,
@@ -196,6 +197,12 @@ fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
         }
     };
     words.filter(|word| !word.trim_matches(['[', ']', '-']).is_empty()).map(seed).collect()
+}
+
+/// The advertised address. An IP address alone, as from a pod's `status.podIP`, gets the port 0.
+fn advertise(text: &str) -> Result<SocketAddr, Error> {
+    let address = text.parse().or_else(|_| with_port(text, 0).parse());
+    address.map_err(|_| Error::invalid_value("OSSC_PEERS_ADVERTISE", text, "write IP or IP:PORT"))
 }
 
 fn with_port(host: &str, port: u16) -> String {
@@ -332,5 +339,15 @@ mod tests {
         assert!(!format!("{found:?}").contains(key.1));
         let found = peers(&[home, key, ("OSSC_PEERS", "service:9")]).unwrap();
         assert_eq!((found.listen.port(), &found.seeds[..]), (9, &["service:9".to_owned()][..]));
+        for (text, expected) in [
+            ("10.0.0.7", "10.0.0.7:9"),
+            ("fd00::7", "[fd00::7]:9"),
+            ("[fd00::7]", "[fd00::7]:9"),
+            ("10.0.0.7:30000", "10.0.0.7:30000"),
+        ] {
+            let found =
+                peers(&[home, key, ("OSSC_PEERS", "service:9"), ("OSSC_PEERS_ADVERTISE", text)]).unwrap();
+            assert_eq!(found.advertised(found.listen).to_string(), expected);
+        }
     }
 }

@@ -23,7 +23,7 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// Whether peers are discovered by gossip; otherwise the seeds are all members.
     pub gossip: bool,
-    /// Address at which other nodes reach this one, if it is not `listen`.
+    /// Address at which other nodes reach this one, if it is not `listen`. The port 0 stands for that of the listener.
     pub advertise: Option<SocketAddr>,
     /// Name of the cluster; nodes of other clusters are refused.
     pub cluster: Name,
@@ -50,11 +50,19 @@ pub struct Config {
 }
 
 impl Config {
+    /// The address at which other nodes reach this one, which listens at `own`.
+    #[must_use]
+    pub fn advertised(&self, own: SocketAddr) -> SocketAddr {
+        match self.advertise {
+            Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), own.port()),
+            address => address.unwrap_or(own),
+        }
+    }
+
     /// Name of this node, which listens at `address`. By default, it comes from the address at which other nodes reach this
     /// one. If that is unknown, because the node listens on every address, it comes from the host name.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
-        let address = self.advertise.unwrap_or(address);
-
+        let address = self.advertised(address);
         let default = || match address.ip().is_unspecified() {
             true => Name::of_place(&ossc_sys::procfs::host_name(), address.port()),
             false => Name::of_place(&address.ip().to_string(), address.port()),

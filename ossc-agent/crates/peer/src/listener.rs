@@ -40,7 +40,7 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<(TcpListener, 
         }?;
         listener.set_nonblocking(true)?;
         let own = SocketAddr::new(reachable, listener.local_addr()?.port());
-        Ok((listener, config.advertise.unwrap_or(own)))
+        Ok((listener, config.advertised(own)))
     };
     open().map_err(|error| Error::Listen(address, error))
 }
