@@ -36,15 +36,14 @@ impl Nodes {
         let named = options
             .filter_map(|name| arguments.value(name))
             .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
-        let first = named
-            .filter_map(host_of)
-            .map(str::to_owned)
-            .next()
-            .or_else(|| first_of_slurm(env.get("SLURM_JOB_NODELIST")?));
-        let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
+        let of_slurm = env.get("SLURM_JOB_NODELIST").and_then(first_of_slurm);
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
+        // A loopback address names no other machine, so it counts only if nothing else does.
+        let hosts = named.filter_map(host_of).map(str::to_owned).chain(of_slurm);
+        let first = hosts.min_by_key(|host| !is_remote(host));
+        let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
         let (name, seconds) = VLLM_READY_TIMEOUT;
         let has_timeout = start.is_some_and(|start| start.program.contains("vllm"));
         Self {
@@ -114,6 +113,13 @@ mod tests {
             ("vllm serve /m", ("SLURM_JOB_NODELIST", "rack[1-2]-gpu[03,05-9],b"), Some("rack1-gpu03"), true),
             ("vllm serve /m", ("SLURM_JOB_NODELIST", "a,gpu[1-2]"), Some("a"), true),
             ("vllm serve /m", ("SLURM_JOB_NODELIST", "gpu-1"), None, false),
+            (
+                "env MASTER_ADDR=localhost vllm serve /m",
+                ("SLURM_JOB_NODELIST", "gpu[1-2]"),
+                Some("gpu1"),
+                true,
+            ),
+            ("vllm serve /m --master-addr 127.0.0.1", ("LWS_LEADER_ADDRESS", "a-0"), Some("a-0"), true),
         ] {
             let found = nodes(line, variable);
             assert_eq!(
