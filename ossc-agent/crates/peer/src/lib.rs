@@ -138,7 +138,7 @@ impl Peers {
         Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
     }
 
-    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of the link.
+    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of a physical link.
     ///
     /// # Errors
     /// As [`Self::start`].

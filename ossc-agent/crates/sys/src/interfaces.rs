@@ -1,8 +1,13 @@
 //! Addresses and speeds of the network interfaces.
 
+use std::fs;
 use std::net::IpAddr;
+use std::path::Path;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+
+/// Drivers of the NICs of virtual machines, whose speed is a constant or a setting of the host.
+const VIRTUAL_DRIVERS: [&str; 5] = ["virtio_net", "vmxnet3", "hv_netvsc", "vif", "e1000"];
 
 /// Each IP address, with the name of its interface.
 #[must_use]
@@ -21,9 +26,56 @@ pub fn interface_of(address: IpAddr) -> Option<String> {
     addresses().into_iter().find(|(_, found)| *found == address).map(|(name, _)| name)
 }
 
-/// Mbit/s, if the driver reports a speed; virtio does not (Documentation/ABI/testing/sysfs-class-net).
+/// Mbit/s of a physical link (Documentation/ABI/testing/sysfs-class-net). A virtual NIC has none, whatever it reports: a veth
+/// says 10 Gbit/s on any host.
 #[must_use]
 pub fn speed(interface: &str) -> Option<u32> {
-    let speed = crate::procfs::read_number::<u32>(format!("/sys/class/net/{interface}/speed"));
-    speed.filter(|mbits| (1..u32::MAX).contains(mbits))
+    speed_at(&Path::new("/sys/class/net").join(interface))
+}
+
+fn speed_at(interface: &Path) -> Option<u32> {
+    let speed = crate::procfs::read_number::<u32>(interface.join("speed"));
+    speed.filter(|mbits| (1..u32::MAX).contains(mbits) && is_physical(interface))
+}
+
+/// Whether an interface is hardware, or a bond or VLAN of hardware. The kernel nests at most 8 of them (`MAX_NEST_DEV`).
+fn is_physical(interface: &Path) -> bool {
+    if let Ok(driver) = fs::read_link(interface.join("device/driver")) {
+        return !VIRTUAL_DRIVERS.iter().any(|name| driver.ends_with(name));
+    }
+    let entries = fs::read_dir(interface).into_iter().flatten().flatten();
+    let mut lower = entries.filter(|it| it.file_name().to_string_lossy().starts_with("lower_")).peekable();
+    lower.peek().is_some() && lower.all(|it| is_physical(&it.path()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_hardware_has_a_speed() {
+        let net = tempfile::tempdir().unwrap();
+        for (name, driver, lower, expected) in [
+            ("eth0", Some("mlx5_core"), &[][..], Some(10_000)),
+            ("eth1", Some("e1000e"), &[], Some(10_000)),
+            ("ens192", Some("vmxnet3"), &[], None),
+            ("veth0", None, &[], None),
+            ("bond0", None, &["eth0", "eth1"], Some(10_000)),
+            ("bond0.7", None, &["bond0"], Some(10_000)),
+            ("br0", None, &["eth0", "veth0"], None),
+        ] {
+            let interface = net.path().join(name);
+            fs::create_dir_all(interface.join("device")).unwrap();
+            fs::write(interface.join("speed"), "10000\n").unwrap();
+            if let Some(driver) = driver {
+                symlink(format!("../drivers/{driver}"), interface.join("device/driver")).unwrap();
+            }
+            for name in lower {
+                symlink(format!("../{name}"), interface.join(format!("lower_{name}"))).unwrap();
+            }
+            assert_eq!(speed_at(&interface), expected, "{name}");
+        }
+    }
 }
