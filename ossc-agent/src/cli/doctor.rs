@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Exit, exit, logging};
 use ossc_config::{Environment, Flags, LogFormat, LogLevel};
 use ossc_doctor::unit::run_as;
-use ossc_doctor::{Verdict, run_checks};
+use ossc_doctor::{Verdict, check_peers, run_checks};
 
 /// Arguments of `ossc-agent doctor`.
 #[derive(Debug, clap::Args)]
@@ -36,11 +36,16 @@ impl Doctor {
         }
         // The report contains all problems, so only errors are logged.
         logging::start_on_stderr(LogLevel::Error, LogFormat::Human);
-        let config = ossc_config::resolve(&self.flags, &Environment::from_process());
-
-        let known = config.as_ref().map_err(|error| error as &dyn std::error::Error);
+        let environment = Environment::from_process();
         exit::block_on(async {
-            let report = run_checks(known, Duration::from_secs(self.measure.into())).await;
+            let report = match ossc_config::peers_without_model(&self.flags, &environment) {
+                Ok(Some(peers)) => check_peers(&peers).await,
+                peers => {
+                    let config = peers.and_then(|_| ossc_config::resolve(&self.flags, &environment));
+                    let known = config.as_ref().map_err(|error| error as &dyn std::error::Error);
+                    run_checks(known, Duration::from_secs(self.measure.into())).await
+                }
+            };
             let text = if self.json { report.json().unwrap_or_default() + "\n" } else { report.to_string() };
             print(&text, report.verdict() != Verdict::Fail)
         })

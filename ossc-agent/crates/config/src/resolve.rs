@@ -11,6 +11,7 @@ use hyper::Uri;
 use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
+use super::peers::PEERS_KEY_VARIABLE;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
@@ -353,6 +354,23 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
     merged.map_or(!flags.no_warm, |merged| !merged.settings.no_warm).then(|| log(flags))
+}
+
+/// The settings of peers alone, if a flag or a variable names peers and nothing names a model. Called for `doctor`.
+pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::Config>, Error> {
+    if flags.peers.seeds.is_empty() && env.get("OSSC_PEERS").is_none() {
+        return Ok(None);
+    }
+    // Without a key, a peer that can be reached still shows that by its refusal.
+    let key = env.get(PEERS_KEY_VARIABLE).unwrap_or("this node has no key");
+    let env = env.clone().with(PEERS_KEY_VARIABLE, key);
+    let (file, path) = read_file(flags, &env).unwrap_or((Json::Null, PathBuf::new()));
+    let settings = merge(flags, &env, file, &path)?.settings;
+    if settings.from.is_empty() {
+        super::peers::resolve(&settings.peers, &env, &[], true, None)
+    } else {
+        Ok(None)
+    }
 }
 
 /// The state directory alone, for commands that need no model. Called by `cli`.

@@ -72,6 +72,13 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
     report
 }
 
+/// Checks only whether these peers answer and accept this node, which needs neither a model nor privileges.
+pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
+    let mut report = Report::default();
+    report.add("peers", peers::checks(peers).await);
+    report
+}
+
 /// Checks the connection to each store of the model. The throughput is that of the first one.
 async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
     let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };

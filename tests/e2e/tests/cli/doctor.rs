@@ -199,3 +199,21 @@ fn doctor_names_what_is_wrong_with_a_hub() -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn doctor_tries_a_peer_for_any_user_and_without_a_model() -> anyhow::Result<()> {
+    const KEY: (&str, &str) = ("OSSC_PEERS_KEY", "a key of more than 16 bytes");
+    let cluster = Cluster::new(1, Config::default(), shards(1, MIB))?;
+    let agent = cluster.agent_with_peers(0).env(KEY.0, KEY.1).spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    let seed = cluster.address(0).to_string();
+    let expect = |key: Option<(&str, &str)>, verdict, words| {
+        let mut doctor = e2e::user::command(Build::UnderTest.binary()?);
+        doctor.args(["doctor", "--json"]).env_clear().env("OSSC_PEERS", &seed).envs(key);
+        DoctorReport::from_command(&mut doctor)?.expect_finding((&format!("peer {seed}"), verdict, words))
+    };
+    expect(Some(KEY), "ok", "answers in")?;
+    expect(None, "fail", "do not accept each other")?;
+    agent.terminate()?.expect_status(exit::OK)?;
+    expect(None, "warn", "no answer from")
+}
