@@ -11,10 +11,10 @@ use clap::{Arg, Command};
 use super::exit;
 
 /// Commands in `-h`.
-const MAIN_COMMANDS: [&str; 5] = ["run", "download", "status", "doctor", "verify"];
+const MAIN_COMMANDS: [&str; 6] = ["run", "trace", "download", "status", "doctor", "verify"];
 /// Commands that `--help` adds.
-const MORE_COMMANDS: [&str; 9] =
-    ["cache", "trace", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
+const MORE_COMMANDS: [&str; 8] =
+    ["cache", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
 
 /// Ids of the options of a load in `-h`, and their texts there.
 const MAIN_OPTIONS: [(&str, &str); 5] = [
@@ -73,13 +73,12 @@ const GROUPS: [Group; 8] = [
 const EXAMPLES: &str = "\
 Examples:
   ossc-agent run vllm serve Qwen/Qwen3-8B
-  ossc-agent run vllm serve s3://BUCKET/PREFIX
-  sudo ossc-agent --from URL --model-dir DIR   # a service for all readers";
+  sudo ossc-agent --from URL --model-dir DIR --pid N   # or --cgroup PATH";
 const USAGE: &str = "\
 ossc-agent run [OPTIONS] PROGRAM [ARGS]...
        ossc-agent [OPTIONS] [-- PROGRAM [ARGS]...]
        ossc-agent COMMAND [OPTIONS]";
-const MORE: &str = "`ossc-agent help` has more: --pid, --cgroup, trace, peers, exit statuses.";
+const MORE: &str = "`ossc-agent help` has more: the cache, learned orders, peers, exit statuses.";
 const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md.";
 
 /// Whether the command takes the options of a load.
@@ -197,6 +196,7 @@ mod tests {
     fn each_short_help_fits_one_screen() {
         let first = shown("-h");
         assert!(first.lines().count() <= 24, "{first}");
+        assert!(["\n  trace ", "--pid", "--cgroup"].iter().all(|word| first.contains(word)), "{first}");
         for name in MAIN_COMMANDS {
             assert!(first.contains(&format!("\n  {name} ")), "{name}: {first}");
         }
