@@ -16,7 +16,8 @@ pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
 /// Has the time at which `run` was started, in nanoseconds of the monotonic clock.
 pub const BEGAN_VARIABLE: &str = "OSSC_RUN_BEGAN";
 /// The variables that only the processes of `run` have.
-pub const RUN_VARIABLES: [&str; 4] = [COMMAND_VARIABLE, BEGAN_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
+pub const RUN_VARIABLES: [&str; 4] =
+    [COMMAND_VARIABLE, BEGAN_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -94,7 +94,10 @@ impl Readiness {
     fn update(&mut self, now: Duration, sample: &Sample) -> Option<(Duration, u16)> {
         let twice = |last: &mut bool, fact: bool| std::mem::replace(last, fact) && fact;
         let has_weights = twice(&mut self.had_open_weights, sample.has_open_weights) || sample.maps_weights;
-        if twice(&mut self.was_active, sample.is_active) || self.early_ports.is_none() || sample.ports.is_empty() {
+        if twice(&mut self.was_active, sample.is_active)
+            || self.early_ports.is_none()
+            || sample.ports.is_empty()
+        {
             self.busy_at = now;
         }
         self.early_ports = self.early_ports.take().or_else(|| has_weights.then(|| sample.ports.clone()));

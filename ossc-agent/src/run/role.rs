@@ -74,9 +74,11 @@ impl Role {
             Self::Downloader(..) | Self::Seeder(_) => RunProcess::Downloader,
             Self::PreloadDownloader(_) => RunProcess::PreloadDownloader,
             Self::Elevated(_) => RunProcess::ElevatedAgent,
-            Self::Readahead(_) | Self::Cleaner(_) | Self::OomWatcher { .. } | Self::Timer(_) | Self::Attached(_) => {
-                RunProcess::Launcher
-            }
+            Self::Readahead(_)
+            | Self::Cleaner(_)
+            | Self::OomWatcher { .. }
+            | Self::Timer(_)
+            | Self::Attached(_) => RunProcess::Launcher,
         }
     }
 
@@ -139,7 +141,10 @@ pub(super) fn execute_again(
 ) -> io::Result<Infallible> {
     let mut again = Command::new(env::current_exe()?);
     again.arg0(arguments.next().unwrap_or_default()).args(arguments).env(variable, value);
-    again.env(BEGAN_VARIABLE, env::var(BEGAN_VARIABLE).unwrap_or(ossc_sys::process::monotonic_ns().to_string()));
+    again.env(
+        BEGAN_VARIABLE,
+        env::var(BEGAN_VARIABLE).unwrap_or(ossc_sys::process::monotonic_ns().to_string()),
+    );
     let error = start_state::restore(&mut again).exec();
     ossc_sys::signals::unblock().ok();
     Err(error)

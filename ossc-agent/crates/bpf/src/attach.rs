@@ -238,7 +238,9 @@ impl AttachedProbes {
                 (_, AttachPoint::Syscall(_)) if !has_tracefs() => {
                     Err(("tracefs".to_owned(), NO_TRACEFS.to_owned(), CALLS))
                 }
-                _ => attach_one(&mut self.programs, program, *at).map_err(|why| (at.name(), why, *consequence)),
+                _ => {
+                    attach_one(&mut self.programs, program, *at).map_err(|why| (at.name(), why, *consequence))
+                }
             };
             has_all &= attached.is_ok();
             match attached {

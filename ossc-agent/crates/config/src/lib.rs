@@ -30,7 +30,9 @@ pub use flags::{AccessFlags, Flags, PrefetchFlags, RunProcess, Subcommand, unquo
 pub use hub_command::Preload;
 pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit};
 pub use peers::PEERS_KEY_VARIABLE;
-pub use resolve::{DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve, resolve_json, state_dir, warmup};
+pub use resolve::{
+    DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve, resolve_json, state_dir, warmup,
+};
 pub use settings::{
     Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DiskCopy, EvictionLimits, Log, LogFormat,
     LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,

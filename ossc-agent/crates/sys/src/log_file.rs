@@ -92,8 +92,7 @@ impl LogFile {
 
     fn is_at_path(&self) -> bool {
         let open = lock(&self.open);
-        let inode =
-            |metadata: io::Result<fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
+        let inode = |metadata: io::Result<fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
         let (named, own) = (inode(fs::metadata(&self.path)), inode(open.file.metadata()));
         named.is_some() && named == own
     }

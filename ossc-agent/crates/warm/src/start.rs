@@ -79,8 +79,11 @@ impl Processes {
         let mut new = Vec::new();
         // `run` itself is the first member, until it becomes the program. The processes of other users are closed.
         let (exe, mut is_left) = (|pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok(), false);
-        for &pid in
-            self.tree.poll().iter().filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
+        for &pid in self
+            .tree
+            .poll()
+            .iter()
+            .filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
         {
             is_left = true;
             // Later libraries have lower addresses.

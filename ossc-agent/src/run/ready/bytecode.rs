@@ -36,12 +36,19 @@ pub(super) fn advice(processes: &[u32], began: SystemTime) -> Option<String> {
 
 fn prefix_of(pid: u32) -> Option<String> {
     let variables = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/environ")).ok()?).into_owned();
-    variables.split('\0').find_map(|it| it.strip_prefix(PREFIX_VARIABLE)?.strip_prefix('=').map(str::to_owned))
+    variables
+        .split('\0')
+        .find_map(|it| it.strip_prefix(PREFIX_VARIABLE)?.strip_prefix('=').map(str::to_owned))
 }
 
 /// The package that Python has imported for this file, if that is an extension module (PEP 3149). Other libraries are also
 /// loaded without an import.
 fn outermost_package(library: &Path) -> Option<PathBuf> {
     [".cpython-", ".abi3."].iter().find(|tag| library.to_string_lossy().contains(*tag))?;
-    library.ancestors().skip(1).filter(|folder| folder.join("__init__.py").exists()).last().map(Path::to_owned)
+    library
+        .ancestors()
+        .skip(1)
+        .filter(|folder| folder.join("__init__.py").exists())
+        .last()
+        .map(Path::to_owned)
 }

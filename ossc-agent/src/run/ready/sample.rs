@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::procfs;
 
+/// How /proc begins the path of each file of a model in memory (`ossc_sys::anonymous_file`).
+const IN_MEMORY: &str = "/memfd:ossc-model";
 /// Smaller open files of a model are settings or locks.
 const MIN_WEIGHT_BYTES: u64 = 1 << 20;
 
@@ -29,10 +30,12 @@ impl Sample {
     /// Looks at these processes, whose model is in `folder`. Their mappings are read only until they `had_weights`.
     pub(super) fn take(tree: &BTreeSet<u32>, folder: &Path, had_weights: bool) -> Self {
         let own_name = procfs::name_of(std::process::id()).ok();
-        let members = Vec::from_iter(tree.iter().copied().filter(|pid| procfs::name_of(*pid).ok() != own_name));
+        let members =
+            Vec::from_iter(tree.iter().copied().filter(|pid| procfs::name_of(*pid).ok() != own_name));
         // A download may create the folder after the first sample.
         let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
-        let is_of_model = |path: &Path| path.starts_with(&folder) || path == PATH_IN_PROC;
+        let is_of_model =
+            |path: &Path| path.starts_with(&folder) || path.to_string_lossy().starts_with(IN_MEMORY);
         let (mut sample, mut sockets) = (Self::default(), BTreeSet::new());
         for &pid in &members {
             sample.maps_weights |= !had_weights && procfs::mapped_paths(pid).iter().any(|it| is_of_model(it));
@@ -51,9 +54,11 @@ impl Sample {
         }
         if had_weights || sample.maps_weights || sample.has_open_weights {
             let listeners = members.first().into_iter().flat_map(|pid| procfs::tcp_listeners(*pid));
-            sample.ports = listeners.filter(|(link, _)| sockets.contains(link)).map(|(_, port)| port).collect();
+            sample.ports =
+                listeners.filter(|(link, _)| sockets.contains(link)).map(|(_, port)| port).collect();
         }
-        let active = members.iter().flat_map(|pid| procfs::thread_ids(*pid)).flatten().find_map(procfs::activity);
+        let active =
+            members.iter().flat_map(|pid| procfs::thread_ids(*pid)).flatten().find_map(procfs::activity);
         sample.is_waiting |= active.as_ref().is_some_and(|function| function.contains("fanotify"));
         Self { members, is_active: active.is_some(), ..sample }
     }

@@ -32,6 +32,12 @@ impl Wait {
     }
 
     fn lock(self, kind: c_int) -> Option<flock> {
-        Some(flock { l_type: c_short::try_from(kind).ok()?, l_whence: 0, l_start: self as i64, l_len: 1, l_pid: 0 })
+        Some(flock {
+            l_type: c_short::try_from(kind).ok()?,
+            l_whence: 0,
+            l_start: self as i64,
+            l_len: 1,
+            l_pid: 0,
+        })
     }
 }

@@ -50,7 +50,8 @@ impl Cgroup {
     fn new() -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts")?;
         let tree = mounts.lines().find(|line| line.contains(" cgroup2 ")).and_then(|it| it.split(' ').nth(1));
-        let path = Path::new(tree.context("no cgroup v2")?).join(format!("ossc-guide-{}", std::process::id()));
+        let path =
+            Path::new(tree.context("no cgroup v2")?).join(format!("ossc-guide-{}", std::process::id()));
         fs::create_dir(&path)?;
         Ok(Self(path))
     }
@@ -83,7 +84,8 @@ impl Machine {
         }
         let of_unit = |key| UNIT.lines().find_map(|line| line.strip_prefix(key)).context("not in the unit");
         let systemctl = SYSTEMCTL.replace("ENVIRONMENT_FILE", of_unit("EnvironmentFile=-")?);
-        let systemctl = systemctl.replace("EXEC_START", &of_unit("ExecStart=")?.replace("/usr/", "/usr/local/"));
+        let systemctl =
+            systemctl.replace("EXEC_START", &of_unit("ExecStart=")?.replace("/usr/", "/usr/local/"));
         for (name, script) in [("vllm", ENGINE), ("systemctl", &systemctl)] {
             fs::write(disk.path().join("bin").join(name), script)?;
             fs::set_permissions(disk.path().join("bin").join(name), fs::Permissions::from_mode(0o755))?;
@@ -118,7 +120,8 @@ impl Machine {
         script: &str,
         meanwhile: impl FnOnce(&EventLog) -> anyhow::Result<()>,
     ) -> anyhow::Result<String> {
-        let enter = r#"echo $$ > "$0/cgroup.procs"; mount --bind "$0" /sys/fs/cgroup; exec bash -ec "$1" 2>&1"#;
+        let enter =
+            r#"echo $$ > "$0/cgroup.procs"; mount --bind "$0" /sys/fs/cgroup; exec bash -ec "$1" 2>&1"#;
         let mut shell = Command::new("unshare");
         shell.args(["--mount", "sh", "-ec", enter]).arg(&self.cgroup.0).arg(self.filled_in(script));
         shell.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").current_dir(self.disk.path());
@@ -173,7 +176,8 @@ fn the_example_with_a_cgroup_learns_the_order_slow() -> anyhow::Result<()> {
 #[test]
 fn the_service_takes_the_connectors_file_writes_both_logs_and_uses_its_order_slow() -> anyhow::Result<()> {
     run_in_own_thread(|| {
-        let (machine, example) = (Machine::new()?, blocks(GUIDE, &["export", "systemctl enable", "plan show"])?);
+        let (machine, example) =
+            (Machine::new()?, blocks(GUIDE, &["export", "systemctl enable", "plan show"])?);
         let log = |name| fs::read_to_string(Path::new("/var/log/oss-connector").join(name));
         let output = machine.load(&example)?;
         ensure!(machine.links.names().split(',').all(|nic| output.contains(nic)), "no NIC in:\n{output}");

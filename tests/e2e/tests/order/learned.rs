@@ -201,7 +201,8 @@ fn a_kernel_feature_that_many_probes_lack_is_one_warning() -> anyhow::Result<()>
         agent.wait_for(PROBES_ATTACHED)?;
         agent.wait_for(ALL_COMPLETE)?;
         let ended = agent.terminate()?;
-        let missing: Vec<_> = named(&ended.log, "probe_feature_missing").map(|it| it.str_field("what")).collect();
+        let missing: Vec<_> =
+            named(&ended.log, "probe_feature_missing").map(|it| it.str_field("what")).collect();
         ensure!(missing == [feature], "{}", ended.log_text());
         site.verify_files()?;
     }

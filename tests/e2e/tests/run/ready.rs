@@ -36,7 +36,12 @@ fn install(machine: &Machine, has_bytecode: bool) -> anyhow::Result<()> {
 }
 
 /// Starts the server in this way, and checks the figures of the line against its own. Returns the line.
-fn line_of(machine: &Machine, start: AgentCommand, way: &str, release: impl FnOnce()) -> anyhow::Result<String> {
+fn line_of(
+    machine: &Machine,
+    start: AgentCommand,
+    way: &str,
+    release: impl FnOnce(),
+) -> anyhow::Result<String> {
     let start = start.option("--reader-timeout", "3600").option("--request-timeout", "3600");
     let running = start.command(["vllm", "serve", REPOSITORY]).spawn()?;
     expect_way(&running, way)?;

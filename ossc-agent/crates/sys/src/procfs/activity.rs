@@ -19,9 +19,11 @@ pub fn activity(tid: u32) -> Option<String> {
 
 /// The listening TCP sockets in the network namespace of a process: the target of their links in /proc/PID/fd, and their port.
 pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, u16)> {
-    let tables = ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
+    let tables =
+        ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
     // Listeners come before the connections (Documentation/networking/proc_net_tcp.rst).
-    tables.flat_map(|table| BufReader::new(table).lines().skip(1).map_while(|line| parse_listener(&line.ok()?)))
+    tables
+        .flat_map(|table| BufReader::new(table).lines().skip(1).map_while(|line| parse_listener(&line.ok()?)))
 }
 
 /// Parses `SLOT: ADDRESS:PORT REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...`.
