@@ -93,3 +93,22 @@ fn the_line_has_the_wait_at_the_gate_of_a_service_slow() -> anyhow::Result<()> {
     ensure!(!line.contains("bytecode"), "{line}");
     service.terminate().map(drop)
 }
+
+#[test]
+fn the_line_omits_the_wait_at_the_locks_of_another_run_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    install(&machine, true)?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
+    let start = machine.run().arg("--on-disk").option("--reader-timeout", "3600");
+    let first =
+        start.clone().option("--from", machine.site.origin().path()).command(["sleep", "600"]).spawn()?;
+    expect_way(&first, "locks")?;
+    let second = start.command(["vllm", "serve", REPOSITORY]).spawn()?;
+    expect_way(&second, "present")?;
+    wait_for_line(&second, "waiting")?;
+    stall.remove();
+    let line = second.wait_for("program_ready")?;
+    ensure!(!line.line().contains("waited"), "{}", line.line());
+    [first, second].into_iter().try_for_each(|running| running.terminate().map(drop))?;
+    machine.wait_until_idle()
+}
