@@ -105,6 +105,7 @@ fn steps(container: &mut Container, package: &Path, server: &Server, objects: &P
     guide::test_service(container, objects)?;
     second_model(container)?;
     reset(container)?;
+    guide::test_service_of_connector(container, objects)?;
     container.run("dpkg --remove ossc >/dev/null")?;
     let left: Vec<_> = files(container)?.difference(&before).cloned().collect();
     let settings = ["/etc/oss-connector", "/etc/credstore", "/etc/systemd/system"];

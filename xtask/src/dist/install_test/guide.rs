@@ -14,6 +14,7 @@ use crate::{cmd, manual, setup};
 
 pub(super) const INSTALL: &str = "start/install.md";
 const GUIDE: &str = "guides/systemd-and-docker.md";
+const AGENT_GUIDE: &str = "guides/agent.md";
 /// Stands for sudo. It ends `--watch`, as the administrator would.
 pub(super) const SUDO: &str =
     r#"sudo() { case "$*" in *--watch) timeout 2 "$@" || test $? = 124;; *) "$@";; esac; }"#;
@@ -98,5 +99,36 @@ pub(super) fn test_service(container: &Container, objects: &Path) -> Result<()> 
     ensure!(read == wanted, "the reader got wrong bytes");
     container.run("systemctl disable --quiet --now ossc-agent@qwen3")?;
     report_step("the guide's commands set up a service, and an ordinary user reads its model");
+    Ok(())
+}
+
+/// Starts the service with the OSS Connector's config.json and variables. Two loopback addresses stand for the NICs.
+pub(super) fn test_service_of_connector(container: &Container, objects: &Path) -> Result<()> {
+    let store = Server::start(&Settings {
+        directory: Some(objects.to_owned()),
+        build: Some("debug"),
+        ..Settings::default()
+    })?;
+    container.run("systemctl stop ossc-agent; cp /etc/oss-connector/config.json /run/")?;
+    fs::write(
+        container.root().join("etc/oss-connector/config.json"),
+        manual::block(AGENT_GUIDE, "logPath")?,
+    )?;
+    let variables = store.environment("").map(|(name, value)| format!("{name}={value}")).join(" ");
+    let read = container.output(&format!(
+        r#"export {variables} MODEL_DIR=/srv/of-connector HTTP_SOURCE_IP=127.0.0.1,127.0.0.2
+           sudo() {{ test "$1" != -E || shift; "$@" >&2; }}
+           vllm() {{ cd "$2" && runuser -u nobody -- sha256sum *; }}
+           {}
+           systemctl disable --quiet --now ossc-agent
+           test -s /var/log/oss-connector/connector.log
+           test -s /var/log/oss-connector/audit.log
+           cd /; rm -r /var/log/oss-connector /etc/ossc $MODEL_DIR; mv /run/config.json /etc/oss-connector/
+           systemctl start ossc-agent"#,
+        manual::block(AGENT_GUIDE, "systemctl enable")?
+    ))?;
+    let wanted = cmd::output(Command::new("sha256sum").args(OBJECTS).current_dir(objects))?;
+    ensure!(read == wanted, "the reader got wrong bytes");
+    report_step("the service starts with the OSS Connector's config.json, and writes both logs");
     Ok(())
 }
