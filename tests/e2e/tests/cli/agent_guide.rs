@@ -22,6 +22,8 @@ use crate::MIB;
 use crate::network::nics::{bytes_over_link, run_in_own_thread, site};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/agent.md");
+const READMES: [&str; 2] =
+    [include_str!("../../../../README.md"), include_str!("../../../../README.zh-CN.md")];
 const UNIT: &str = include_str!("../../../../packaging/ossc-agent.service");
 const MODEL_DIR: &str = "/srv/qwen3";
 /// Reads the files of its model from the last to the first, as an ordinary user.
@@ -185,6 +187,20 @@ fn the_service_takes_the_connectors_file_writes_both_logs_and_uses_its_order_slo
         ensure!(!log("connector.log")?.contains("learned order found"), "the first load had an order");
         machine.load(&example)?;
         ensure!(log("connector.log")?.contains("learned order found"), "{}", log("connector.log")?);
+        Ok(())
+    })
+}
+
+#[test]
+fn the_commands_of_the_readmes_start_the_service_slow() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let machine = Machine::new()?;
+        for readme in READMES {
+            // The line with --pid is the alternative to the service.
+            let block = blocks(readme, &["systemctl enable"])?;
+            let lines = Vec::from_iter(block.lines().filter(|line| !line.contains("--pid")));
+            machine.load(&format!("{}\nsudo systemctl stop ossc-agent", lines.join("\n")))?;
+        }
         Ok(())
     })
 }
