@@ -22,8 +22,9 @@ use ossc_sys::procfs;
 
 /// Interval of looks at the waits, and at whether the program has ended. Its caller may wait for the standard error.
 const TICK: Duration = Duration::from_millis(20);
-/// Shortest interval of samples. They also take at most a fiftieth of the time.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Bounds of the interval of samples, which otherwise take a fiftieth of the time. [`IDLE_TIME`] must have several.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_INTERVAL: Duration = Duration::from_millis(400);
 /// A program that has listened before it had its weights is ready when it has been idle for so long.
 const IDLE_TIME: Duration = Duration::from_secs(2);
 /// A program that has worked for so long is no server.
@@ -53,13 +54,14 @@ pub(crate) fn report(config: &Config, program: u32) -> Option<()> {
         std::thread::sleep(TICK);
         let before = std::mem::replace(&mut now, elapsed());
         (procfs::is_alive(program) && now.saturating_sub(waited) < MAX_START).then_some(())?;
-        let is_waiting = sample.is_waiting || sample.members.iter().any(|pid| Wait::Model.is_marked(*pid));
-        waited += if is_waiting { now - before } else { Duration::ZERO };
+        if sample.is_waiting || sample.members.iter().any(|pid| Wait::Model.is_marked(*pid)) {
+            waited += now - before;
+            readiness.busy_at = now;
+        }
         is_counted &= !Wait::Unknown.is_marked(program);
         if now >= sample_at {
             sample = Sample::take(tree.poll(), &folder, readiness.early_ports.is_some());
-            sample.is_active |= is_waiting;
-            sample_at = now + SAMPLE_INTERVAL.max((elapsed() - now) * 50);
+            sample_at = now + ((elapsed() - now) * 50).clamp(MIN_INTERVAL, MAX_INTERVAL);
             if let Some(ready) = readiness.update(now, &sample) {
                 break ready;
             }
@@ -82,7 +84,7 @@ pub(crate) fn report(config: &Config, program: u32) -> Option<()> {
 struct Readiness {
     /// The ports on which the program listened when it first had its weights. `None` before that.
     early_ports: Option<BTreeSet<u16>>,
-    /// When the program was last busy.
+    /// When the program has last worked, or waited for its model.
     busy_at: Duration,
     /// Facts of the last sample. A look at a header or the timer of an idle server is over before the next one.
     had_open_weights: bool,
