@@ -1,6 +1,6 @@
 //! Finds the packages for which a Python program had no bytecode.
 //!
-//! /proc shows only extension modules, so this module examines the packages around them. The bytecode of such a package's
+//! Only extension modules are visible in /proc, so the packages around them are examined. The bytecode of such a package's
 //! `__init__.py` is missing, or was written during this start (PEP 3147).
 
 use std::collections::BTreeSet;
