@@ -100,8 +100,8 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
     /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disk.md and its bars in the READMEs,
-    /// or with --quick only the bars
-    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
+    /// or with --quick only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and nothing is written
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
     /// transformers-recorded or first-command; writes docs/bench/starts.md
@@ -171,7 +171,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
-    } else if !args.starts && !args.overlap && !args.large && !args.trace {
+    } else if !args.disk && !args.starts && !args.overlap && !args.large && !args.trace {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
@@ -216,8 +216,15 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.disk {
         setup::slow_disk()?;
         (
-            (!args.quick).then_some("docs/bench/disk.md"),
-            disk::report(args.rounds.unwrap_or(5) as usize, args.quick, agent, &load, scratch.path()),
+            (!args.quick && args.columns.is_empty()).then_some("docs/bench/disk.md"),
+            disk::report(
+                args.rounds.unwrap_or(5) as usize,
+                args.quick,
+                &args.columns,
+                agent,
+                &load,
+                scratch.path(),
+            ),
         )
     } else if args.starts {
         setup::slow_disk()?;

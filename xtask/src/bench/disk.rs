@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -61,7 +62,7 @@ const LATER_DISK_GIB: u32 = 8;
 const POLL: Duration = Duration::from_millis(10);
 
 /// What a start finds, and where its model is from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Kind {
     First,
     Hub,
@@ -107,13 +108,17 @@ impl Drop for DirtyLimit {
 }
 
 /// Runs the measurement and returns the report. `only_quoted`: only the starts that the READMEs quote.
+/// `kinds`: unless it is empty, only the starts of the kinds with these names.
 pub(super) fn report(
     rounds: usize,
     only_quoted: bool,
+    kinds: &[String],
     agent: Option<&Path>,
     load: &str,
     scratch: &Path,
 ) -> Result<String> {
+    let kinds = kinds.iter().map(|name| Kind::from_str(name, true).map_err(anyhow::Error::msg));
+    let kinds: Vec<Kind> = kinds.collect::<Result<_>>()?;
     let machine = machine::describe(scratch, load)?;
     // An ordinary user may reach neither the target folder nor the project's cache folder.
     let public =
@@ -184,7 +189,9 @@ pub(super) fn report(
             for (row, ((title, is_root, words, kind), samples)) in STARTS.iter().zip(&mut samples).enumerate()
             {
                 let is_quoted = column == 0 && (row == 0 || *kind == Kind::S5cmd);
-                if only_quoted && !is_quoted || column > 0 && !matches!(kind, Kind::First | Kind::Hub) {
+                let is_wanted =
+                    if only_quoted { is_quoted } else { kinds.is_empty() || kinds.contains(kind) };
+                if !is_wanted || column > 0 && !matches!(kind, Kind::First | Kind::Hub) {
                     continue;
                 }
                 let (home, by_name) = (new_home(&disk.path(), *is_root)?, format!("-hf {REPOSITORY}"));
@@ -209,7 +216,7 @@ pub(super) fn report(
             }
         }
     }
-    if rounds >= quotes::MIN_ROUNDS {
+    if rounds >= quotes::MIN_ROUNDS && (only_quoted || kinds.is_empty()) {
         let cell = |(tool, row): (_, usize)| Cell {
             tool,
             seconds: samples[row][0].iter().map(|times| times[1]).collect(),
