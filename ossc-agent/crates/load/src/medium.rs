@@ -62,10 +62,7 @@ pub enum Medium {
         suggests_memory: bool,
     },
     /// Into anonymous files.
-    Memory {
-        /// The model directory gets a copy afterwards.
-        has_room: bool,
-    },
+    Memory,
 }
 
 /// All that the choice depends on. Sizes are in bytes.
@@ -173,7 +170,7 @@ impl MemoryFacts {
         } else if self.on_disk || !is_wanted {
             Ok(Medium::Disk { suggests_memory: false })
         } else if self.in_memory || self.can_spare(has_room) {
-            Ok(Medium::Memory { has_room })
+            Ok(Medium::Memory)
         } else {
             Ok(Medium::Disk { suggests_memory: missing <= usable.min(self.program_limit) })
         }
@@ -224,24 +221,24 @@ mod tests {
     #[test]
     fn memory_takes_a_model_that_the_disk_would_delay_or_refuse() {
         let [disk, suggested] = [false, true].map(|suggests_memory| Some(Medium::Disk { suggests_memory }));
-        let [memory_only, with_copy] = [false, true].map(|has_room| Some(Medium::Memory { has_room }));
+        let memory = Some(Medium::Memory);
         // The model, the option, the free space and the dirty limit. The free memory is 100.
         for (missing, option, space, dirty_limit, expected) in [
             (20, "", 500, Some(20), disk),
-            (21, "", 500, Some(20), with_copy),
-            (50, "", 500, Some(20), with_copy),
+            (21, "", 500, Some(20), memory),
+            (50, "", 500, Some(20), memory),
             (51, "", 500, Some(20), suggested),
             (96, "", 500, Some(20), disk),
-            (10, "", 10, Some(20), memory_only),
+            (10, "", 10, Some(20), memory),
             (51, "", 10, Some(20), suggested),
             (0, "", 0, Some(20), disk),
             (30, "disk", 10, Some(20), disk),
-            (1, "memory", 500, Some(20), with_copy),
-            (95, "memory", 10, Some(20), memory_only),
+            (1, "memory", 500, Some(20), memory),
+            (95, "memory", 10, Some(20), memory),
             (96, "memory", 500, Some(20), None),
             (30, "", 50, None, disk),
             (30, "memory", 50, None, disk),
-            (30, "", 1, None, memory_only),
+            (30, "", 1, None, memory),
             (96, "memory", 500, None, None),
         ] {
             let facts = MemoryFacts {
@@ -277,7 +274,7 @@ mod tests {
                     .choose()
                     .ok()
             };
-            let found = (1..100).rfind(|missing| choose(*missing) == Some(Medium::Memory { has_room }));
+            let found = (1..100).rfind(|missing| choose(*missing) == Some(Medium::Memory));
             assert_eq!(
                 found.unwrap_or(0),
                 largest,

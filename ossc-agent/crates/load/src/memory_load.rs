@@ -25,7 +25,7 @@ impl Plan<'_> {
     pub fn needs_library(&self) -> bool {
         let model_dir = self.destination.model_dir();
         let fills_memory = || {
-            let is_memory = matches!(self.medium(&HashSet::new()), Ok(Medium::Memory { .. }));
+            let is_memory = matches!(self.medium(&HashSet::new()), Ok(Medium::Memory));
             is_memory && !self.large_missing_files().is_empty() || !self.cold_files().is_empty()
         };
         self.uses_source()
@@ -65,7 +65,7 @@ impl Plan<'_> {
             is_large(object) && !missing.contains(&object.name) && is_cold(&path_of(object), object.size)
         });
         let cold: HashSet<_> = cold.map(|object| object.name.clone()).collect();
-        if matches!(self.medium(&cold), Ok(Medium::Memory { .. })) { cold } else { HashSet::new() }
+        if matches!(self.medium(&cold), Ok(Medium::Memory)) { cold } else { HashSet::new() }
     }
 
     /// The names of the large files that the load is sure to fetch. It compares those of another program first.

@@ -53,7 +53,7 @@ pub async fn start<R: Readers>(
         listing::add_checksums(&client, plan.destination.model_dir(), &mut plan.listing.objects).await?;
     }
     let (gating, medium) = (gating_of(purpose), choose_medium(&plan)?);
-    let in_memory = matches!(medium, Medium::Memory { .. });
+    let in_memory = medium == Medium::Memory;
     let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
     let Plan { listing, destination, cold_files, .. } = plan;
     let is_recorded = listing.is_recorded;

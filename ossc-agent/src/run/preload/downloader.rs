@@ -260,7 +260,7 @@ impl<'a> PreloadDownloader<'a> {
         let identity = server::identity(config, &self.version);
         let server =
             Server::start(identity, load, self.program.pid, Arc::clone(&learner), self.readers.clone())?;
-        if matches!(medium, Medium::Memory { .. }) && !self.program.has_started() {
+        if *medium == Medium::Memory && !self.program.has_started() {
             // Without the watcher, only the advice after a kill is missing.
             oom_watcher::start(model, self.program.pid).ok();
         }
@@ -268,9 +268,9 @@ impl<'a> PreloadDownloader<'a> {
         let missing = progress.bytes_total - progress.bytes_ready;
         self.program.start(config, || match *medium {
             Medium::Disk { .. } => StartMode::Preload.announce_load(config, missing, when),
-            Medium::Memory { .. } => StartMode::announce_memory_load(config, missing, load),
+            Medium::Memory => StartMode::announce_memory_load(config, missing, load),
         })?;
-        self.is_in_memory = matches!(medium, Medium::Memory { .. });
+        self.is_in_memory = *medium == Medium::Memory;
         peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
         self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
         Ok(())

@@ -51,7 +51,7 @@ pub(super) struct RunningDownload {
 impl RunningDownload {
     pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
         // Files that a cache had are otherwise compared again after each boot.
-        let sync = spec.sync_at_exit || is_cached || matches!(load.medium, Medium::Memory { .. });
+        let sync = spec.sync_at_exit || is_cached || load.medium == Medium::Memory;
         let timeouts = match spec.hub_client().is_online() {
             true => IdleTimeouts::for_client(spec),
             false => IdleTimeouts::all(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)),
@@ -146,7 +146,7 @@ impl RunningDownload {
     }
 
     fn fills_only_memory(&self) -> bool {
-        matches!(self.load.medium, Medium::Memory { .. }) && self.load.is_stored()
+        self.load.medium == Medium::Memory && self.load.is_stored()
     }
 
     /// Returns whether every file is complete.
@@ -194,7 +194,9 @@ impl RunningDownload {
             observer.completed(file.object());
         }
         self.load.trace.record_completion();
-        let Medium::Memory { .. } = self.load.medium else { return Ok(true) };
+        if self.load.medium != Medium::Memory {
+            return Ok(true);
+        }
         monitor.fetched();
         let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
         write_behind::run(&mut self.load, spec, download, observer).await
