@@ -16,7 +16,7 @@ use super::pages::PIECE_SIZE;
 use super::procfs::fd_path;
 use ossc_base::ByteRange;
 
-/// The folder that /proc shows for each of these files (memfd_create(2)).
+/// How /proc begins the path of each of these files (memfd_create(2)).
 pub const PATH_IN_PROC: &str = "/memfd:ossc-model";
 
 /// Creates a file of this fixed size, which takes memory as it is written. /proc and `ossc-agent trace` show its `name`, or the

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::procfs;
 
-/// How /proc begins the path of each file of a model in memory (`ossc_sys::anonymous_file`).
-const IN_MEMORY: &str = "/memfd:ossc-model";
 /// Smaller open files of a model are settings or locks.
 const MIN_WEIGHT_BYTES: u64 = 1 << 20;
 
@@ -35,7 +34,7 @@ impl Sample {
         // A download may create the folder after the first sample.
         let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
         let is_of_model =
-            |path: &Path| path.starts_with(&folder) || path.to_string_lossy().starts_with(IN_MEMORY);
+            |path: &Path| path.starts_with(&folder) || path.to_string_lossy().starts_with(PATH_IN_PROC);
         let (mut sample, mut sockets) = (Self::default(), BTreeSet::new());
         for &pid in &members {
             sample.maps_weights |= !had_weights && procfs::mapped_paths(pid).iter().any(|it| is_of_model(it));
