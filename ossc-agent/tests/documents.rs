@@ -90,6 +90,11 @@ fn commands(text: &str) -> Vec<Vec<String>> {
     let code = blocks.concat().replace("\\\n", " ");
     let spans = prose.split('`').skip(1).step_by(2);
     let words = |line: &str| -> Vec<String> {
+        // A text in single quotes is one word.
+        let parts = line.split('\'').zip([false, true].into_iter().cycle());
+        let line: String = parts
+            .map(|(part, is_quoted)| if is_quoted { part.replace(' ', "_") } else { part.into() })
+            .collect();
         let words = line.split_whitespace().skip_while(|word| !is_program(word));
         words.take_while(|word| !["&", "|", "#", ">"].contains(word)).map(str::to_owned).collect()
     };
@@ -109,7 +114,7 @@ fn is_program(word: &str) -> bool {
 fn filled_in(word: &str) -> Option<&str> {
     match word {
         "..." | "…" => None,
-        "N" | "SECONDS" => Some("1"),
+        "N" | "SECONDS" | "$$" => Some("1"),
         word => Some(word),
     }
 }

@@ -56,11 +56,11 @@ pub(super) struct Trace {
     format: Format,
 
     /// Show a live table of the files instead of lines; without a terminal, lines are printed all the same
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     top: bool,
 
     /// How reads are observed
-    #[arg(long, value_name = "HOW", default_value = "auto")]
+    #[arg(long, value_name = "HOW", default_value = "auto", hide_short_help = true)]
     reads: ReadProbeMode,
 
     /// How page faults are observed; `address` is for testing what older kernels need

@@ -32,9 +32,17 @@ const READERS: [&str; 13] = [
 ];
 /// Beginnings of the variables that these files read.
 const PREFIXES: &str = "OSS_ OSSC_ ALIBABA_ AWS_ AZURE_ CLOUDSDK_ DOCKER_ GCE_ GOOGLE_ IDENTITY_ MSI_ REGISTRY_ XDG_CONFIG XDG_RUNTIME HTTP_SOURCE MODEL_";
-/// Variables of the shell, of Hugging Face, of the processes of `run`, and of the OSS Connector, which only cause warnings.
-const NOT_SETTINGS: [&str; 6] =
-    ["HOME", "HF_HOME", "HF_HUB_CACHE", "OSSC_RUN_VERSION", "LD_PRELOAD", "ENABLE_CONNECTOR"];
+/// Variables of the shell, of Kubernetes, of Hugging Face, of the processes of `run`, and of the OSS Connector, which only
+/// cause warnings.
+const NOT_SETTINGS: [&str; 7] = [
+    "HOME",
+    "KUBERNETES_SERVICE_HOST",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "OSSC_RUN_VERSION",
+    "LD_PRELOAD",
+    "ENABLE_CONNECTOR",
+];
 
 /// Keeps the names of a struct's fields.
 struct Fields<'a>(&'a mut Vec<&'static str>);
