@@ -94,8 +94,11 @@ fn a_kill_for_memory_names_the_disk_while_the_model_is_in_memory_slow() -> anyho
         wait_for_line(&running, "opened")?;
         stall.remove();
         // The downloader ends with its copy, and the watcher with the last file in memory.
-        let role = if keeps_file { "preload" } else { "" };
-        eventually(|| machine.processes(role)?.is_empty().then_some(()).context("it runs"))?;
+        if keeps_file {
+            eventually(|| machine.processes("preload")?.is_empty().then_some(()).context("it runs"))?;
+        } else {
+            machine.wait_until_load_is_gone()?;
+        }
         fs::write(machine.home().join("go"), "")?;
         let ended = running.wait()?;
         machine.wait_until_idle()?;

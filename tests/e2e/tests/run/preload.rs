@@ -394,7 +394,7 @@ fn the_next_load_follows_the_order_in_which_the_program_asked_slow() -> anyhow::
     let one_connection = start("second").arg("--threads=1").arg("--connections=1");
     let running = one_connection.command(["sleep", "600"]).spawn()?;
     running.wait_for("download_completed")?;
-    machine.wait_until_idle()?;
+    machine.wait_until_load_is_gone()?;
     let log = running.terminate()?.log;
     let order: String = named(&log, "file_completed").map(|line| &line.str_field("file")[10..11]).collect();
     ensure!(order == "321", "{order}");
