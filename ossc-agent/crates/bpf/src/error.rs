@@ -30,7 +30,7 @@ pub enum Error {
         source: Option<MapError>,
     },
     /// The cgroup cannot be opened.
-    #[error("cannot open cgroup {}; name an existing directory of the cgroup v2 tree", path.display())]
+    #[error("cannot open cgroup {}; name an existing directory of the cgroup v2 tree, such as the slice of a service that starts later", path.display())]
     NoCgroup {
         /// As configured.
         path: PathBuf,

@@ -44,7 +44,8 @@ pub(super) fn load(
     raise_memlock_limit();
     let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
     if gate.is_none() {
-        let why = "/proc/kallsyms shows no address of it; set kernel.kptr_restrict below 2".into();
+        let why =
+            "/proc/kallsyms shows no address of it; that needs root, and kernel.kptr_restrict below 2".into();
         summary.add_missing(
             GATE_FUNCTION,
             why,

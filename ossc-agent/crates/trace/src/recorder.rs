@@ -35,6 +35,8 @@ pub(super) struct Recorder {
     told_files: usize,
     /// The files that the probes have found to be weights, by the ids that their events have.
     weights: HashMap<FileId, FileId>,
+    /// Name and size of the files in memory that only ossc has mapped so far. The probes find each of them only once.
+    in_memory: HashMap<FileId, (PathBuf, u64)>,
     /// If there are any, only weights at or below these paths are traced.
     pub(super) paths: Vec<PathBuf>,
     pub(super) timeline: Timeline,
@@ -67,6 +69,7 @@ impl Recorder {
             files: files.iter().map(|file| (file.clone(), FileCounts::new(file.size))).collect(),
             told_files: files.len(),
             weights: HashMap::new(),
+            in_memory: HashMap::new(),
             paths: Vec::new(),
             timeline: Timeline::default(),
             waits: Waits::default(),
@@ -82,6 +85,11 @@ impl Recorder {
     /// Records an access that the probes reported.
     pub(super) fn record(&mut self, access: Access) {
         let Some(start_ns) = self.start_ns else { return };
+        if !self.timeline.is_ossc(access.pid)
+            && let Some((name, size)) = self.in_memory.remove(&access.file)
+        {
+            self.add_weights(access.pid, access.file, &name, size);
+        }
         let weights = self.weights.get(&access.file).copied();
         let id = weights.unwrap_or(access.file);
         let Some((file, counts)) = self.files.get_mut(id.index()) else { return };
@@ -119,35 +127,54 @@ impl Recorder {
         let Some(start_ns) = self.start_ns else { return };
         let at_ns = event.at_ns.saturating_sub(start_ns);
         self.timeline.record(event, at_ns);
-        if self.timeline.is_ossc(event.pid) {
-            return;
+        let is_ossc = self.timeline.is_ossc(event.pid);
+        if !is_ossc || matches!(event.step, Step::OpensModel(_)) {
+            self.waits.is_closed = !self.timeline.is_running_at(at_ns);
+            self.waits.record(event.tid, &event.step, at_ns);
         }
-        self.waits.is_closed = !self.timeline.is_running_at(at_ns);
-        self.waits.record(event.tid, &event.step, at_ns);
         if let Step::FoundWeights(id, size) = event.step
-            && let Some(index) = self.index_of_weights(event, id, size).and_then(|it| u32::try_from(it).ok())
+            && let Some(opened) = self.waits.path_of(event.tid).cloned()
+        {
+            if !is_ossc {
+                self.add_weights(event.pid, id, &opened, size);
+            } else if opened.starts_with(IN_MEMORY) {
+                self.in_memory.insert(id, (opened, size));
+            }
+        }
+    }
+
+    /// Traces the weights that a process has opened by this path, unless they are outside the traced paths.
+    fn add_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) {
+        if let Some(index) =
+            self.index_of_weights(pid, id, opened, size).and_then(|it| u32::try_from(it).ok())
         {
             self.weights.insert(id, FileId(index));
         }
     }
 
-    /// The index of weights that a thread has opened, which are added if they are new. `None` if they are not traced.
-    fn index_of_weights(&mut self, event: &ThreadEvent, id: FileId, size: u64) -> Option<usize> {
+    /// The index of these weights, which are added if they are new.
+    fn index_of_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) -> Option<usize> {
         let index = self.weights.get(&id).unwrap_or(&id).index();
         if self.files.get(index).is_some_and(|(file, _)| file.through_process.is_none() || file.size == size)
         {
             return Some(index);
         }
-        let opened = self.waits.path_of(event.tid)?;
-        let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
-        let known = self.files.iter().position(|(file, _)| file.size == size && file.path.ends_with(path));
-        if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
+        let in_memory = opened.strip_prefix(IN_MEMORY).ok();
+        let name = in_memory.unwrap_or(opened);
+        // The path stays relative if the process has ended.
+        let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| in_memory.is_none());
+        let path: PathBuf = directory.unwrap_or_default().join(name).components().collect();
+        let is_same =
+            |file: &TracedFile| file.size == size && (file.path == path || file.path.ends_with(name));
+        let known = self.files.iter().position(|(file, _)| is_same(file));
+        if known.is_some()
+            || !self.paths.is_empty() && in_memory.is_none() && !files::is_below(&path, &self.paths)
         {
             return known;
         }
         let base = if path.is_absolute() { "root" } else { "cwd" };
-        let through_process = Some(format!("/proc/{}/{base}/{}", event.pid, path.display()).into());
-        self.files.push((TracedFile { path: path.into(), size, through_process }, FileCounts::new(size)));
+        let through_process = Some(format!("/proc/{pid}/{base}/{}", path.display()).into());
+        self.files.push((TracedFile { path, size, through_process }, FileCounts::new(size)));
         Some(self.files.len() - 1)
     }
 
@@ -256,6 +283,34 @@ mod tests {
         assert_eq!((counts.accesses, counts.processes, counts.threads), (3, 1, 1));
         assert_eq!((counts.files[0].touched, counts.files[0].reads), (100, 3));
         assert_eq!(recorder.take(2000).accesses, []);
+    }
+
+    #[test]
+    fn a_file_in_memory_that_ossc_has_mapped_first_is_the_programs_file() {
+        let mut recorder = Recorder::new(&[], nobody);
+        recorder.start(0);
+        for (pid, step) in [
+            (1, Step::State(ossc_bpf::ThreadState::Running, *b"ossc-agent\0\0\0\0\0\0")),
+            (1, Step::OpensModel("memfd:ossc-model/a.gguf".into())),
+            (1, Step::FoundWeights(FileId(70), 100)),
+            (2, Step::OpensModel("/model/a.gguf".into())),
+            (2, Step::FoundWeights(FileId(80), 100)),
+        ] {
+            recorder.record_step(&ThreadEvent { pid, tid: pid, at_ns: 1, step });
+        }
+        for pid in [1, 2] {
+            let range = ByteRange::new(0, 100);
+            recorder.record(Access {
+                file: FileId(70),
+                range,
+                kind: AccessKind::Read,
+                pid,
+                tid: pid,
+                at_ns: 2,
+            });
+        }
+        let reads: Vec<_> = recorder.summary().files.iter().map(|file| file.reads).collect();
+        assert_eq!(reads, [1]);
     }
 
     #[test]

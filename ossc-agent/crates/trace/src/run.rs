@@ -5,6 +5,8 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -109,7 +111,8 @@ async fn trace<'a>(
         never = follow_load => never,
     };
     let duration_ns = monotonic_ns().saturating_sub(start_ns);
-    let end = if matches!(result, Ok(Some(_))) { End::Exited } else { End::Stopped };
+    let exited = result.as_ref().ok().copied().flatten();
+    let end = if exited.is_some() { End::Exited } else { End::Stopped };
     lock(&recorder).timeline.end(duration_ns, end);
     let dropped = probes.dropped();
     // When this returns, the recorder has all accesses.
@@ -125,7 +128,7 @@ async fn trace<'a>(
     let info = writer.info;
     let status = match result {
         // The reader of the output has closed it.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => None,
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => exited,
         other => other.map_err(failed)?,
     };
     let summary_output = match (&config.output, config.format) {
@@ -171,6 +174,9 @@ async fn event_loop(
     redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
     let mut ready = std::pin::pin!(succeeds(config.ready.as_deref()));
+    // A service gets a new cgroup of the same name at each start, and the probes know only the old one.
+    let inode_of = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
+    let cgroups: Vec<_> = config.cgroups.iter().filter_map(|path| Some((path, inode_of(path)?))).collect();
     let start_ns = writer.info.start_ns;
     let elapsed_ns = || monotonic_ns().saturating_sub(start_ns);
     loop {
@@ -190,8 +196,10 @@ async fn event_loop(
             _ = tick.tick() => {
                 let batch = lock(recorder).take(monotonic_ns());
                 writer.write(&batch)?;
-                let has_only_pids = !config.pids.is_empty() && config.cgroups.is_empty() && command.is_none();
-                let has_exited = has_only_pids && !probes.has_live_pid();
+                let has_exited = config.has_target()
+                    && command.is_none()
+                    && (config.pids.is_empty() || !probes.has_live_pid())
+                    && cgroups.iter().all(|(path, before)| inode_of(path) != Some(*before));
                 let timeline = &mut lock(recorder).timeline;
                 timeline.advance(elapsed_ns().saturating_sub(EVENT_DELAY_NS));
                 if has_exited {

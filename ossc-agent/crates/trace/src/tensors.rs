@@ -32,7 +32,9 @@ pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<T
 fn of_file(file: &TracedFile) -> Option<Vec<Tensor>> {
     let is_same =
         |path: &&std::path::PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() == file.size);
-    let opened = File::open(file.through_process.iter().chain([&file.path]).find(is_same)?).ok()?;
+    // A relative path of another process may lead to another model from here.
+    let own = Some(&file.path).filter(|path| path.is_absolute() || file.through_process.is_none());
+    let opened = File::open(file.through_process.iter().chain(own).find(is_same)?).ok()?;
     let (mut prefix, mut more) = (Vec::new(), 64 << 10);
     while (&opened).take(more).read_to_end(&mut prefix).ok()? > 0 {
         match header_and_tensors(&file.path.to_string_lossy(), &prefix) {

@@ -235,7 +235,9 @@ impl Timeline {
         let Some(index) = self.indexes.get(&event.pid) else { return };
         let (process, lane) = &mut self.processes[*index];
         if process.name != name && !name.is_empty() {
-            self.awaits_ossc |= is_ossc && !process.is_ossc && self.weights_ns.is_none();
+            // An agent that was there before, such as the service, delays no program.
+            let becomes_ossc = is_ossc && !process.is_ossc && !process.name.is_empty();
+            self.awaits_ossc |= becomes_ossc && self.weights_ns.is_none();
             (process.name, process.is_ossc) = (name.into_owned(), is_ossc);
         }
         lane.count(now_ns, lane.row(computing));
@@ -336,6 +338,7 @@ mod tests {
     #[test]
     fn ossc_counts_only_until_the_program_runs() {
         let steps = [
+            (0, 1, state(Running, "sh")),
             (0, 1, state(Running, "ossc-agent")),
             (10, 2, state(Disk, "ossc-agent")),
             (100, 1, state(Running, "vllm")),
@@ -343,6 +346,7 @@ mod tests {
             (150, 1, None),
             (160, 2, Some(Step::Listens(80))),
         ];
+        assert_eq!(ms(&start(&steps[1..], 400).times), [0, 0, 0, 50, 0, 350]);
         let start = start(&steps, 400);
         assert_eq!((ms(&start.times), start.end), ([100, 0, 0, 50, 0, 250], End::Exited));
         assert_eq!(start.processes.len(), 1);

@@ -135,6 +135,11 @@ impl Cgroup {
         Ok(Self(path))
     }
 
+    fn of_version_2() -> anyhow::Result<Self> {
+        let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
+        Self::below(roots.into_iter().find(|root| root.is_dir()).context("no cgroups")?)
+    }
+
     /// With a quota of 40 ms in each 100 ms, in cgroups of version 1 or 2.
     fn with_quota() -> anyhow::Result<Self> {
         let root = Path::new("/sys/fs/cgroup");
@@ -345,10 +350,44 @@ fn the_summary_comes_when_the_program_is_ready_and_fits_a_screen_slow() -> anyho
 }
 
 #[test]
+fn a_relative_path_is_that_of_the_program() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    fs::create_dir(disk.path("other"))?;
+    fs::copy(disk.path(WEIGHTS), disk.path("other").join(WEIGHTS))?;
+    let traced = disk.trace(&["env", "-C", "other", &format!("WEIGHTS=./{WEIGHTS}")], "backwards sleep")?;
+    let (file, expected) = (traced.record("file"), disk.path("other").join(WEIGHTS));
+    ensure!(file["path"].as_str() == expected.to_str() && traced.record("tensor").is_object(), "{file}");
+    Ok(())
+}
+
+#[test]
+fn a_closed_output_keeps_the_status_of_the_program() -> anyhow::Result<()> {
+    let mut command = Command::new(agent()?);
+    command.args(["trace", "sh", "-c", "echo; read go; exit 7"]);
+    let mut trace = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+    BufReader::new(trace.child().stdout.take().context("no output")?).lines().next().context("no line")??;
+    drop(trace.child().stdin.take());
+    let status = trace.wait(TIMEOUT)?;
+    ensure!(status.code() == Some(7), "{status}");
+    Ok(())
+}
+
+#[test]
+fn a_trace_ends_with_its_cgroup() -> anyhow::Result<()> {
+    let (cgroup, mut command) = (Cgroup::of_version_2()?, Command::new(agent()?));
+    command.args(["trace", "--format", "json", "--cgroup"]).arg(&cgroup.0);
+    let mut trace = Process::spawn(command.stdout(Stdio::piped()))?;
+    let mut lines = BufReader::new(trace.child().stdout.take().context("no output")?).lines();
+    lines.next().context("no trace")??;
+    drop(cgroup);
+    ensure!(trace.wait(TIMEOUT)?.success() && lines.last().context("no summary")??.contains("summary"));
+    Ok(())
+}
+
+#[test]
 fn a_running_process_and_a_cgroup_have_a_start_too_slow() -> anyhow::Result<()> {
     let disk = Disk::new()?;
-    let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new).into_iter().find(|it| it.is_dir());
-    let cgroup = Cgroup::below(root.context("no cgroups")?)?;
+    let cgroup = Cgroup::of_version_2()?;
     for option in ["--pid", "--cgroup"] {
         let mut command =
             disk.program(&["sh", "-c", &format!("read go; {}", cgroup.enter())], "sleep touch listen")?;
