@@ -1,6 +1,6 @@
 //! Bench: starts llama.cpp on slow and small disks. The report is docs/bench/disk.md.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -59,6 +59,8 @@ const STARTS: [(&str, bool, &str, Kind); 7] = [
 const UPDATE_PREFIX: &str = "update/";
 /// GiB of the disk for later starts, which has room for both versions.
 const LATER_DISK_GIB: u32 = 8;
+/// Part of the path of each file in memory, as /proc shows it.
+const IN_MEMORY: &str = "memfd:ossc-model";
 const POLL: Duration = Duration::from_millis(10);
 
 /// What a start finds, and where its model is from.
@@ -305,16 +307,16 @@ fn measure(start: &Start<'_>, engine: &Engine, bin: &Path) -> Result<[f64; 2]> {
     engine.read_into_page_cache()?;
     let (_reserve, began) = (MemoryReserve::fill(engine.bytes)?, Instant::now());
     let mut process = ChildGuard::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))?;
-    while mapped_shards(process.child().id()) < engine.files.len() {
+    while mapped_shards(process.child().id()).len() < engine.files.len() {
         ensure!(process.child().try_wait()?.is_none(), "{}", fs::read_to_string(bin.join("log"))?);
         thread::sleep(POLL);
     }
     let mapped = began.elapsed();
     // A cold file is mapped at once, and read later.
-    let maps = fs::read_to_string(format!("/proc/{}/maps", process.child().id()))?;
+    let shards = mapped_shards(process.child().id());
     let is_timed = signal.is_some() && !line.contains("s5cmd");
     ensure!(
-        !is_timed || !maps.contains(".gguf"),
+        !is_timed || shards.values().all(|line| line.contains(IN_MEMORY)),
         "a shard is not in memory: {}",
         fs::read_to_string(bin.join("log"))?
     );
@@ -329,12 +331,12 @@ fn measure(start: &Start<'_>, engine: &Engine, bin: &Path) -> Result<[f64; 2]> {
     Ok([mapped, token].map(|time| time.as_secs_f64()))
 }
 
-fn mapped_shards(pid: u32) -> usize {
+/// A line of /proc/PID/maps for each shard, by its inode.
+fn mapped_shards(pid: u32) -> HashMap<String, String> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    let is_shard = |line: &&str| {
-        line.contains("memfd:ossc-model") || line.ends_with(".gguf") || line.contains("/blobs/")
-    };
-    let shards = maps.lines().filter(is_shard);
+    let shards = maps
+        .lines()
+        .filter(|line| line.contains(".gguf") || line.contains(IN_MEMORY) || line.contains("/blobs/"));
     // The fifth field is the inode (proc_pid_maps(5)).
-    shards.filter_map(|line| line.split_whitespace().nth(4)).collect::<HashSet<_>>().len()
+    shards.filter_map(|line| Some((line.split_whitespace().nth(4)?.to_owned(), line.to_owned()))).collect()
 }
