@@ -24,6 +24,16 @@ pub(super) struct TracedFile {
 }
 
 impl TracedFile {
+    /// This file, with an absolute path if a process that still runs has opened it by a relative one.
+    pub(super) fn resolved(&self) -> Self {
+        let absolute = || {
+            let through =
+                self.through_process.as_ref().filter(|it| self.path.is_relative() && it.is_file())?;
+            Some(through.parent()?.canonicalize().ok()?.join(through.file_name()?))
+        };
+        Self { path: absolute().unwrap_or_else(|| self.path.clone()), ..self.clone() }
+    }
+
     /// A descriptor that identifies the file but cannot read it. Opening it is not traced.
     pub(super) fn open_path(&self) -> Result<File, Error> {
         OpenOptions::new()

@@ -159,22 +159,15 @@ impl Recorder {
         {
             return Some(index);
         }
-        let in_memory = opened.strip_prefix(IN_MEMORY).ok();
-        let name = in_memory.unwrap_or(opened);
-        // The path stays relative if the process has ended.
-        let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| in_memory.is_none());
-        let path: PathBuf = directory.unwrap_or_default().join(name).components().collect();
-        let is_same =
-            |file: &TracedFile| file.size == size && (file.path == path || file.path.ends_with(name));
-        let known = self.files.iter().position(|(file, _)| is_same(file));
-        if known.is_some()
-            || !self.paths.is_empty() && in_memory.is_none() && !files::is_below(&path, &self.paths)
+        let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
+        let known = self.files.iter().position(|(file, _)| file.size == size && file.path.ends_with(path));
+        if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
         {
             return known;
         }
         let base = if path.is_absolute() { "root" } else { "cwd" };
         let through_process = Some(format!("/proc/{pid}/{base}/{}", path.display()).into());
-        self.files.push((TracedFile { path, size, through_process }, FileCounts::new(size)));
+        self.files.push((TracedFile { path: path.into(), size, through_process }, FileCounts::new(size)));
         Some(self.files.len() - 1)
     }
 
@@ -199,7 +192,8 @@ impl Recorder {
     pub(super) fn take(&mut self, now_ns: u64) -> Batch {
         let lines = self.coalescer.take_finished(now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns)));
         let told = std::mem::replace(&mut self.told_files, self.files.len());
-        let files = self.files[told..].iter().map(|(file, _)| file.clone()).collect();
+        // The thread of the probes lacks the capability to look at the folders of other users' processes.
+        let files = self.files[told..].iter().map(|(file, _)| file.resolved()).collect();
         Batch { files, threads: std::mem::take(&mut self.new_threads), accesses: lines }
     }
 
