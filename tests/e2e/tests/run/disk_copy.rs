@@ -369,7 +369,8 @@ fn the_old_version_returns_when_the_program_of_a_failed_update_has_ended_slow() 
         site.publish("v2")?;
         let faults = site.machine.site.origin().server().faults();
         let stall = faults.add(Machine::stall("*1-of*"));
-        let running = site.begin(site.start().arg("--reader-timeout=1"))?;
+        // The load must outlast the start of the program, also on a busy machine.
+        let running = site.begin(site.start().arg("--reader-timeout=10"))?;
         running.log().wait_for("the error", TIMEOUT, |line| line.str_field("level") == "ERROR")?;
         ensure!(site.finish(running)?.expect_status(exit::OK).is_err(), "the program has a model");
         site.expect_stored("v1")?;
