@@ -16,6 +16,7 @@ use super::timeline::Timeline;
 use super::waits::Waits;
 use ossc_base::{Access, AccessKind, FileId};
 use ossc_bpf::{Stall, Step, ThreadEvent};
+use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::procfs;
 
 /// Lines that wait to be written: some 100 MB, ten seconds of a machine that does nothing but random reads.
@@ -23,7 +24,7 @@ const MAX_PENDING: usize = 1 << 20;
 /// A header lies within these first bytes of a file. A file of this size counts as weights, whatever its name.
 const HEADER_BYTES: u64 = 32 << 20;
 /// The probes name a model's file in anonymous memory by this, and its name in the model.
-const IN_MEMORY: &str = "memfd:ossc-model";
+const IN_MEMORY: &str = PATH_IN_PROC.split_at("/".len()).1;
 
 /// Counts accesses and merges them into lines.
 #[derive(Debug)]
