@@ -386,6 +386,26 @@ fn the_old_version_returns_when_the_program_of_a_failed_update_has_ended_slow() 
 }
 
 #[test]
+fn a_refusal_after_an_outage_ends_an_update_without_a_waiting_reader() -> anyhow::Result<()> {
+    // For a hub, a refusal by its storage is an outage, too, and only the reader timeout ends the load.
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    site.run(&site.start())?;
+    site.publish("v2")?;
+    let fail = |status, code: &str| {
+        let rule = Rule::new(Fault::Error { status, code: code.to_owned() });
+        site.machine.site.origin().server().faults().add(rule.operation(Operation::Get).key("*1-of*"))
+    };
+    let outage = fail(503, "ServiceUnavailable");
+    let running = site.begin(site.start())?;
+    ensure!(outage.wait(1, TIMEOUT), "no request has failed");
+    let _refusal = fail(403, "AccessDenied");
+    outage.remove();
+    running.wait_for("agent_failed")?;
+    ensure!(site.finish(running)?.expect_status(exit::OK).is_err(), "the program has a model");
+    site.expect_stored("v1")
+}
+
+#[test]
 fn an_update_of_a_hub_model_goes_into_memory_if_the_cache_is_full() -> anyhow::Result<()> {
     let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
     let start = site.as_root().wrapped_by(user::SETPRIV);
