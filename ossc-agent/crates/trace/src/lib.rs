@@ -19,6 +19,7 @@ mod json;
 mod perfetto;
 mod plot;
 mod range_set;
+mod ready_command;
 mod recorder;
 mod run;
 mod start;

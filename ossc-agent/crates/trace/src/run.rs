@@ -2,12 +2,10 @@
 //! recorded accesses until a signal arrives, the program is ready or ends, or the duration is over. The probes end before the last
 //! line is written, so that no recorded access is missing.
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,12 +17,14 @@ use super::format_writer::{FormatWriter, TraceInfo};
 use super::recorder::{Batch, Recorder};
 use super::start::{End, Start};
 use super::summary::Summary;
-use super::timeline::Timeline;
-use super::{Config, Error, Format, arrivals, html, json, perfetto, recorder, tensors, text};
+use super::timeline::{OSSC_PREFIX, Timeline};
+use super::{Config, Error, Format, arrivals, html, json, perfetto, ready_command, recorder, tensors, text};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::command::{ChildProcess, shell_status};
 use ossc_sys::process::monotonic_ns;
+use ossc_sys::process_tree::ProcessTree;
+use ossc_sys::procfs;
 use ossc_sys::signals::Signals;
 
 /// Interval between two batches of lines, short enough to feel live.
@@ -65,6 +65,7 @@ async fn trace<'a>(
     let probes = start_probes(config, &files, &recorder)?;
     // Until here, a signal ends the process at once, even if the kernel takes long to attach the probes.
     let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+    lock(&recorder).timeline.awaits_ossc = config.pids.iter().copied().any(is_run_before_program);
     // The trace begins now: attaching the eBPF programs took some hundred milliseconds.
     let (start_ns, started) = (monotonic_ns(), jiff::Timestamp::now().to_string());
     lock(&recorder).start(start_ns);
@@ -173,7 +174,7 @@ async fn event_loop(
     let mut redraw = interval(REDRAW_INTERVAL);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
-    let mut ready = std::pin::pin!(succeeds(config.ready.as_deref()));
+    let mut ready = std::pin::pin!(ready_command::succeeds(config.ready.as_deref()));
     // A service gets a new cgroup of the same name at each start, and the probes know only the old one.
     let inode_of = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
     let cgroups: Vec<_> = config.cgroups.iter().filter_map(|path| Some((path, inode_of(path)?))).collect();
@@ -219,20 +220,12 @@ async fn event_loop(
     }
 }
 
-/// Repeats a shell command until it succeeds; forever if there is none.
-async fn succeeds(line: Option<&OsStr>) {
-    let Some(line) = line else { return std::future::pending().await };
-    let mut shell = tokio::process::Command::new("/bin/sh");
-    shell
-        .arg("-c")
-        .arg(line)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true);
-    while !shell.status().await.is_ok_and(|status| status.success()) {
-        sleep(TICK).await;
-    }
+/// Whether a process is an `ossc-agent run` that has yet to start its program.
+fn is_run_before_program(pid: u32) -> bool {
+    let is_ossc = |pid: &u32| procfs::name_of(*pid).is_ok_and(|name| name.starts_with(OSSC_PREFIX));
+    let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    arguments.split(|byte| *byte == 0).nth(1).is_some_and(|word| word == b"run")
+        && ProcessTree::new(pid).poll().iter().all(is_ossc)
 }
 
 /// Waits for the end of the command; forever if there is none.

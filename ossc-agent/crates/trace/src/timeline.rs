@@ -10,6 +10,9 @@ use std::collections::{HashMap, HashSet};
 use super::start::{End, Interval, Process, Python, Row, Start, Times};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
+/// How the names of ossc's processes begin.
+pub(super) const OSSC_PREFIX: &str = "ossc-";
+
 const MS: u64 = 1_000_000;
 /// An interval lasts 10 ms or this fraction of the time so far, whichever is longer. An hour has 2,100 intervals.
 const INTERVALS: u64 = 256;
@@ -21,6 +24,9 @@ const IMPORT_MAX_NS: u64 = 1000 * MS;
 const IDLE_NS: u64 = 2000 * MS;
 /// Time of work within [`IDLE_NS`] that is allowed, as for timers and health checks.
 const IDLE_WORK_NS: u64 = 40 * MS;
+/// Other threads may outlast the main thread by this time without delaying the start's end. The workers of LLVM's and
+/// Intel's OpenMP spin for 200 ms after their last job (the default of `KMP_BLOCKTIME`).
+const SPIN_NS: u64 = 250 * MS;
 
 /// Ports that people choose. The kernel chooses higher ones (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
 const CHOSEN_PORTS: std::ops::Range<u64> = 1..32768;
@@ -87,7 +93,7 @@ pub(super) struct Timeline {
     cut_ns: u64,
     weights_ns: Option<u64>,
     /// Whether ossc has started and the program has not run since, as when `run` downloads the model first.
-    awaits_ossc: bool,
+    pub(super) awaits_ossc: bool,
     /// The time of computing since the last module was opened, if one was.
     since_import_ns: Option<u64>,
     /// Threads that compile a module.
@@ -100,6 +106,8 @@ pub(super) struct Timeline {
     port: Option<u64>,
     /// Since when the program is all but idle, and its time of work since then.
     idle: (u64, u64),
+    /// The last end of an interval at which the main thread of a process was awake.
+    main_awake_ns: u64,
     end: Option<(u64, End)>,
 }
 
@@ -195,7 +203,10 @@ impl Timeline {
     /// Ends the current interval of all lanes.
     fn cut(&mut self) {
         let (now_ns, computing) = (self.program.counted_ns, self.computing());
-        for index in self.indexes.values() {
+        for (pid, index) in &self.indexes {
+            if self.threads.get(pid).is_some_and(|state| *state != ThreadState::Asleep) {
+                self.main_awake_ns = now_ns;
+            }
             let lane = &mut self.processes[*index].1;
             lane.count(now_ns, lane.row(computing));
             lane.cut();
@@ -203,7 +214,8 @@ impl Timeline {
         let busy_ns = self.program.cut();
         self.idle.1 += busy_ns;
         if busy_ns > (now_ns - self.cut_ns) / 2 || self.idle.1 > IDLE_WORK_NS {
-            self.idle = (now_ns, 0);
+            let may_spin = now_ns - self.main_awake_ns <= SPIN_NS;
+            self.idle = (if may_spin { self.main_awake_ns.max(self.idle.0) } else { now_ns }, 0);
         } else if self.port.and(self.weights_ns).is_some() && now_ns - self.idle.0 >= IDLE_NS {
             self.end(self.idle.0, End::Idle);
         }
@@ -219,7 +231,7 @@ impl Timeline {
             self.processes.push((process, Lane { counted_ns: now_ns, ..Lane::default() }));
         }
         // ossc executes /proc/self/exe for its keeper.
-        let is_ossc = name.starts_with("ossc-") || name == "exe" && self.is_ossc(event.pid);
+        let is_ossc = name.starts_with(OSSC_PREFIX) || name == "exe" && self.is_ossc(event.pid);
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;
         }
@@ -297,12 +309,12 @@ mod tests {
         Some(Step::State(state, std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))))
     }
 
-    /// The start of processes with one thread each. A step has milliseconds and process, and `None` accesses weights.
+    /// A step has milliseconds and a thread, whose last digit is its process. `None` accesses weights.
     fn start(steps: &[(u64, u32, Option<Step>)], end_ms: u64) -> Start {
         let mut timeline = Timeline::new(true);
-        for (ms, pid, step) in steps.iter().cloned() {
+        for (ms, tid, step) in steps.iter().cloned() {
             match step {
-                Some(step) => timeline.record(&ThreadEvent { pid, tid: pid, at_ns: 0, step }, ms * MS),
+                Some(step) => timeline.record(&ThreadEvent { pid: tid % 10, tid, at_ns: 0, step }, ms * MS),
                 None => timeline.access_weights(ms * MS),
             }
         }
@@ -369,6 +381,23 @@ mod tests {
         assert_eq!(ready(&early), (End::Idle, 700));
         assert_eq!(ready(&early[..3]), (End::Exited, 9000));
         assert_eq!(ready(&[&early[..2], &early[3..]].concat()), (End::Exited, 9000));
+    }
+
+    #[test]
+    fn a_worker_that_spins_after_the_main_thread_does_not_delay_the_end() {
+        for (worker_ms, ready_ms) in [(300, 400), (600, 400), (900, 900)] {
+            let mut steps = [
+                (0, 1, state(Running, "a")),
+                (5, 1, Some(Step::Listens(80))),
+                (10, 1, None),
+                (20, 11, state(Running, "a")),
+                (400, 1, state(Asleep, "a")),
+                (worker_ms, 11, state(Asleep, "a")),
+            ];
+            steps.sort_by_key(|step| step.0);
+            let start = start(&steps, 9000);
+            assert_eq!((start.end, start.times.total()), (End::Idle, ready_ms * MS));
+        }
     }
 
     #[test]

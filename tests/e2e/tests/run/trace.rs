@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, Build, TIMEOUT, exit};
+use e2e::eventually::eventually;
 use e2e::io_cgroup::IoCgroup;
 use e2e::origin::{ModelFile, REPOSITORY};
 use e2e::process::Process;
@@ -346,6 +347,38 @@ fn the_summary_comes_when_the_program_is_ready_and_fits_a_screen_slow() -> anyho
         drop(trace.child().stdin.take());
         ensure!(lines.count() < 24 && trace.wait(TIMEOUT)?.success());
     }
+    Ok(())
+}
+
+#[test]
+fn a_ready_command_shows_its_first_error_and_ends_with_the_trace() -> anyhow::Result<()> {
+    // The third try leaves a child running, and then the program ends.
+    let ready =
+        "mistyped; echo >> tries; test $(wc -l < tries) = 3 && sh -c 'echo $$ > pid; exec sleep 300'; false";
+    let (folder, mut trace) = (Scratch::directory()?, Command::new(agent()?));
+    trace.args(["trace", "--ready", ready, "sh", "-c", "until test -s pid; do sleep 0.02; done"]);
+    let ended = trace.current_dir(folder.path()).output()?;
+    let errors = String::from_utf8(ended.stderr)?;
+    ensure!(ended.status.success() && errors.matches("mistyped").count() == 1, "{errors}");
+    let child = format!("/proc/{}/exe", fs::read_to_string(folder.path().join("pid"))?.trim());
+    eventually(|| fs::read_link(&child).is_err().then_some(()).context("the command still runs"))
+}
+
+#[test]
+fn a_run_that_is_downloading_first_waits_for_the_model() -> anyhow::Result<()> {
+    let (machine, run) = bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    let run =
+        run.wrapped_by(user::SETPRIV).env("OSSC_STATE_DIR", "").arg("--no-warm").arg("--ld-preload=off");
+    let mut running = run.option("--reader-timeout", "3600").command(["true"]).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no download");
+    let mut trace = Command::new(agent()?);
+    trace.args(["trace", "--duration", "1", "--pid", &running.process().pid()?.to_string()]);
+    let summary = String::from_utf8(trace.output()?.stdout)?;
+    stall.remove();
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    ensure!(summary.contains("100.0 %  waiting for the model"), "{summary}");
     Ok(())
 }
 
