@@ -17,6 +17,7 @@ pub(crate) mod readahead;
 pub(crate) mod ready;
 pub(crate) mod role;
 pub(crate) mod seeder;
+pub(crate) mod sidecar;
 pub(crate) mod strategy;
 pub(crate) mod sudo;
 pub(crate) mod url_version;

@@ -20,7 +20,7 @@ use crate::run::preload::downloader::{self, Report};
 use crate::run::preload::library::LdPreload;
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{oom_watcher, readahead, ready, seeder, sudo, url_version};
+use crate::run::{oom_watcher, readahead, ready, seeder, sidecar, sudo, url_version};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::{Destination, Error as LoadError};
@@ -45,6 +45,10 @@ pub(super) struct Run {
     /// Load to the disk, even if the model is too large for it or would be in memory sooner
     #[arg(long, conflicts_with = "in_memory")]
     on_disk: bool,
+
+    /// Do not start the program; load its model until a `run` with the same OSSC_SIDECAR_LOCK takes over
+    #[arg(long, conflicts_with = "sudo")]
+    sidecar: bool,
 
     #[command(flatten)]
     access: AccessFlags,
@@ -81,12 +85,23 @@ impl Run {
             return Exit::SUCCESS;
         }
         let is_first_start = role.is_none() && environment.get(ChosenVersion::VARIABLE).is_none();
+        let sidecar_lock = environment.get(sidecar::LOCK_VARIABLE);
+        if is_first_start && self.sidecar {
+            return run_sidecar(&flags, sidecar_lock);
+        }
         let warmup = ossc_config::warmup(&flags, &environment);
         if let Some(Role::Readahead(program)) = role {
             return read_ahead(&flags, warmup, program);
         } else if is_first_start && warmup.is_some() && readahead::start_records().is_some() {
             // Without that process, the program only starts more slowly.
             role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
+        }
+        if let Some(path) = sidecar_lock.filter(|_| is_first_start)
+            && let Err(error) = sidecar::take_over(path.as_ref())
+        {
+            print_message(format_args!(
+                "cannot take over from the sidecar by {path}: {error}; the program may have to wait for its download"
+            ));
         }
         let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
@@ -146,6 +161,7 @@ fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit
             ready::report(config, program);
             return Exit::SUCCESS;
         }
+        Some(Role::SidecarLoader(parent)) => sidecar::load(config, parent).map(|()| Outcome::Complete),
         Some(Role::Attached(_)) => launch.attach(),
         Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
         Some(Role::Readahead(_) | Role::OomWatcher { .. }) | None => {
@@ -188,8 +204,22 @@ fn read_ahead(flags: &Flags, log: Option<Log>, program: u32) -> Exit {
     Exit::SUCCESS
 }
 
+/// The work of `run --sidecar`. Only its loader resolves the settings, so that no mistake in them ends this process.
+fn run_sidecar(flags: &Flags, lock_path: Option<&str>) -> Exit {
+    let Some(lock_path) = lock_path else {
+        print_message(format_args!(
+            "--sidecar needs {}; in both containers, set it to a file in an emptyDir that they share",
+            sidecar::LOCK_VARIABLE
+        ));
+        return Exit::USAGE;
+    };
+    let _log = logging::start_brief(&ossc_config::log(flags), flags.log_level.is_some());
+    sidecar::run(lock_path.as_ref()).map_or_else(|error| exit::report(&error, false), |()| Exit::SUCCESS)
+}
+
+/// Whether the process works in the foreground, and may execute another program that needs the secrets.
 fn is_launcher(role: Option<Role>) -> bool {
-    matches!(role, None | Some(Role::Attached(_)))
+    matches!(role, None | Some(Role::Attached(_) | Role::SidecarLoader(_)))
 }
 
 /// The log file of a configuration may be that of root's service, so only the one of a flag has to be writable.

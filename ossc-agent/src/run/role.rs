@@ -36,6 +36,8 @@ pub(crate) enum Role {
     Cleaner(u32),
     /// Serves the complete model to peers while the program runs.
     Seeder(u32),
+    /// Downloads the model for `run --sidecar`, and serves it to peers.
+    SidecarLoader(u32),
     /// Reports a kill for lack of memory, after so many earlier ones, while so many files of the model are in memory.
     OomWatcher { program: u32, files: usize, earlier_kills: u64 },
     /// Says when the program is ready.
@@ -56,6 +58,7 @@ impl Role {
             "readahead" => Some(Self::Readahead(pid)),
             "cleaner" => Some(Self::Cleaner(pid)),
             "seeder" => Some(Self::Seeder(pid)),
+            "sidecar-loader" => Some(Self::SidecarLoader(pid)),
             "oom-watcher" => Some(Self::OomWatcher {
                 program: pid,
                 files: parts.next()?.parse().ok()?,
@@ -71,7 +74,7 @@ impl Role {
     pub(crate) fn process(self) -> RunProcess {
         match self {
             // The mode of the load decides which files of a hub belong to the model.
-            Self::Downloader(..) | Self::Seeder(_) => RunProcess::Downloader,
+            Self::Downloader(..) | Self::Seeder(_) | Self::SidecarLoader(_) => RunProcess::Downloader,
             Self::PreloadDownloader(_) => RunProcess::PreloadDownloader,
             Self::Elevated(_) => RunProcess::ElevatedAgent,
             Self::Readahead(_)
@@ -91,6 +94,7 @@ impl Role {
             Self::Readahead(pid) => format!("readahead:{pid}"),
             Self::Cleaner(pid) => format!("cleaner:{pid}"),
             Self::Seeder(pid) => format!("seeder:{pid}"),
+            Self::SidecarLoader(pid) => format!("sidecar-loader:{pid}"),
             Self::OomWatcher { program, files, earlier_kills } => {
                 format!("oom-watcher:{program}:{files}:{earlier_kills}")
             }

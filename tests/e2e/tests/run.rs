@@ -27,6 +27,7 @@ mod readahead;
 mod ready;
 mod settings;
 mod shared_cache;
+mod sidecar;
 mod signals;
 mod sudo;
 mod trace;

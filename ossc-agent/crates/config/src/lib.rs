@@ -28,7 +28,9 @@ pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, RunProcess, Subcommand, unquote_values};
 pub use hub_command::Preload;
-pub use ossc_spec::{Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit};
+pub use ossc_spec::{
+    CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
+};
 pub use peers::PEERS_KEY_VARIABLE;
 pub use resolve::{
     DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve, resolve_json, state_dir, warmup,

@@ -26,7 +26,7 @@ use crate::MIB;
 
 const KEY: &str = "a key of more than 16 bytes";
 const ADDRESS: &str = "10.9.0.1";
-const SHARD_BYTES: u64 = 4 * MIB;
+pub(super) const SHARD_BYTES: u64 = 4 * MIB;
 /// Prints the checksum of its weights and whether it has the key, and stays.
 const ENGINE: &str = r#"#!/bin/sh
 echo "started $OSSC_PEERS_KEY$VLLM_ENGINE_READY_TIMEOUT_S"
@@ -42,7 +42,7 @@ fn enter_network() -> anyhow::Result<()> {
     run(Command::new("sh").args(["-ec", &script]))
 }
 
-fn machine() -> anyhow::Result<Machine> {
+pub(super) fn machine() -> anyhow::Result<Machine> {
     machine_with(SHARD_BYTES)
 }
 
@@ -58,7 +58,7 @@ fn cache(machine: &Machine, node: u8) -> PathBuf {
 }
 
 /// The command of a node, which has only the key and its own cache.
-fn node(machine: &Machine, node: u8) -> AgentCommand {
+pub(super) fn node(machine: &Machine, node: u8) -> AgentCommand {
     let start = machine.run().env_remove("OSSC_FROM").arg("--no-warm").arg("--log-level=debug");
     let (url, rank) = (machine.site.origin().path(), node.to_string());
     let words = ["vllm", "serve", &url, "--nnodes", "4", "--node-rank", &rank, "--master-addr", ADDRESS];
@@ -66,7 +66,7 @@ fn node(machine: &Machine, node: u8) -> AgentCommand {
 }
 
 /// The line with the checksum.
-fn read_by(running: &Agent) -> anyhow::Result<String> {
+pub(super) fn read_by(running: &Agent) -> anyhow::Result<String> {
     Ok(running
         .output()
         .wait_for("the checksum", TIMEOUT, |line| line.line().starts_with("read "))?
@@ -74,7 +74,7 @@ fn read_by(running: &Agent) -> anyhow::Result<String> {
         .to_owned())
 }
 
-fn wait_for_seeder(running: &Agent, is_after_load: bool) -> anyhow::Result<()> {
+pub(super) fn wait_for_seeder(running: &Agent, is_after_load: bool) -> anyhow::Result<()> {
     eventually(|| {
         let log = running.log().snapshot();
         let count = named(&log, "peer_exchange_started").count();
@@ -84,14 +84,14 @@ fn wait_for_seeder(running: &Agent, is_after_load: bool) -> anyhow::Result<()> {
 }
 
 /// Runs a node until it has its model. Returns it, and the bytes that the store has sent meanwhile.
-fn start_and_read(machine: &Machine, start: &AgentCommand) -> anyhow::Result<(Agent, u64)> {
+pub(super) fn start_and_read(machine: &Machine, start: &AgentCommand) -> anyhow::Result<(Agent, u64)> {
     let before = machine.site.origin().bytes_sent();
     let running = start.spawn()?;
     read_by(&running)?;
     Ok((running, machine.site.origin().bytes_sent() - before))
 }
 
-fn end(machine: &Machine, nodes: impl IntoIterator<Item = Agent>) -> anyhow::Result<()> {
+pub(super) fn end(machine: &Machine, nodes: impl IntoIterator<Item = Agent>) -> anyhow::Result<()> {
     for node in nodes {
         let ended = node.terminate()?;
         ensure!(!ended.output.contains(KEY) && !ended.log_text().contains(KEY), "the key has leaked");
