@@ -12,13 +12,35 @@ spec:
       spec:
         securityContext: {runAsNonRoot: true, runAsUser: 12345, seccompProfile: {type: RuntimeDefault}}
         initContainers:
-          - name: ossc
+          # Loads the model while the node pulls the engine's image. Needs Kubernetes 1.29.
+          - name: ossc-sidecar
             image: REGISTRY/ossc:0.5.0
-            args: [install, /ossc]
+            restartPolicy: Always
+            args: [run, --sidecar, vllm, serve, $(MODEL)]
+            env: &env
+              - {name: MODEL, value: s3://my-bucket/qwen3}
+              - {name: OSSC_PEERS_KEY, valueFrom: {secretKeyRef: {name: ossc-peers, key: key}}}
+              - {name: OSSC_SIDECAR_LOCK, value: /ossc/sidecar.lock}
+              - {name: OSSC_CACHE_DIR, value: /models}
+              - {name: HF_HOME, value: /models/huggingface}
+              # The image does not know the user. vLLM and Triton keep their caches in the home.
+              - {name: USER, value: vllm}
+              - {name: HOME, value: /cache}
+              - {name: TORCHINDUCTOR_CACHE_DIR, value: /cache/torchinductor}
+              # Remove this for an image that has bytecode, which Python would ignore.
+              - {name: PYTHONPYCACHEPREFIX, value: /cache/bytecode}
+            envFrom: &keys [{secretRef: {name: my-keys}}]
             securityContext: &restricted
               allowPrivilegeEscalation: false
               capabilities: {drop: [ALL]}
               readOnlyRootFilesystem: true
+            volumeMounts:
+              - {name: ossc, mountPath: /ossc}
+              - {name: models, mountPath: /models}
+          - name: ossc
+            image: REGISTRY/ossc:0.5.0
+            args: [install, /ossc]
+            securityContext: *restricted
             volumeMounts: [{name: ossc, mountPath: /ossc}]
         containers:
           - name: vllm
@@ -26,25 +48,23 @@ spec:
             command: [sh, -c]
             args:
               - |
-                exec /ossc/ossc-agent run vllm serve s3://my-bucket/qwen3 --tensor-parallel-size 8 --pipeline-parallel-size 2 \
+                exec /ossc/ossc-agent run vllm serve "$MODEL" --tensor-parallel-size 8 --pipeline-parallel-size 2 \
                   --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS" \
                   $([ "$LWS_WORKER_INDEX" = 0 ] || echo --headless)
-            env:
-              - {name: OSSC_PEERS_KEY, valueFrom: {secretKeyRef: {name: ossc-peers, key: key}}}
-              - {name: OSSC_CACHE_DIR, value: /models}
-              # vLLM needs these two, because the image does not know the user.
-              - {name: HOME, value: /tmp}
-              - {name: USER, value: vllm}
-            envFrom: [{secretRef: {name: my-keys}}]
+            env: *env
+            envFrom: *keys
             resources: {limits: {nvidia.com/gpu: 8}}
             securityContext: *restricted
             volumeMounts:
               - {name: ossc, mountPath: /ossc}
               - {name: models, mountPath: /models}
+              - {name: cache, mountPath: /cache}
               - {name: tmp, mountPath: /tmp}
               - {name: shm, mountPath: /dev/shm}
         volumes:
           - {name: ossc, emptyDir: {}}
           - {name: models, emptyDir: {}}
+          # A claim in its place keeps the caches for later pods.
+          - {name: cache, emptyDir: {}}
           - {name: tmp, emptyDir: {}}
           - {name: shm, emptyDir: {medium: Memory}}

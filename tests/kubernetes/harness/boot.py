@@ -20,6 +20,8 @@ from .layout import (
     CONTROL,
     LOGS,
     NODES,
+    REGISTRY,
+    REGISTRY_PORT,
     STATE,
     TOOLS,
     address,
@@ -142,6 +144,7 @@ def node(name: str, disk: Path) -> Daemons:
         [plugins."io.containerd.grpc.v1.cri"]
         sandbox_image = "{BUSYBOX}"
         restrict_oom_score_adj = true
+        registry.mirrors."{REGISTRY}".endpoint = ["http://{CONTROL}:{REGISTRY_PORT}"]
         cni.bin_dir = "/usr/lib/cni"
         cni.conf_dir = "/run/cni"
         containerd.runtimes.runc.runtime_type = "io.containerd.runc.v2"

@@ -92,6 +92,6 @@ class ClusterTest(unittest.TestCase):
             shutil.copytree(LOGS, folder)
             for node in NODES:
                 for log in (STATE / node / "log/pods").glob("*/*/*.log"):
-                    shutil.copy(log, folder / f"{node}-{log.parts[-3]}-{log.name}")
+                    shutil.copy(log, folder / f"{node}-{log.parts[-3]}-{log.parts[-2]}-{log.name}")
             print(f"    logs: {folder}", file=sys.stderr)
         return result

@@ -19,6 +19,8 @@ CONTROL = "10.77.0.1"
 # The service `kubernetes`. The control machine has this address, too, so the nodes need no kube-proxy.
 API_SERVICE = "10.96.0.1"
 BUSYBOX = "registry.test/busybox:1"
+# The nodes pull the images of this registry from a port of the control machine.
+REGISTRY, REGISTRY_PORT = "pulled.test", 9100
 
 
 def address(node: str) -> str:

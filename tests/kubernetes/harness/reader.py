@@ -79,9 +79,9 @@ class Reader:
     def pod(self) -> Object:
         return api.get(f"pods/{self.name}", self.namespace)
 
-    def output(self) -> dict[str, float]:
+    def output(self, container: str = "") -> dict[str, float]:
         """Each line, with the time at which the runtime got it. Empty while the log is not available."""
-        response = api.request("GET", f"pods/{self.name}/log", self.namespace, timestamps="true")
+        response = api.request("GET", f"pods/{self.name}/log", self.namespace, timestamps="true", container=container)
         lines = [line.partition(" ") for line in response.text.splitlines()] if response.ok else []
         return {text: datetime.fromisoformat(time).timestamp() for time, _, text in lines if time[:1].isdigit()}
 
