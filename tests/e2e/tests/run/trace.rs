@@ -230,7 +230,9 @@ fn hold_weights(machine: &Machine, run: AgentCommand, way: &str, trace: &[&str])
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
     let model = if way == "locks" { REPOSITORY } else { "/model" };
     let run = run.wrapped_by([&[agent()?.as_str(), "trace"], trace].concat()).arg("--no-warm");
-    let running = run.option("--reader-timeout", "3600").command(["vllm", "serve", model]).spawn()?;
+    // Before Linux 6.14, a gate refuses the mappings of `vllm serve`, whose real process only reads.
+    let task = if way == "gate" { "bench" } else { "serve" };
+    let running = run.option("--reader-timeout", "3600").command(["vllm", task, model]).spawn()?;
     expect_way(&running, way)?;
     wait_for_line(&running, "announced")?;
     // This is the planted cause. The test does not wait for anything here.
