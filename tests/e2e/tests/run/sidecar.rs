@@ -80,6 +80,7 @@ fn an_engine_continues_the_partial_file_of_a_hub_slow() -> anyhow::Result<()> {
     let go = machine.home().join("go");
     let running = engine.env("WAIT_FOR", &go).spawn()?;
     expect_way(&running, "locks")?;
+    ensure!(machine.processes("sidecar-loader")?.is_empty(), "the sidecar still loads");
     stall.into_iter().for_each(|rule| rule.remove());
     std::fs::write(go, "")?;
     let ended = running.wait()?;
