@@ -2,6 +2,10 @@
 //!
 //! It needs no privileges. /proc shows the pages of libraries, `import_watcher` the modules of Python, and `replay` reads what the last
 //! record names. Every start is observed, but only one that adds to the record replaces it.
+//!
+//! A record has the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
+//! misses links to single files, and may miss a process whose parent ends at once. The read-ahead ends where the free
+//! memory or the cgroup's limit does, and never opens FIFOs, devices, or files of /proc and /sys.
 
 mod import_watcher;
 mod replay;

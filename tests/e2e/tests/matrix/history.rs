@@ -69,7 +69,7 @@ impl Play<'_> {
             }
             History::Outage => {
                 self.whole_start(cell, One, &[])?;
-                // `--copy-dir` does not replace a registry with compressed layers (docs/reference/configuration.md).
+                // `--copy-dir` does not replace a registry with compressed layers (docs/reference/sources.md).
                 let needs_registry = cell.has_copy_dir() && cell.source == SourceKind::Modelcar;
                 if cell.has_copy_dir() && !needs_registry {
                     self.node.empty_memory()?;
@@ -79,7 +79,7 @@ impl Play<'_> {
                 let starts_on_copy = self.has_copy()
                     && cell.entrance != Entrance::Download
                     && !(needs_registry && cell.is_run())
-                    // The copy does not name its commit (docs/reference/starts.md).
+                    // The copy does not name its commit (docs/reference/versions.md).
                     && !(cell.has_copy_dir() && cell.entrance == Entrance::RunHub);
                 self.troubled_start(if starts_on_copy { Expected::Model(One) } else { Expected::Error })
             }
@@ -196,7 +196,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// The client of a hub fetches what ossc has given up, and compares no checksum (docs/reference/hubs.md).
+    /// The client of a hub fetches what ossc has given up, and compares no checksum (docs/reference/run.md).
     fn damaged_start_of_hub_client(&self) -> anyhow::Result<()> {
         self.node.source.cause(Trouble::Damaged)?;
         let mut start = Start::begin(self.node, self.cell)?;
@@ -272,7 +272,7 @@ impl Play<'_> {
         // The client of a hub fetches the rest itself, unless it has been killed, too.
         let has_client = cell.has_hub_locks() && (cell.user != User::Root || cell.history == History::Cancel);
         let expected = match cell.entrance {
-            // The next call of its tree starts the load again (docs/reference/memory.md).
+            // The next call of its tree starts the load again (docs/reference/versions.md).
             Entrance::Connector if cell.history == History::Kill => Expected::ModelOrError(Version::One),
             // The client fetches a file whose link it has not followed yet.
             Entrance::RunHub if is_ended && !cell.has_hub_locks() => Expected::ModelOrError(Version::One),
@@ -285,7 +285,7 @@ impl Play<'_> {
         }
         self.node.source.take_sent()?;
         // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays
-        // (docs/reference/memory.md).
+        // (docs/reference/run.md).
         let is_in_memory = matches!(self.row.outcome, Outcome::Served { is_in_memory: true, .. });
         let has_tmpfs =
             cell.history == History::Kill && matches!(cell.entrance, Entrance::Service | Entrance::Volume);

@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::cell::{Cell, Entrance, History, Place, Program, SourceKind, User};
 
-const PAGE: &str = include_str!("../../../../docs/reference/starts.md");
+const PAGE: &str = include_str!("../../../../docs/reference/run.md");
 /// The word of a column that fits each value.
 const ANY: &str = "any";
 

@@ -1,6 +1,6 @@
 //! Checks that the documented settings are exactly those that the agent reads. Every key of the JSON file and every
-//! environment variable must be listed in docs/reference/configuration.md, and every key and variable in its
-//! tables must be read. The schema of the Helm chart accepts the same keys.
+//! environment variable must be listed in docs/reference/configuration.md or docs/reference/sources.md, and every key
+//! and variable on these pages must be read. The schema of the Helm chart accepts the same keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,6 +13,7 @@ use crate::peers::PeerFlags;
 use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
+const SOURCES: &str = include_str!("../../../../../docs/reference/sources.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
 const READERS: [&str; 13] = [
@@ -162,7 +163,7 @@ fn documented_variables_match_the_code() {
     // Test hooks, which no release build has.
     read.retain(|name| !name.starts_with("OSSC_TEST_"));
     assert!(read.contains("OSS_ACCESS_KEY_SECRET") && read.contains("OSSC_PEERS"), "{read:?}");
-    let code = CONFIGURATION.split('`').skip(1).step_by(2);
+    let code = [CONFIGURATION, SOURCES].into_iter().flat_map(|page| page.split('`').skip(1).step_by(2));
     let words = code.flat_map(|code| code.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     let named: BTreeSet<&str> = words
         .filter(|word| PREFIXES.split(' ').any(|start| word.starts_with(start)))

@@ -2,6 +2,9 @@
 //!
 //! An update mirrors its source, so only a proof that the source is not whole refuses it. Sizes, formats and folders may change in any
 //! way. `truncated` has the one proof that needs the bytes of the weights.
+//!
+//! Files that patterns leave out count as present, and prove nothing themselves. An index proves nothing if its folder
+//! has the single file that it stands for. A new file of an unknown kind may be weights in another format.
 
 use std::collections::BTreeMap;
 
