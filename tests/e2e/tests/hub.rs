@@ -7,6 +7,7 @@ pub(crate) mod cache;
 mod choice;
 mod modelscope_cache;
 mod protocol;
+mod xet;
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};

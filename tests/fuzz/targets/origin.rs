@@ -13,6 +13,8 @@ use super::response;
 use super::sources::bucket::page::{self, Paging};
 use super::sources::oss::codes::PROVIDER;
 use super::sources::{azure, huggingface, modelscope, oci, oss, s3};
+use super::xet::decoder::Decoder;
+use super::xet::reconstruction::{self, Term};
 use super::{AZURE, Config, CredentialSource, Location, SettingError, Settings, Variables};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::authority::Authority;
@@ -30,7 +32,53 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("oci", oci_documents),
     ("reply", reply_head),
     ("tar", tar),
+    ("xet_chunks", xet_chunks),
+    ("xet_reconstruction", xet_reconstruction),
 ];
+
+/// The terms for the bytes 100 to 1000 of a file, which must cover them without a gap.
+fn xet_reconstruction(bytes: &[u8]) {
+    let Ok(terms) = reconstruction::parse(bytes, ByteRange::new(100, 1000), 1 << 40, |_| Ok(())) else {
+        return;
+    };
+    assert!(terms[0].in_file.start() <= 100 && terms[terms.len() - 1].in_file.end() >= 1000);
+    assert!(terms.windows(2).all(|pair| pair[0].in_file.end() == pair[1].in_file.start()));
+    assert!(
+        terms
+            .iter()
+            .all(|term| !term.in_file.is_empty() && !term.chunks.is_empty() && term.in_xorb.len() >= 8)
+    );
+}
+
+/// The first chunk of a term, the number of its chunks and its size, followed by a range of a xorb.
+fn xet_chunks(bytes: &[u8]) {
+    let Some((&[first, count, a, b, c], response)) = bytes.split_first_chunk() else { return };
+    let (first, size) = (u32::from(first), u32::from_le_bytes([a, b, c, 0]));
+    if response.len() >= 8
+        && let Ok(unpacked) = unpack_term(response, first..first + u32::from(count), size.into())
+    {
+        assert_eq!(unpacked.len(), size as usize);
+    }
+}
+
+/// Gives the decoder a response in short pieces. It must not ask for bytes beyond its end.
+pub(crate) fn unpack_term(
+    mut response: &[u8],
+    chunks: std::ops::Range<u32>,
+    size: u64,
+) -> Result<Vec<u8>, &'static str> {
+    let (in_file, in_xorb) = (ByteRange::new(0, size), ByteRange::new(0, response.len() as u64));
+    let (mut decoder, mut unpacked) =
+        (Decoder::new(&Term { in_file, address: (), in_xorb, chunks }, 0), Vec::new());
+    while (unpacked.len() as u64) < size {
+        let count = decoder.room().len().min(7);
+        decoder.room()[..count].copy_from_slice(&response[..count]);
+        response = &response[count..];
+        decoder.advance(count)?;
+        unpacked.extend_from_slice(decoder.take(usize::MAX).unwrap_or_default());
+    }
+    Ok(unpacked)
+}
 
 /// A page of ListObjectsV2 or List Blobs, below a prefix, or of a hub's listing.
 fn listing(bytes: &[u8]) {
@@ -217,6 +265,7 @@ fn cloud_settings(bytes: &[u8]) {
         prefix,
         region: None,
         metadata_service: None,
+        uses_xet: false,
         signature_v1: false,
         addressing: None,
         request_payer: false,

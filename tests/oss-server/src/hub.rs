@@ -20,7 +20,7 @@ use crate::objects::{Object, git_id};
 use crate::request::{Request, decode_path};
 use crate::response::Response;
 use crate::service::Service;
-use crate::xet;
+use crate::xet::{self, XetServer};
 
 /// Start of the paths in the storage.
 const STORAGE: &str = "/storage/";
@@ -38,8 +38,10 @@ pub struct HubConfig {
     pub gated: bool,
     /// Whether this is a mirror, which sends all files itself, and their ETags only in responses to HEAD. A registry asks for a password then, not a token.
     pub mirror: bool,
-    /// Whether clients with hf_xet get the files of the storage through Xet.
+    /// Whether clients may get the files of the storage through Xet.
     pub xet: bool,
+    /// The server of Xet, unless this one plays it.
+    pub xet_server: Option<XetServer>,
     /// Form of the signed addresses.
     pub storage_address: StorageAddress,
 }
@@ -65,6 +67,7 @@ impl Default for HubConfig {
             gated: false,
             mirror: false,
             xet: false,
+            xet_server: None,
             storage_address: StorageAddress::OtherHost,
         }
     }
@@ -110,8 +113,11 @@ pub(crate) fn answer(
             return Err(OssError::of("AccessDenied").with_message(message));
         }
         let object = service.objects.resolve(key)?;
-        if request.param("xorb").is_some() {
-            return get::answer(request, &xet::xorb(&object)?, fault, dialect);
+        if let Some(signed) = request.param(xet::SIGNED_RANGE) {
+            if request.header("range") != Some(signed) {
+                return Err(OssError::of("AccessDenied").with_message("the address is for another range"));
+            }
+            return get::answer(request, &xet::xorb(&object)?.object, fault, dialect);
         }
         return get::answer(request, &object, fault, dialect);
     }
@@ -119,13 +125,17 @@ pub(crate) fn answer(
         return crate::registry::answer(service, request, key, fault, now);
     }
     if let Some(path) = request.path.strip_prefix(xet::CAS) {
+        if !xet::is_authorized(request, now) {
+            return Ok(Response::empty(401));
+        }
         let objects = service.objects.read();
-        let hash = path.strip_prefix("/v1/reconstructions/").unwrap_or_default();
-        let found = objects.iter().find(|(_, object)| xet::hash(&file_id(service, object)) == hash);
-        return Ok(found.map_or(Response::empty(404), |(key, object)| {
-            let url = signed_address(service, request, key, now) + "&xorb=1";
-            xet::reconstruction(request, hash, object.size(), &url)
-        }));
+        let hash = path.strip_prefix("/v2/reconstructions/").unwrap_or_default();
+        let found =
+            objects.iter().find(|(key, object)| xet::hash(hub, key, &file_id(service, object)) == hash);
+        return found.map_or(Ok(Response::empty(404)), |(key, object)| {
+            let url = signed_address(service, request, key, now);
+            xet::reconstruction(request, hash, object, &url)
+        });
     }
     if let Some(location) = other_case(request, repository) {
         let mut response = Response::empty(307);
@@ -147,7 +157,7 @@ pub(crate) fn answer(
         return Ok(document(request, &json!({"Code": 200, "Data": {"Files": files}, "Success": true})));
     }
     if key.is_empty() && path.contains(xet::TOKEN) {
-        return Ok(xet::token(request.header("host").unwrap_or_default(), now + hub.lifetime));
+        return Ok(xet::token(hub, request.header("host").unwrap_or_default(), now + hub.lifetime));
     }
     if key.is_empty() && (path.contains("/revision/") || path.ends_with(repository)) {
         let siblings: Vec<_> = objects.keys().map(|key| json!({"rfilename": key})).collect();
@@ -168,7 +178,7 @@ pub(crate) fn answer(
                 file["lfs"] = json!({"oid": id, "size": object.size(), "pointerSize": 134});
                 file["oid"] = git_id(&[id]).into();
                 if hub.xet {
-                    file["xetHash"] = xet::hash(id).into();
+                    file["xetHash"] = xet::hash(hub, key, id).into();
                 }
             }
             file
@@ -226,7 +236,7 @@ fn answer_for_file(
     };
     if stored && hub.xet {
         let host = request.header("host").unwrap_or_default();
-        response.set_header("X-Xet-Hash", xet::hash(&id));
+        response.set_header("X-Xet-Hash", xet::hash(hub, key, &id));
         response.set_header(
             "X-Xet-Refresh-Route",
             format!("http://{host}/api/models/{repository}{}{commit}", xet::TOKEN),

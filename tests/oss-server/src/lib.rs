@@ -70,3 +70,4 @@ pub use metadata::Metadata;
 pub use oauth::OAUTH_CLIENT;
 pub use objects::Object;
 pub use server::Server;
+pub use xet::XetServer;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
-use oss_server::{AccessKey, Config, Dialect, Distance, Object, Rule, Server, synthetic};
+use oss_server::{AccessKey, Config, Dialect, Distance, Object, Rule, Server, XetServer, synthetic};
 
 /// Stand-alone OSS and S3 test server.
 #[derive(Debug, Parser)]
@@ -47,6 +47,15 @@ struct Arguments {
     /// As a hub or a registry, send all files without a redirect
     #[arg(long)]
     mirror: bool,
+    /// As Hugging Face, also play its Xet storage
+    #[arg(long)]
+    xet: bool,
+    /// As Hugging Face, name this server of Xet
+    #[arg(long, value_name = "URL", requires = "xet_hashes")]
+    xet_server: Option<String>,
+    /// JSON object with the hash that each file has on that server
+    #[arg(long, value_name = "FILE", requires = "xet_server")]
+    xet_hashes: Option<PathBuf>,
     /// Rate limit for all connections together, in bytes per second; 0 = no limit
     #[arg(long, default_value = "0", value_parser = size_argument)]
     rate: u64,
@@ -140,6 +149,11 @@ fn config(arguments: &Arguments) -> Result<Config> {
         })
         .collect::<Result<_>>()?;
     let milliseconds = |count: u32| Duration::from_millis(count.into());
+    let xet_server = arguments.xet_server.clone().zip(arguments.xet_hashes.as_ref());
+    let xet_server = xet_server
+        .map(|(url, file)| anyhow::Ok(XetServer { url, hashes: serde_json::from_slice(&fs::read(file)?)? }));
+    let xet_server = xet_server.transpose().context("cannot read --xet-hashes")?;
+    let xet = arguments.xet || xet_server.is_some();
     Ok(Config {
         listen: arguments.listen,
         dialect: arguments.dialect,
@@ -147,7 +161,7 @@ fn config(arguments: &Arguments) -> Result<Config> {
         region: arguments.region.clone(),
         access_keys,
         public: arguments.public,
-        hub: oss_server::HubConfig { mirror: arguments.mirror, ..Default::default() },
+        hub: oss_server::HubConfig { mirror: arguments.mirror, xet, xet_server, ..Default::default() },
         rate: arguments.rate,
         connection_rate: arguments.connection_rate,
         min_chunk: arguments.min_chunk,

@@ -54,6 +54,8 @@ pub struct Object {
     crc64: OnceLock<Option<u64>>,
     /// See [`Self::file_id`].
     file_id: OnceLock<String>,
+    /// See [`crate::xet::xorb`].
+    pub(crate) xorb: OnceLock<Option<Arc<crate::xet::Xorb>>>,
 }
 
 impl Object {
@@ -257,6 +259,7 @@ impl Object {
             has_crc64: true,
             crc64: OnceLock::new(),
             file_id: OnceLock::new(),
+            xorb: OnceLock::new(),
         }
     }
 }

@@ -117,7 +117,8 @@ impl Service {
         let id = self.log.begin(entry(request, &named, operation, subject_key, client, started));
         let range =
             if operation == Operation::Get { self.requested_range(request, &named.key) } else { None };
-        let subject = RequestFacts { operation, method: &request.method, key: subject_key, range };
+        let target = &format!("{}?{}", request.path, request.raw_query);
+        let subject = RequestFacts { operation, target, method: &request.method, key: subject_key, range };
         let mut plan = self.faults.plan(&subject);
         if plan.close {
             self.log.finish(id, ReplyState::Cut);

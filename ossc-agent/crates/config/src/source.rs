@@ -33,6 +33,7 @@ pub(super) fn check(
         prefix: location.prefix.clone(),
         metadata_service: None,
         region: settings.region.clone(),
+        uses_xet: false,
         signature_v1: signature_v1(settings)?,
         addressing: match settings.addressing {
             _ if settings.cname => Some(AddressingStyle::Cname),

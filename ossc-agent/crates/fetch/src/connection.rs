@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::error::RequestError;
 use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
-use ossc_origin::{Archive, DialStats, Sink};
+use ossc_origin::{Archive, DialStats, Sink, Xet};
 
 /// One connection, owned by one task.
 pub(super) trait Connection {
@@ -19,6 +19,14 @@ pub(super) trait Connection {
 
     /// Lets the next GET, which ends with the object, take all of it if the server sends no ranges.
     fn accept_whole_object(&mut self) {}
+
+    /// See [`ossc_origin::Connection::xet`].
+    fn xet(&self, _object: &Object) -> Option<Arc<Xet>> {
+        None
+    }
+
+    /// See [`ossc_origin::Connection::accept_term`].
+    fn accept_term(&mut self) {}
 
     /// Connects before a request for this object. Returns whether the connection is open.
     async fn open(&mut self, _object: &Object) -> bool {
@@ -72,6 +80,11 @@ pub(super) trait Body {
         false
     }
 
+    /// Whether the body has ended without an error. At a term of Xet, it does so before the end of the range.
+    fn is_finished(&self) -> bool {
+        false
+    }
+
     /// What TCP has received since the last sample of the connection.
     fn tcp_sample(&mut self) -> Option<TcpSample> {
         None
@@ -119,6 +132,14 @@ impl Connection for ossc_origin::Connection {
         Self::accept_whole_object(self);
     }
 
+    fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
+        Self::xet(self, object)
+    }
+
+    fn accept_term(&mut self) {
+        Self::accept_term(self);
+    }
+
     async fn open(&mut self, object: &Object) -> bool {
         Self::open(self, object).await
     }
@@ -163,6 +184,10 @@ impl Body for ossc_origin::Body<'_> {
 
     fn has_checksums(&self) -> bool {
         Self::has_checksums(self)
+    }
+
+    fn is_finished(&self) -> bool {
+        Self::is_finished(self)
     }
 
     fn tcp_sample(&mut self) -> Option<TcpSample> {

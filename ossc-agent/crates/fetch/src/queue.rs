@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::error::{Cause, FetchError};
 use super::progress::{BlockState, FetchStats, FileState, PriorityStats};
-use super::scheduler::{BlockPicker, BlockScheduler};
+use super::scheduler::{BlockPicker, BlockScheduler, SINGLE_RANGE};
 use super::sync::{Lock, Signal};
 use super::waiters::{FetchCallback, Waiters};
 use crate::parts::{Part, Parts};
@@ -167,6 +167,26 @@ impl Queue {
                 self.reader_signal.notify_all();
             }
         }
+    }
+
+    /// Adds the missing blocks that follow an extent to it, up to block `end`. False if there are none.
+    pub(super) fn extend(&self, extent: &mut Extent, end: u64, priority: Priority) -> bool {
+        self.state.with(|State { scheduler, counts, .. }| {
+            let (Extent { file, blocks }, before) = (extent, counts.started[priority as usize]);
+            while scheduler.background
+                && u64::from(blocks.end) < end
+                && scheduler.claim_block(*file, BlockIndex(blocks.end))
+            {
+                blocks.end += 1;
+                counts.started[priority as usize] += 1;
+            }
+            counts.started[priority as usize] > before
+        })
+    }
+
+    /// Whether a reader waits for a single range or a small file.
+    pub(super) fn has_short_read(&self) -> bool {
+        self.state.with(|state| state.waiters.reads().any(|(_, range)| range.len() <= SINGLE_RANGE))
     }
 
     /// Whether a reader waits for a block.

@@ -26,6 +26,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+pub(super) use self::file_blocks::SINGLE_RANGE;
 use self::file_blocks::{FileBlocks, MAX_WRITERS};
 use super::error::FetchError;
 use super::progress::{BlockState, FileState};
@@ -56,7 +57,8 @@ pub(super) struct BlockScheduler {
     streams: Vec<FileId>,
     readahead: VecDeque<Extent>,
     planned: VecDeque<Extent>,
-    background: bool,
+    /// Blocks that nobody has requested are fetched, too.
+    pub(super) background: bool,
     /// The writers of each file, on so many threads.
     write_slots: Arc<WriteSlots>,
     threads: u32,

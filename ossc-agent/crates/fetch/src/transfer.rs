@@ -24,6 +24,7 @@ use super::progress::BlockState;
 use super::queue::AfterBlock;
 use super::request_meter::RequestMeter;
 use super::stall_detector::{Timeout, WaitKind};
+use super::terms::TermRequest;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
 use ossc_modeldir::{Error as FileError, File, ReceiveError};
 use ossc_origin::Sink;
@@ -106,6 +107,8 @@ pub(super) struct Transfer<'a> {
     is_failing: bool,
     /// Number of the connection, if another one may continue the request. A stream would begin at its first byte again.
     connection: Option<u32>,
+    /// Present if the extent has a whole term of Xet.
+    pub(super) term: Option<TermRequest>,
 }
 
 impl<'a> Transfer<'a> {
@@ -133,6 +136,7 @@ impl<'a> Transfer<'a> {
             consecutive_stalls: 0,
             is_failing: true,
             connection,
+            term: None,
         }
     }
 
@@ -181,6 +185,24 @@ impl<'a> Transfer<'a> {
 
     /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`.
     pub(super) async fn fetch(
+        &mut self,
+        source: &mut impl Connection,
+        nic: usize,
+        is_new_connection: bool,
+    ) -> Result<AfterBlock, RequestError> {
+        loop {
+            if self.term.is_some() {
+                source.accept_term();
+            }
+            let after = self.request(source, nic, is_new_connection || self.term.is_some()).await?;
+            if after == AfterBlock::Break || self.position == self.end {
+                return Ok(after);
+            }
+        }
+    }
+
+    /// Sends one request, whose body may end at a term of Xet.
+    async fn request(
         &mut self,
         source: &mut impl Connection,
         nic: usize,
@@ -282,6 +304,15 @@ impl<'a> Transfer<'a> {
             let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
             if self.position < self.end {
+                let block = self.layout.block_size().bytes();
+                if let Some(term) = self.term.as_mut().filter(|_| self.position.is_multiple_of(block))
+                    && term.preempt(self.shared, &self.remaining, block)
+                {
+                    return Err(RequestError::Preempted);
+                }
+                if body.is_finished() {
+                    break;
+                }
                 self.check_speed(request, self.position)?;
                 self.check_preemption(request)?;
                 // On a thread that is slower than the link, this task would always have bytes, and run until its request ends.
@@ -306,6 +337,7 @@ impl<'a> Transfer<'a> {
 
     /// Records the slices that the bytes from `start` on have filled.
     fn record_arrival(&self, start: u64) {
+        self.shared.throughput.add(self.position - start);
         let filled = ByteRange::new(start, start.max(self.position - self.position % Layout::SLICE_BYTES));
         let slices = self.layout.slices_of(self.block(), filled);
         self.shared

@@ -28,6 +28,7 @@ use super::progress::Event;
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
+use super::terms::{self, Choice};
 use super::transfer::Transfer;
 use super::watchers;
 use ossc_base::{Extent, Priority, error_chain};
@@ -244,15 +245,18 @@ impl<C: Connection + 'static> Worker<C> {
     }
 
     /// Fetches an extent, or fails its first missing block after all retries.
-    async fn fetch(&mut self, extent: Extent, priority: Priority) {
+    async fn fetch(&mut self, mut extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
         let Some(file) = shared.model.file(extent.file) else { return };
+        let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
+        let Choice::Fetch(term) = choice else { return };
         let last_part =
             shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
         if let Some(part) = last_part {
             return self.fetch_part(part).await;
         }
         let mut transfer = Transfer::new(&shared, file, extent, Some(self.number));
+        transfer.term = term;
         // Peers may wait for these blocks as long as the lease is held.
         let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
         let is_stream = Cell::new(false);

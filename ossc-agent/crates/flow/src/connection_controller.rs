@@ -209,6 +209,12 @@ impl ConnectionController {
         self.congestion.window.of_connection(busy)
     }
 
+    /// Whether more connections have brought no more throughput, or have kept a queue.
+    #[must_use]
+    pub fn is_link_full(&self) -> bool {
+        self.is_link_full
+    }
+
     /// Whether the link is known to have no queue.
     #[must_use]
     pub fn has_room(&self) -> bool {

@@ -66,7 +66,7 @@ impl Dialer {
     }
 
     /// The next of the configured sources, for a request that is not bound to one.
-    pub(crate) fn next_source(&self) -> Option<&Nic> {
+    pub fn next_source(&self) -> Option<&Nic> {
         let turn = self.next_source.fetch_add(1, Ordering::Relaxed);
         self.sources.get(turn % self.sources.len().max(1))
     }

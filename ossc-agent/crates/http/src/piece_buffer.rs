@@ -89,6 +89,12 @@ impl PieceBuffer {
         Ok(count)
     }
 
+    /// Appends bytes that were unpacked elsewhere, at most as many as [`Self::missing`] returned.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.room(bytes.len()).copy_from_slice(bytes);
+        self.end += bytes.len();
+    }
+
     /// Takes a buffer that was filled elsewhere, in place of one whose bytes were all lent.
     pub fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
         (self.buffer, self.start, self.end) = (Some(buffer), received.start, received.end);

@@ -46,6 +46,7 @@ impl Site {
             endpoint: String::new(),
             region: None,
             metadata_service: None,
+            uses_xet: false,
             signature_v1: false,
             addressing: None,
             request_payer: false,

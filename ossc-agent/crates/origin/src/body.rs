@@ -6,6 +6,7 @@
 //! dropped before its end, the connection is closed, because the next response could not be told from the rest of the
 //! body.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -15,6 +16,8 @@ use tokio::time::timeout;
 use super::directory::FileReader;
 use super::error::{Error, Result};
 use super::response::ResponseHead;
+use super::xet::Xet;
+use super::xet::decoder::Decoder;
 use ossc_base::{Digest, TcpSample};
 use ossc_http::Sink;
 use ossc_http::chunked::ChunkedDecoder;
@@ -36,6 +39,23 @@ pub(super) struct Response {
     pub(super) observed: ObservedRequest,
 }
 
+/// A response that was checked against its request.
+pub(super) struct Received {
+    pub(super) response: Response,
+    /// Bytes of the object that its body gives.
+    pub(super) length: u64,
+    /// See [`Body::object_digest`] and [`Body::has_checksums`].
+    pub(super) digest: (Option<Digest>, bool),
+    pub(super) term: Option<Box<TermReader>>,
+}
+
+/// Unpacks a body that is a term of Xet, and reports invalid chunks of the file `key`.
+pub(super) struct TermReader {
+    pub(super) decoder: Decoder,
+    pub(super) xet: Arc<Xet>,
+    pub(super) key: String,
+}
+
 /// A range while it is received. An error is final. If a future is dropped, no byte is lost: the next call continues.
 #[derive(Default)]
 pub struct Body<'a> {
@@ -50,6 +70,7 @@ pub struct Body<'a> {
     file: Option<FileReader>,
     /// Present if the body arrives in chunks, until the last one has ended.
     chunks: Option<ChunkedDecoder>,
+    term: Option<Box<TermReader>>,
     digest: Option<Digest>,
     has_checksums: bool,
     pieces: PieceBuffer,
@@ -72,15 +93,14 @@ struct MinRateCheck {
 }
 
 impl<'a> Body<'a> {
-    /// The body of `response`, of `length` bytes. `idle` gets the connection back after the last of them.
+    /// The body of a response. `idle` gets the connection back after its last byte.
     pub(super) fn new(
         idle: &'a mut Option<Stream>,
         target: String,
-        response: Response,
-        length: u64,
+        received: Received,
         request_timeout: Duration,
-        (digest, has_checksums): (Option<Digest>, bool),
     ) -> Self {
+        let Received { response, length, digest: (digest, has_checksums), term } = received;
         let Response { stream, head, observed } = response;
         Self {
             idle: head.keep_alive.then_some(idle),
@@ -88,6 +108,7 @@ impl<'a> Body<'a> {
             target,
             stream: Some(stream),
             chunks: head.is_chunked().then(ChunkedDecoder::default),
+            term,
             digest,
             has_checksums,
             remaining: length,
@@ -161,7 +182,7 @@ impl<'a> Body<'a> {
     /// Whether [`Self::receive_into`] is possible.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.chunks.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
+        self.chunks.is_none() && self.term.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
     }
 
     /// Has `sink` take the next bytes: at least one and at most `max`, as many as arrive soon. 0 at the end of the range. Only for
@@ -176,7 +197,13 @@ impl<'a> Body<'a> {
     #[must_use]
     pub fn buffered(&self) -> usize {
         let unread = self.stream.as_ref().map_or(0, Stream::unread_bytes);
-        self.pieces.received().len() + unread
+        self.pieces.received().len() + unread + self.term.as_ref().map_or(0, |term| term.decoder.pending)
+    }
+
+    /// Whether all bytes were lent.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.remaining == 0 && self.received().is_empty()
     }
 
     /// Bytes that [`Self::fill`] has received and [`Self::next`] has not lent yet.
@@ -203,6 +230,9 @@ impl<'a> Body<'a> {
             let count = file.read(&mut self.pieces, self.remaining).await?;
             return self.record(Ok(Ok(count))).map(|_| ());
         }
+        if self.term.is_some() {
+            return self.unpack(wanted).await;
+        }
         self.wait_readable(wanted).await?;
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let received = match &mut self.chunks {
@@ -212,6 +242,32 @@ impl<'a> Body<'a> {
             None => timeout(self.request_timeout, self.pieces.receive(stream, wanted)).await,
         };
         self.record(received).map(|_| ())
+    }
+
+    /// Receives chunks of a term until one has bytes of the range, and puts at most `wanted` of them into the buffer.
+    async fn unpack(&mut self, wanted: usize) -> Result<()> {
+        while let (Some(term), Some(stream)) = (&mut self.term, &mut self.stream) {
+            if let Some(bytes) = term.decoder.take(wanted) {
+                self.pieces.push(bytes);
+                self.remaining -= bytes.len() as u64;
+                // The rest of the response would precede the next one.
+                self.idle.take_if(|_| self.remaining == 0 && term.decoder.packed_left > 0);
+                return Ok(());
+            }
+            self.waiting_since.get_or_insert_with(Instant::now);
+            let received = timeout(self.request_timeout, stream.receive(term.decoder.room())).await;
+            if let Ok(Ok(count)) = received
+                && let Err(reason) = term.decoder.advance(count)
+            {
+                let error = Error::protocol(&self.target, format!("Xet: {reason}"));
+                term.xet.on_failure(&term.key, &error);
+                return Err(error);
+            }
+            self.record(received)?;
+            // Dropping the start of a term may take long, and the socket may never run empty.
+            tokio::task::coop::consume_budget().await;
+        }
+        Err(self.short_body())
     }
 
     async fn try_receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize> {
@@ -241,7 +297,9 @@ impl<'a> Body<'a> {
             Ok(Err(error)) => return Err(Error::transport(&self.target, "receiving the body", error)),
             Err(_) => return Err(self.stalled(0, self.request_timeout)),
         };
-        self.remaining = self.remaining.saturating_sub(count as u64);
+        if self.term.is_none() {
+            self.remaining = self.remaining.saturating_sub(count as u64);
+        }
         if let Some(observed) = &mut self.observed {
             observed.on_bytes(count as u64);
         }

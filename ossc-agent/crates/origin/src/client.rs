@@ -117,7 +117,7 @@ impl Client {
                 }
                 Ok(())
             };
-            let Err(error) = rest.await else { break };
+            let Err(error) = rest.await else { continue };
             tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
         }
         Ok(())

@@ -123,6 +123,8 @@ pub struct Config {
     pub region: Option<String>,
     /// Metadata service of this machine, which names the region whose storage is near. For ModelScope without `region`.
     pub metadata_service: Option<InstanceRole>,
+    /// Files may come from Hugging Face's Xet storage. [`Kind::configure`] chooses this.
+    pub uses_xet: bool,
     /// Sign with V1 even if the region is known.
     pub signature_v1: bool,
     /// Where requests have the bucket; None = where the endpoint accepts it.

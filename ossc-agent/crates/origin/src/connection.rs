@@ -7,6 +7,7 @@
 //! connection is closed, and the next `get` opens a new one.
 
 mod signed_head;
+mod terms;
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use tokio::io::AsyncReadExt as _;
 use zeroize::Zeroizing;
 
 use self::signed_head::{Form, SignedHead};
-use super::body::{Body, Response};
+use super::body::{Body, Received, Response};
 use super::credentials::Credentials;
 use super::error::{Error, ErrorResponse, Result};
 use super::http_source::{Archive, Ask, HttpSource};
@@ -55,6 +56,11 @@ pub struct Connection {
     signed_head: Option<SignedHead>,
     /// See [`Self::accept_whole_object`].
     accepts_whole: bool,
+    /// See [`Self::accept_term`].
+    accepts_term: bool,
+    /// Whether `idle` and `server` are those for terms of Xet, and the same two for the other kind of request.
+    is_for_terms: bool,
+    other: (Option<Stream>, Option<Authority>),
     /// Priority and attempt number of the next request, for the audit log.
     audit_context: (Option<Priority>, u32),
 }
@@ -96,6 +102,7 @@ impl Connection {
         let Some((session, to)) = session.zip(self.server.as_ref()) else { return false };
         let dials = &session.dialer.stats;
         let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
+        self.other.0.take_if(|_| is_needed);
         let idle = self.idle.take_if(|idle| is_needed && idle.received.is_empty());
         idle.map(|stream| session.dialer.keep(to, self.nic.as_ref(), stream)).is_some()
     }
@@ -119,9 +126,8 @@ impl Connection {
 
     /// Requests `range` of `object` at its listed version. Returns when the head is checked: right start, end and total, right
     /// ETag. One attempt, apart from the faults that it corrects (see the head of this file). If the future is dropped, the
-    /// connection is closed, and the next call opens a new one.
+    /// connection is closed, and the next call opens a new one. The body of a file in Xet may end before the range does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
-        let accepts_whole = std::mem::take(&mut self.accepts_whole);
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {
             self.signed_head = None;
@@ -131,14 +137,27 @@ impl Connection {
             let (start, end, size) = (range.start(), range.end(), object.size);
             return Err(Error::Range { target, start, end, size });
         }
-        let (source, session) = match &located.source {
-            Source::Http(source) => (&**source, source.session()),
+        let source = match &located.source {
+            Source::Http(source) => &**source,
             Source::Directory(directory) => {
                 let (file, observed) = directory.get(object, range, self.request_info(object, range)).await?;
                 return Ok(Body::of_file(file, range.len(), observed));
             }
         };
         located.locate_once().await;
+        let received = self.request(source, &target, object, range).await?;
+        Ok(Body::new(&mut self.idle, target, received, source.session().request_timeout))
+    }
+
+    /// Requests the object's own bytes. `target` is its URL, for messages.
+    async fn request_plain(
+        &mut self,
+        source: &dyn HttpSource,
+        target: &str,
+        object: &Object,
+        range: ByteRange,
+    ) -> Result<Received> {
+        let (session, accepts_whole) = (source.session(), std::mem::take(&mut self.accepts_whole));
         let blob = source.in_blob(object).map(|(offset, size)| (offset, Object { size, ..object.clone() }));
         let (object, range) = blob.as_ref().map_or((object, range), |(offset, blob)| {
             (blob, ByteRange::new(range.start().saturating_add(*offset), range.end().saturating_add(*offset)))
@@ -151,7 +170,7 @@ impl Connection {
             session,
             object,
             range,
-            target: &target,
+            target,
             form,
             recovery,
             redirects: 0,
@@ -178,7 +197,7 @@ impl Connection {
             source.on_refused_headers();
         }
         let digest = source.digest_in(&|name| response.head.header(name), is_whole);
-        Ok(Body::new(&mut self.idle, target, response, range.len(), session.request_timeout, digest))
+        Ok(Received { response, length: range.len(), digest, term: None })
     }
 
     fn request_info<'a>(&self, object: &'a Object, range: ByteRange) -> RequestInfo<'a> {
@@ -297,8 +316,7 @@ impl Connection {
                 error.retry_after = None;
             }
             if is_in_storage && error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
-                let advice =
-                    "the hub may send a file of this size only through Xet: use `hf download` with hf_xet";
+                let advice = "the hub may send a file of this size only through Xet: unset HF_HUB_DISABLE_XET, and use no mirror";
                 error.wrong_settings.push(advice.to_owned());
             } else if error.is_refused_address() {
                 session.routes.of(&object.key).forget(&route);

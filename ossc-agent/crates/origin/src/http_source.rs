@@ -14,6 +14,7 @@ use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
 use crate::layer::{LayerIndexes, PackedLayer};
+use crate::xet::Xet;
 use ossc_base::{Digest, Object, Polynomial};
 
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
@@ -108,6 +109,11 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Where to request an object; None = at the endpoint, by its key.
     async fn route(&self, _: &Object) -> Result<Option<Arc<Route>>> {
         Ok(None)
+    }
+
+    /// The Xet storage that has an object, once its route is known.
+    fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
+        None
     }
 
     /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.

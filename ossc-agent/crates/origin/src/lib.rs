@@ -35,6 +35,7 @@ mod sign;
 mod source;
 mod sources;
 mod sparse;
+mod xet;
 
 #[cfg(test)]
 mod tests;
@@ -60,6 +61,7 @@ pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::oci::manifest::may_be_weights;
 pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use self::sparse::SparseFile;
+pub use self::xet::Xet;
 pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;
 pub use ossc_http::request_observer::Observers;

@@ -138,6 +138,15 @@ impl ResponseHead {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
 
+    /// Whether the body is exactly `range` of a xorb. Xet's own test server sends no `Content-Range`.
+    pub(super) fn has_only(&self, range: ByteRange) -> bool {
+        let expected = format!("bytes {}-{}/", range.start(), range.end() - 1);
+        self.status == 206
+            && self.content_length == Some(range.len())
+            && self.transfer_encoding.is_none()
+            && self.content_range.as_ref().is_none_or(|found| found.starts_with(&expected))
+    }
+
     /// Checks that the body is exactly `range` of `object`. A `Content-Encoding` is accepted, because it is only
     /// metadata stored with the object; range, size and version show that the bytes are the object's own.
     ///

@@ -72,6 +72,11 @@ impl Route {
         Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
     }
 
+    /// The same address, for requests that must not have the hub's token.
+    pub(crate) fn without_token(self) -> Self {
+        Self { is_at_hub: false, ..self }
+    }
+
     /// Path and query.
     pub(crate) fn target(&self) -> &str {
         self.target.expose()
@@ -111,6 +116,8 @@ pub(crate) struct FileRoute {
     pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route>>>>,
     /// ETag of the first response for a file that may change. All its addresses must have that version.
     pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
+    /// The file's id in Xet. A file that a mirror sends itself has none.
+    pub(crate) xet_hash: OnceLock<String>,
 }
 
 impl Routes {

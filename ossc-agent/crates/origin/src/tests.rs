@@ -19,6 +19,7 @@ mod s3;
 pub(super) mod server;
 mod stores;
 mod tls;
+mod xet;
 
 use std::path::{Path, PathBuf};
 
@@ -52,6 +53,7 @@ fn config(endpoint: &str, prefix: &str) -> Config {
         prefix: prefix.to_owned(),
         region: Some("cn-hangzhou".to_owned()),
         metadata_service: None,
+        uses_xet: false,
         signature_v1: false,
         addressing: None,
         request_payer: false,

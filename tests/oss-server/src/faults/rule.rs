@@ -11,6 +11,7 @@ use crate::synthetic;
 pub struct Rule {
     pub(super) fault: Fault,
     key: Option<String>,
+    target: Option<String>,
     method: Option<String>,
     operation: Option<Operation>,
     range: Option<Range<u64>>,
@@ -28,6 +29,7 @@ impl Rule {
         Self {
             fault,
             key: None,
+            target: None,
             method: None,
             operation: None,
             range: None,
@@ -43,6 +45,13 @@ impl Rule {
     #[must_use]
     pub fn key(mut self, pattern: &str) -> Self {
         self.key = Some(pattern.to_owned());
+        self
+    }
+
+    /// Only requests whose `PATH?QUERY` matches this pattern, as for [`Self::key`].
+    #[must_use]
+    pub fn target(mut self, pattern: &str) -> Self {
+        self.target = Some(pattern.to_owned());
         self
     }
 
@@ -108,6 +117,7 @@ impl Rule {
             subject.range.as_ref().is_some_and(|asked| asked.start < wanted.end && wanted.start < asked.end)
         };
         self.key.as_deref().is_none_or(|pattern| glob::matches(pattern, subject.key))
+            && self.target.as_deref().is_none_or(|pattern| glob::matches(pattern, subject.target))
             && self.method.as_deref().is_none_or(|method| method == subject.method)
             && self.operation.is_none_or(|operation| operation == subject.operation)
             && self.range.as_ref().is_none_or(overlaps)
@@ -129,6 +139,7 @@ pub(crate) struct RequestFacts<'a> {
     pub(crate) operation: Operation,
     pub(crate) method: &'a str,
     pub(crate) key: &'a str,
+    pub(crate) target: &'a str,
     /// Requested range. `None` if the request does not read an object.
     pub(crate) range: Option<Range<u64>>,
 }

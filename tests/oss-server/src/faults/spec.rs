@@ -6,7 +6,7 @@
 //! `excess-declared=BYTES`, `chunked`, `delete=KEY`, `put=KEY:SIZE`.
 //!
 //! Restrictions: `key=PATTERN`, `method=GET`, `op=get|head|meta|list|metadata|sts`, `range=FIRST-LAST`, `nth=N`,
-//! `skip=N`, `times=N`, `probability=P`, `seed=N`.
+//! `skip=N`, `times=N`, `probability=P`, `seed=N`, `target=PATTERN`.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -91,6 +91,7 @@ fn fault(name: &str, value: &str) -> Result<Fault> {
 
 fn restrict(rule: Rule, name: &str, value: &str) -> Result<Rule> {
     Ok(match name {
+        "target" => rule.target(value),
         "key" => rule.key(value),
         "method" => rule.method(value),
         "op" => rule.operation(match value {

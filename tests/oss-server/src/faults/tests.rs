@@ -6,7 +6,7 @@ use super::*;
 use crate::log::Operation;
 
 fn get(key: &str, range: Range<u64>) -> RequestFacts<'_> {
-    RequestFacts { operation: Operation::Get, method: "GET", key, range: Some(range) }
+    RequestFacts { target: "", operation: Operation::Get, method: "GET", key, range: Some(range) }
 }
 
 fn hits(rule: Rule, subjects: &[RequestFacts<'_>]) -> Vec<bool> {
@@ -21,8 +21,8 @@ fn rule_restrictions_select_requests() {
         get("m/a.bin", 0..100),
         get("m/a.bin", 100..200),
         get("n/b.bin", 0..100),
-        RequestFacts { operation: Operation::Meta, method: "HEAD", key: "m/a.bin", range: None },
-        RequestFacts { operation: Operation::List, method: "GET", key: "m/", range: None },
+        RequestFacts { target: "", operation: Operation::Meta, method: "HEAD", key: "m/a.bin", range: None },
+        RequestFacts { target: "", operation: Operation::List, method: "GET", key: "m/", range: None },
     ];
     let rule = || Rule::new(Fault::Close);
     for (rule, expected) in [

@@ -11,7 +11,7 @@ use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
 /// Longest demand of a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a whole tensor
 /// (hundreds of MiB). They map whole files.
-const SINGLE_RANGE: u64 = 32 << 20;
+pub(crate) const SINGLE_RANGE: u64 = 32 << 20;
 /// A reader that has read more than this from the start of a file, without a gap, reads the whole file: headers are
 /// shorter.
 const MAX_HEADER: u64 = 12 << 20;

@@ -103,7 +103,7 @@ impl Transfer<'_> {
     /// The size of the parts for the rest of the block. `None` if the request continues.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     fn parts_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
-        let number = self.connection.filter(|_| request.meter.is_far())?;
+        let number = self.connection.filter(|_| request.meter.is_far() && self.term.is_none())?;
         let (shared, left, elapsed) = (self.shared, self.end - self.position, request.sent_at.elapsed());
         if !self.position.is_multiple_of(Layout::SLICE_BYTES) || elapsed < MIN_TIME_LEFT.0 {
             return None;

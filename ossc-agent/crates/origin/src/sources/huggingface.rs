@@ -1,7 +1,7 @@
 //! Hugging Face and its mirrors as a kind of source, with the variables of huggingface_hub.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use async_trait::async_trait;
@@ -23,6 +23,7 @@ use crate::http_source::HttpSource;
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables};
 use crate::source::Source;
+use crate::xet::Xet;
 use ossc_base::{Algorithm, Digest, Object};
 use ossc_http::exchange::Response;
 use ossc_http::request_observer::RequestObserver;
@@ -64,6 +65,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let file = named.or_else(|| Some(client_home(env, home)?.join("token")));
     let file = file.filter(|_| env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") != Some(true));
     config.region = None;
+    config.uses_xet = env.get_bool("HF_HUB_DISABLE_XET") != Some(true);
     let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
     hub::configure(config, settings, endpoint, file)
 }
@@ -92,6 +94,8 @@ const MAX_PAGES: usize = 200;
 struct HuggingFace {
     repository: Arc<Repository>,
     commit: OnceCell<Commit>,
+    /// `None` if Xet is turned off.
+    xet: Option<OnceLock<Arc<Xet>>>,
 }
 
 /// The version of a repository that is loaded.
@@ -133,7 +137,8 @@ struct LargeFile {
 
 fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let repository = Repository::open(config, HubHeaders::default(), observer)?;
-    Ok(Source::Http(Box::new(HuggingFace { repository: repository.into(), commit: OnceCell::new() })))
+    let xet = config.uses_xet.then(OnceLock::new);
+    Ok(Source::Http(Box::new(HuggingFace { repository: repository.into(), commit: OnceCell::new(), xet })))
 }
 
 impl HuggingFace {
@@ -224,6 +229,14 @@ impl HttpSource for HuggingFace {
         let target =
             format!("{}/{repository}/resolve/{id}/{}", self.repository.base(), uri::path(&object.key));
         self.repository.route(object, &target).await.map(Some)
+    }
+
+    fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
+        let (xet, Commit { repository, id, .. }) = (self.xet.as_ref()?, self.commit.get()?);
+        // Only the file's digest shows a wrong chunk.
+        self.session().routes.of(&object.key).xet_hash.get().and(object.digest.as_ref())?;
+        let target = || format!("{}/api/models/{repository}/xet-read-token/{id}", self.repository.base());
+        Some(Arc::clone(xet.get_or_init(|| Xet::new(Arc::clone(&self.repository), target()))))
     }
 
     async fn probe_rate_limit(&self) -> Result<()> {

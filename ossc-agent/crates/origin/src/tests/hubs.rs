@@ -9,10 +9,10 @@ use super::*;
 use ossc_base::ByteRange;
 
 const SMALL: &str = "onnx/a b+c.json";
-const LARGE: &str = "model.safetensors";
+pub(super) const LARGE: &str = "model.safetensors";
 const SIZE: u64 = 3 << 20;
 
-fn start(store: Store, hub: HubConfig) -> (Server, Config) {
+pub(super) fn start(store: Store, hub: HubConfig) -> (Server, Config) {
     let bucket = "org/model-1.5".to_owned();
     let server = oss_server::Config {
         dialect: store,
@@ -37,7 +37,11 @@ fn start(store: Store, hub: HubConfig) -> (Server, Config) {
     (server, config)
 }
 
-async fn read(connection: &mut Connection, object: &Object, range: ByteRange) -> Result<Vec<u8>, Error> {
+pub(super) async fn read(
+    connection: &mut Connection,
+    object: &Object,
+    range: ByteRange,
+) -> Result<Vec<u8>, Error> {
     let mut body = connection.get(object, range).await?;
     let mut all = Vec::new();
     while let Some(bytes) = body.next(usize::MAX).await? {
@@ -174,7 +178,7 @@ async fn an_address_that_has_ended_is_renewed_once() {
     let refusal = Fault::Error { status: 400, code: "BadRequest".into() };
     server.faults().add(Rule::new(refusal).operation(Operation::Get));
     let error = read(&mut client.connection(None), &object, range).await.unwrap_err();
-    assert!(!error.is_retryable() && error.to_string().contains("hf_xet"), "{error}");
+    assert!(!error.is_retryable() && error.to_string().contains("HF_HUB_DISABLE_XET"), "{error}");
 }
 
 #[tokio::test]

@@ -65,6 +65,11 @@ impl Repository {
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| Error::protocol(&url, reason))?;
             if !route.is_at_hub {
+                // The hash becomes part of requests (huggingface.co/docs/xet/file-id).
+                let is_hash = |text: &&str| text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit());
+                if let Some(hash) = response.header("x-xet-hash").filter(is_hash) {
+                    self.session.routes.of(&object.key).xet_hash.get_or_init(|| hash.to_owned());
+                }
                 tracing::debug!(
                     event = "file_located",
                     object = url,

@@ -1,0 +1,125 @@
+//! Chooses between plain HTTP and a term of Xet for a range, and requests terms.
+
+use std::sync::Arc;
+
+use super::signed_head::{Form, SignedHead};
+use super::{Connection, Received};
+use crate::body::TermReader;
+use crate::error::{Error, ErrorResponse, Result};
+use crate::http_source::HttpSource;
+use crate::located::source_of;
+use crate::session::Session;
+use crate::xet::decoder::Decoder;
+use crate::xet::{Term, Xet};
+use ossc_base::{ByteRange, Object};
+
+/// Attempts for a range that may use Xet. The caller gives up a stalled request, so a silent server shows only in these.
+const MAX_ATTEMPTS: u32 = 2;
+
+impl Connection {
+    /// The Xet storage that has an object. It is known after the first request for the object.
+    #[must_use]
+    pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
+        source_of(&self.sources, object).ok()?.source.http()?.xet(object)
+    }
+
+    /// Lets the next request use the term of [`Xet::term_in`]. Its body then ends where that term begins or ends.
+    pub fn accept_term(&mut self) {
+        self.accepts_term = true;
+    }
+
+    /// Requests `range`, or its first part if a term of Xet begins or ends in it.
+    pub(super) async fn request(
+        &mut self,
+        source: &dyn HttpSource,
+        target: &str,
+        object: &Object,
+        mut range: ByteRange,
+    ) -> Result<Received> {
+        let session = source.session();
+        let (accepts_term, xet) = (std::mem::take(&mut self.accepts_term), source.xet(object));
+        if let Some(xet) = xet.as_ref().filter(|xet| xet.is_required(object)) {
+            return self.request_required(session, xet, object, range).await;
+        }
+        if let Some(xet) = xet.filter(|_| accepts_term)
+            && let Some((term, bytes)) = xet.compressed_term(object, range)
+        {
+            if self.audit_context.1 > MAX_ATTEMPTS {
+                xet.on_failure(&object.key, &xet.invalid(object, "requests for a term keep failing"));
+            } else if bytes.start() > range.start() {
+                range = range.clip(bytes.start());
+            } else {
+                match Box::pin(self.request_term(session, &xet, object, range, &term)).await {
+                    Ok(received) => return Ok(received),
+                    Err(error) => xet.on_failure(&object.key, &error),
+                }
+            }
+        }
+        self.select_socket(false);
+        match self.request_plain(source, target, object, range).await {
+            Err(Error::Service(refusal))
+                if refusal.status == 400
+                    && let Some(xet) = source.xet(object) =>
+            {
+                xet.require(object);
+                self.request_required(session, &xet, object, range).await
+            }
+            result => result,
+        }
+    }
+
+    async fn request_required(
+        &mut self,
+        session: &Session,
+        xet: &Arc<Xet>,
+        object: &Object,
+        range: ByteRange,
+    ) -> Result<Received> {
+        let request = async {
+            let term = xet.term_at(object, range.start()).await?;
+            self.request_term(session, xet, object, range, &term).await
+        };
+        Box::pin(request).await.inspect_err(|error| xet.on_failure(&object.key, error))
+    }
+
+    /// Requests exactly the bytes for which the address is signed, as the protocol demands. If `range` ends before the
+    /// term does, the body closes the connection there.
+    async fn request_term(
+        &mut self,
+        session: &Session,
+        xet: &Arc<Xet>,
+        object: &Object,
+        range: ByteRange,
+        term: &Term,
+    ) -> Result<Received> {
+        self.select_socket(true);
+        let (target, range) = (session.object_url(&object.key), range.clip(term.in_file.end()));
+        let (form, route) = (Form { is_whole: false, headers: &[] }, Some(Arc::clone(&term.address)));
+        let head = SignedHead::new(session, &target, object, None, route, form)?;
+        let request = self.signed_head.insert(head).request(term.in_xorb);
+        let mut response =
+            self.exchange(session, &target, &request, self.request_info(object, range)).await?;
+        let status = response.head.status;
+        response.observed.on_response(status, response.head.request_id());
+        let error = if matches!(status, 429 | 500..) {
+            let refusal = ErrorResponse::new(session.endpoint.provider, status);
+            Error::Service(Box::new(session.service_error("GET", &target, &refusal, false)))
+        } else if !response.head.has_only(term.in_xorb) {
+            let host = &term.address.server.host;
+            xet.invalid(object, &format!("status {status} from {host}, without the requested chunks"))
+        } else {
+            let decoder = Decoder::new(term, range.start());
+            let term = Some(Box::new(TermReader { decoder, xet: Arc::clone(xet), key: object.key.clone() }));
+            return Ok(Received { response, length: range.len(), digest: (None, true), term });
+        };
+        Err(response.observed.fail(error))
+    }
+
+    /// Plain requests and terms go to different servers in turn, so each kind keeps its socket.
+    fn select_socket(&mut self, is_for_terms: bool) {
+        if std::mem::replace(&mut self.is_for_terms, is_for_terms) != is_for_terms {
+            (self.idle, self.server) =
+                std::mem::replace(&mut self.other, (self.idle.take(), self.server.take()));
+        }
+    }
+}

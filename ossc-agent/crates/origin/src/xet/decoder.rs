@@ -1,0 +1,178 @@
+//! Unpacks the chunks of a term while they arrive, one at a time.
+//!
+//! Format: huggingface.co/docs/xet/xorb. The module does no I/O. The crate xet-core-structures has the format too, but
+//! it brings the runtime of Xet's client along.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use super::reconstruction::Term;
+
+/// A chunk's header: version, packed size, compression, unpacked size.
+pub(super) const HEADER_BYTES: usize = 8;
+/// Largest chunk. A chunk that would grow by compression is stored without it.
+pub(super) const MAX_CHUNK_BYTES: usize = 128 << 10;
+
+thread_local! {
+    /// The output of LZ4, so that each connection needs memory for only one chunk.
+    static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_CHUNK_BYTES]);
+}
+
+#[derive(Clone, Copy)]
+struct Header {
+    packed: usize,
+    compression: u8,
+    unpacked: usize,
+}
+
+/// Takes the response for a term, and gives the term's bytes. An error is final.
+pub(crate) struct Decoder {
+    /// Holds a header, a packed chunk and the unpacked chunk in turn.
+    buffer: Vec<u8>,
+    filled: usize,
+    /// Header of the chunk that is arriving.
+    header: Option<Header>,
+    /// Unpacked bytes in the buffer that were not taken yet.
+    output: Range<usize>,
+    /// The term's remaining chunks, numbered from the next one of the response.
+    chunks: Range<u32>,
+    /// Bytes of the term that are still to be unpacked, and how many of the first ones are dropped.
+    unpacked_left: u64,
+    skip: u64,
+    /// Bytes of the response that are still to come.
+    pub(crate) packed_left: u64,
+    /// Bytes that have arrived since output was last taken.
+    pub(crate) pending: usize,
+}
+
+impl Decoder {
+    /// For the bytes of `term` from this offset of its file on.
+    pub(crate) fn new<A>(term: &Term<A>, offset: u64) -> Self {
+        Self {
+            buffer: vec![0; MAX_CHUNK_BYTES],
+            filled: 0,
+            header: None,
+            output: 0..0,
+            chunks: term.chunks.clone(),
+            unpacked_left: term.in_file.len(),
+            skip: offset.saturating_sub(term.in_file.start()),
+            packed_left: term.in_xorb.len(),
+            pending: 0,
+        }
+    }
+
+    /// The next unpacked bytes, at most `max`. `None` if more of the response is needed.
+    pub(crate) fn take(&mut self, max: usize) -> Option<&[u8]> {
+        let bytes = self.buffer[self.output.clone()].chunks(max.max(1)).next()?;
+        (self.output.start, self.pending) = (self.output.start + bytes.len(), 0);
+        Some(bytes)
+    }
+
+    /// Where to put the next bytes of the response, after all output was taken.
+    pub(crate) fn room(&mut self) -> &mut [u8] {
+        &mut self.buffer[self.filled..self.header.map_or(HEADER_BYTES, |header| header.packed)]
+    }
+
+    /// Processes `count` bytes that were put into [`Self::room`].
+    pub(crate) fn advance(&mut self, count: usize) -> Result<(), &'static str> {
+        (self.filled, self.pending) = (self.filled + count, self.pending + count);
+        self.packed_left = self.packed_left.saturating_sub(count as u64);
+        if !self.room().is_empty() {
+            return Ok(());
+        }
+        self.filled = 0;
+        match self.header.take() {
+            None => self.header = Some(parse_header(&self.buffer).ok_or("a chunk has an invalid header")?),
+            Some(header) => self.finish_chunk(header)?,
+        }
+        if self.unpacked_left > 0 && self.room().len() as u64 > self.packed_left {
+            return Err("the chunks are longer than the response");
+        }
+        Ok(())
+    }
+
+    fn finish_chunk(&mut self, header: Header) -> Result<(), &'static str> {
+        let is_before_term = self.chunks.start > 0;
+        self.chunks = self.chunks.start.saturating_sub(1)..self.chunks.end.saturating_sub(1);
+        if is_before_term {
+            return Ok(());
+        }
+        let left = self.unpacked_left.checked_sub(header.unpacked as u64);
+        let left = left.filter(|left| (*left == 0) == self.chunks.is_empty());
+        self.unpacked_left = left.ok_or("the chunks do not add up to their term")?;
+        let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(header.unpacked);
+        self.skip -= skipped as u64;
+        if skipped < header.unpacked {
+            unpack(header, &mut self.buffer).ok_or("a chunk does not unpack to its size")?;
+            self.output = skipped..header.unpacked;
+        }
+        Ok(())
+    }
+}
+
+fn parse_header(bytes: &[u8]) -> Option<Header> {
+    let &[0, p0, p1, p2, compression, u0, u1, u2, ..] = bytes else { return None };
+    let size =
+        |bytes| Some(u32::from_le_bytes(bytes) as usize).filter(|it| (1..=MAX_CHUNK_BYTES).contains(it));
+    Some(Header { packed: size([p0, p1, p2, 0])?, compression, unpacked: size([u0, u1, u2, 0])? })
+}
+
+/// Replaces the packed chunk at the start of `buffer` by its bytes.
+fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -> Option<()> {
+    const NONE: u8 = 0;
+    const LZ4: u8 = 1;
+    const BYTE_GROUPING_LZ4: u8 = 2;
+    let copy: fn(&mut [u8], &[u8]) = match compression {
+        NONE => return (packed == unpacked).then_some(()),
+        LZ4 => <[u8]>::copy_from_slice,
+        BYTE_GROUPING_LZ4 => ungroup,
+        _ => return None,
+    };
+    SCRATCH.with_borrow_mut(|scratch| {
+        decompress_frame(&buffer[..packed], &mut scratch[..unpacked])?;
+        copy(&mut buffer[..unpacked], &scratch[..unpacked]);
+        Some(())
+    })
+}
+
+/// Fills `output` from an LZ4 frame (`lz4_Frame_format.md` of github.com/lz4/lz4). The frame decoder of lz4_flex would
+/// allocate as many megabytes as the frame asks for. Checksums are skipped, because the file has a SHA-256.
+fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
+    const MAGIC: u32 = 0x184D_2204;
+    const HAS_CONTENT_SIZE: u8 = 1 << 3;
+    const HAS_BLOCK_CHECKSUMS: u8 = 1 << 4;
+    const IS_UNCOMPRESSED: u32 = 1 << 31;
+    let [flags, _block_size, rest @ ..] = frame.strip_prefix(&MAGIC.to_le_bytes())? else { return None };
+    let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
+    let (mut rest, mut filled) = (rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?, 0);
+    loop {
+        let (size, after) = rest.split_first_chunk()?;
+        let size = u32::from_le_bytes(*size);
+        if size == 0 {
+            return (filled == output.len()).then_some(());
+        }
+        let (block, after) = after.split_at_checked((size & !IS_UNCOMPRESSED) as usize)?;
+        let (earlier, room) = output.split_at_mut(filled);
+        filled += if size & IS_UNCOMPRESSED == 0 {
+            lz4_flex::block::decompress_into_with_dict(block, room, earlier).ok()?
+        } else {
+            room.get_mut(..block.len())?.copy_from_slice(block);
+            block.len()
+        };
+        rest = after.get(optional(HAS_BLOCK_CHECKSUMS, 4)..)?;
+    }
+}
+
+/// Undoes byte grouping, which puts the first bytes of all 4-byte words first, then their second bytes, and so on.
+fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
+    let groups =
+        [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());
+    let ([a, b, c, d], (words, tail)) = (groups, output.as_chunks_mut());
+    for (word, (((a, b), c), d)) in words.iter_mut().zip(a.iter().zip(b).zip(c).zip(d)) {
+        *word =
+            (u32::from(*a) | u32::from(*b) << 8 | u32::from(*c) << 16 | u32::from(*d) << 24).to_le_bytes();
+    }
+    for (byte, group) in tail.iter_mut().zip(groups) {
+        *byte = group[words.len()];
+    }
+}
