@@ -7,6 +7,7 @@
 //! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`) or in compressed layers (`layers`), and how long
 //! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
+//! `xet` compares downloads from a hub with those of Hugging Face's client.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -40,6 +41,7 @@ mod starts;
 mod table;
 mod tcp;
 mod warm;
+mod xet;
 
 use std::fs;
 use std::path::PathBuf;
@@ -122,7 +124,11 @@ pub(crate) struct Args {
     /// without --rounds, writes their rows of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
-    /// With --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow; without
+    /// --rounds and --tool, writes their rows of docs/bench/xet.md and their bars in the READMEs
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick"])]
+    xet: bool,
+    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
     /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -171,7 +177,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
-    } else if !args.disk && !args.starts && !args.overlap && !args.large && !args.trace {
+    } else if !args.disk && !args.starts && !args.overlap && !args.large && !args.trace && !args.xet {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
@@ -235,6 +241,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
     } else if args.trace {
         (None, overlap::trace_report(&args.columns, args.rounds.unwrap_or(5) as usize, agent, &machine))
+    } else if args.xet {
+        (None, xet::report(args, &load, scratch.path()))
     } else if args.large {
         let page = (args.rounds.is_none() && !args.quick).then_some(large::PAGE);
         (page, large::report(args, &machine, scratch.path()))

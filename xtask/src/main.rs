@@ -26,6 +26,7 @@ mod test;
 mod tidy;
 mod toolchain;
 mod vm;
+mod xet;
 
 use std::process::ExitCode;
 

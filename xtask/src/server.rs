@@ -79,6 +79,8 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<PathBuf>,
     /// Fault rules, in the format of the server's command line.
     pub(crate) faults: Vec<String>,
+    /// Further options of that command line.
+    pub(crate) options: Vec<String>,
     pub(crate) log: Option<PathBuf>,
     /// Address to listen on. The default is a free loopback port.
     pub(crate) listen: Option<SocketAddr>,
@@ -149,6 +151,7 @@ impl Server {
         for fault in &settings.faults {
             command.args(["--fault", fault]);
         }
+        command.args(&settings.options);
         if settings.public {
             command.arg("--public");
         }

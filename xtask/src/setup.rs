@@ -18,6 +18,7 @@ use std::thread;
 use anyhow::{Context as _, Result, ensure};
 use nix::unistd::Uid;
 
+pub(crate) use self::hub_clients::{hf_xet, xet_server};
 use crate::arch::Arch;
 use crate::cmd::{self, find};
 use crate::toolchain::{cache_dir, test_model, tools_dir, venv, venv_python};

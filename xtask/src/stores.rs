@@ -3,7 +3,7 @@
 //! They are a Ceph object gateway, which checks signatures, and moto, which closes the connection after each reply. boto3
 //! uploads a model in parts, and small files with unusual names. llama.cpp reads the model while the agent loads it. Then
 //! all files are compared. `flipped_bits` loads from further servers while bits change on the way,
-//! `azurite` from the emulator of Azure, and `registry` from Docker's registry.
+//! `azurite` from the emulator of Azure, `registry` from Docker's registry, and `xet` from Xet's server.
 
 mod azurite;
 mod ceph;
@@ -12,6 +12,7 @@ mod flipped_bits;
 mod registry;
 mod servers;
 mod shared_order;
+mod xet;
 
 use std::fs;
 use std::net::TcpListener;
@@ -54,6 +55,7 @@ enum Store {
     Rclone,
     Azurite,
     Registry,
+    Xet,
 }
 
 impl Store {
@@ -63,6 +65,7 @@ impl Store {
             Self::Garage => Kind::Garage,
             Self::Seaweedfs => Kind::Seaweedfs,
             Self::Rclone => Kind::Rclone,
+            Self::Xet => return xet::test(&scratch.join("xet")),
             Self::Azurite => return azurite::test(&scratch.join("azurite")),
             Self::Registry => return registry::test(&scratch.join("registry")),
         };

@@ -33,10 +33,13 @@ pub(super) enum Tool {
     Agent,
     AgentInMemory,
     AgentDownload,
+    AgentWithoutXet,
     S5cmd,
     Crt,
     HfTransfer,
     HfDownload,
+    HfXet,
+    HfXetHighPerformance,
     LikeOssutil,
     Aria2,
     RcloneCopy,
@@ -55,6 +58,9 @@ impl Tool {
             Self::Agent => "ossc-agent",
             Self::AgentInMemory => "ossc-agent, in memory",
             Self::AgentDownload => "ossc-agent download",
+            Self::AgentWithoutXet => "the same without Xet",
+            Self::HfXet => "hf_xet",
+            Self::HfXetHighPerformance => "hf_xet, high performance",
             Self::S5cmd => "s5cmd",
             Self::Crt => "AWS CRT",
             Self::HfTransfer => "hf_transfer",
@@ -203,6 +209,10 @@ impl Run<'_> {
         let ca_file = self.server.ca_file();
         let mut command;
         match tool {
+            Tool::AgentDownload | Tool::AgentWithoutXet if self.server.dialect() == Dialect::HuggingFace => {
+                command = self.hub_client(self.agent, tool == Tool::AgentDownload);
+                command.args(["download", &format!("hf://{REPOSITORY}")]).arg(files);
+            }
             Tool::AgentDownload => {
                 command = self.command(self.agent);
                 command.arg("download").arg(self.server.url(PREFIX)).arg(files);
@@ -222,12 +232,12 @@ impl Run<'_> {
                 command.args([if tool == Tool::Crt { "crt" } else { "hf_transfer" }, &folder]);
                 command.arg(files).args(self.files);
             }
-            Tool::HfDownload => {
-                command = self.command(toolchain::venv_python()?.with_file_name("hf"));
+            Tool::HfDownload | Tool::HfXet | Tool::HfXetHighPerformance => {
+                let uses_xet = tool != Tool::HfDownload;
+                command = self.hub_client(&toolchain::venv_python()?.with_file_name("hf"), uses_xet);
+                command.envs(uses_xet.then_some(("PYTHONPATH", self.packages)));
                 command
-                    .env("HF_ENDPOINT", endpoint)
-                    .env("HF_HOME", self.work.join("hf"))
-                    .env_remove("HF_TOKEN");
+                    .envs((tool == Tool::HfXetHighPerformance).then_some(("HF_XET_HIGH_PERFORMANCE", "1")));
                 command.env("HF_HUB_DISABLE_TELEMETRY", "1").env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
                 command.args(["download", "--quiet", REPOSITORY, "--local-dir"]).arg(files);
             }
@@ -278,6 +288,15 @@ impl Run<'_> {
             _ => bail!("{} is neither a download nor a mount", tool.name()),
         }
         Ok(command)
+    }
+
+    /// A command for which the server is Hugging Face.
+    fn hub_client(&self, program: &Path, uses_xet: bool) -> Command {
+        let mut command = self.command(program);
+        command.env("HF_ENDPOINT", self.server.endpoint()).env("HF_HOME", self.work.join("hf"));
+        command.env("HF_HUB_DISABLE_XET", if uses_xet { "0" } else { "1" });
+        command.env_remove("HF_TOKEN").env_remove("OSS_PATH");
+        command
     }
 
     /// A command that knows the server and trusts its certificate authority: Go and OpenSSL, and s3fs. Go's S3 library fails

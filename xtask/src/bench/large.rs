@@ -56,6 +56,7 @@ const OPEN: Case = Case {
     nodes: 1,
     has_tls: true,
     has_order: false,
+    is_packed: false,
     dilation: 1,
     speed: 2.0,
 };
@@ -66,7 +67,7 @@ const HUB: Case = Case { program: Program::HubDownload, ..OPEN };
 const MEMORY: Case = Case { place: Place::Memory, ..OPEN };
 
 /// The name of each case on the command line and in the table. Those that begin with [`LIMIT`] cannot fill their link.
-const CASES: [(&str, &str, Case); 21] = [
+const CASES: [(&str, &str, Case); 22] = [
     (
         "user-numa",
         "the Connector's line as a user, on any disk, with `--numa` and 48 threads",
@@ -91,6 +92,7 @@ const CASES: [(&str, &str, Case); 21] = [
     ("mmap-memory", "held at mmap(2), `--in-memory`", Case { place: Place::Memory, ..MMAP }),
     ("hub-disk", "`download` from a hub, with SHA-256", HUB),
     ("hub-memory", "the same into a tmpfs", Case { place: Place::Memory, ..HUB }),
+    ("hub-xet", "to a disk, with the cost of unpacking Xet's chunks", Case { is_packed: true, ..HUB }),
     ("download", "`download`", DOWNLOAD),
     ("peers-2-plain", "held at open(2) on 2 peers, without TLS", Case { nodes: 2, has_tls: false, ..OPEN }),
     ("peers-2-tls", "`download` on 2 peers", Case { nodes: 2, ..DOWNLOAD }),

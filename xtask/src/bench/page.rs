@@ -30,7 +30,7 @@ const METHOD: &str = "\
 - **Each tool has its defaults**; [contenders.rs](../../xtask/src/bench/contenders.rs) has the commands.
 - **AWS CRT** (`awscrt`) and **hf_transfer** are libraries, which a [script](../../xtask/bench/libraries.py) calls with the names of
   the objects. hf_transfer has the settings that huggingface_hub 0.x gave it: 100 connections, one file after the other.
-- **hf download** uses one connection for each file here, as with a mirror, because the test server does not speak Xet.
+- **hf download** uses one connection for each file here, as with a mirror. [With Xet](xet.md) it has a page of its own.
 - **In memory**: the model directory is a tmpfs ([a model in memory](../guides/tuning.md#a-model-in-memory)).
 - **The core of the OSS Connector** and **run:ai's streamer** load into the memory of one process. Other processes cannot use the
   bytes, and there are no files to map.

@@ -11,6 +11,7 @@ use super::bar_chart::{self, Group};
 use super::contenders::Tool;
 use super::page::{self, PAGE};
 use super::results::Results;
+use super::xet;
 
 /// Rounds that each figure of a README is the median of, at least.
 pub(super) const MIN_ROUNDS: usize = 5;
@@ -27,18 +28,19 @@ const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
     "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
      [The start of vLLM](docs/bench/overlap.md) is the best case: GPT-2 on a CPU, over a link that needs as long as vLLM takes to initialize. \
-     [The method](docs/bench/README.md) has all other settings.",
-    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。其余设置见[测量方法](docs/bench/README.md)。",
+     [The hub](docs/bench/xet.md) has Xet's own test server. [The method](docs/bench/README.md) has all other settings.",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。[模型平台](docs/bench/xet.md)使用 Xet 官方的测试服务器。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
 const S5CMD_FIRST: Translated = ["download first (s5cmd)", "先下载再启动（s5cmd）"];
 const DISKS: &[(Tool, Translated)] = &[(Tool::Agent, AGENT), (Tool::S5cmd, S5CMD_FIRST)];
-const LOADS: &[(Tool, Translated)] = &[
-    (Tool::AgentInMemory, AGENT),
-    (Tool::S5cmd, ["s5cmd"; 2]),
-    (Tool::Crt, ["AWS CRT"; 2]),
-    (Tool::HfTransfer, ["hf_transfer"; 2]),
+const LOADS: &[(Tool, Translated)] =
+    &[(Tool::AgentInMemory, AGENT), (Tool::S5cmd, ["s5cmd"; 2]), (Tool::Crt, ["AWS CRT"; 2])];
+const HUBS: &[(Tool, Translated)] = &[
+    (Tool::AgentDownload, AGENT),
+    (Tool::HfXet, ["hf_xet"; 2]),
+    (Tool::HfXetHighPerformance, ["hf_xet, high performance", "hf_xet 高性能模式"]),
 ];
 const STARTS: &[(Tool, Translated)] = &[
     (Tool::Agent, AGENT),
@@ -55,7 +57,7 @@ pub(super) const SLOW_DISK: &str = "slow-disk";
 /// A column that the READMEs quote, its title there, and the tools to quote if they take part.
 struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
 
-const QUOTES: [Quote; 4] = [
+const QUOTES: [Quote; 5] = [
     Quote(
         OVERLAP,
         ["Until vLLM's first token, model in a distant bucket", "vLLM 输出首个 token，模型位于远端存储桶"],
@@ -68,6 +70,14 @@ const QUOTES: [Quote; 4] = [
             "llama.cpp 开始应答，磁盘速度为链路的六分之一",
         ],
         DISKS,
+    ),
+    Quote(
+        "xet-gigabit-distant",
+        [
+            "Until 2.2 GB of BF16 weights are loaded from a hub at 1 Gbit/s",
+            "以 1 Gbit/s 从模型平台加载完 2.2 GB 的 BF16 权重",
+        ],
+        HUBS,
     ),
     Quote(
         "distant-30ms",
@@ -107,7 +117,7 @@ pub(super) fn publish(root: &Path, results: &Results) -> Result<()> {
 
 /// Each file that follows from the results, and its text. `None` is a picture that has nothing to show.
 fn documents(root: &Path, results: &Results) -> Result<Vec<(&'static str, Option<String>)>> {
-    let mut documents = vec![(PAGE, Some(page::text(results)))];
+    let mut documents = vec![(PAGE, Some(page::text(results))), (xet::PAGE, Some(xet::text(results)))];
     for (language, (readme, picture)) in READMES.into_iter().zip(PICTURES).enumerate() {
         let text = fs::read_to_string(root.join(readme)).with_context(|| format!("cannot read {readme}"))?;
         let around =

@@ -45,6 +45,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask vm 5.10 arm64 --test run::preload", &[":preload"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
     ("xtask stores registry", &[":origin/src/sources/oci"]),
+    ("xtask stores xet", &[":origin/src/xet"]),
     ("xtask stores azurite", &[":origin/src/sources/azure"]),
     ("xtask vm local 6.12 6.1", &[":gate", ":bpf", ":sys", "ossc-ebpf", "ossc-common"]),
     ("xtask vm 6.12 --test recovery::keeper readers::", &[":gate", ":keeper", "ossc-ebpf/src/lock"]),

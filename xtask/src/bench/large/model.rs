@@ -36,6 +36,8 @@ mod cost {
     /// These two are twice the time of an AMD EPYC, for small pages of an anonymous file.
     pub(super) const WRITE_ANONYMOUS: f64 = 2.1;
     pub(super) const MAP: f64 = 0.26;
+    /// LZ4 and byte grouping of BF16 weights from Xet.
+    pub(super) const UNPACK: f64 = 1.0;
     pub(super) const SEND: f64 = 0.26;
     pub(super) const SEND_TLS: f64 = 1.8;
     /// That Xeon has no SHA instructions, so this is twice the time of an AMD EPYC.
@@ -69,6 +71,8 @@ pub(super) struct Case {
     /// To the store, and between peers.
     pub(super) has_tls: bool,
     pub(super) has_order: bool,
+    /// Each byte costs the time to unpack it from Xet's chunks.
+    pub(super) is_packed: bool,
     /// The link has so many times 100 Gbit/s. The model slows the processors and the store instead, which spares the real ones.
     pub(super) dilation: u32,
     /// Speed of a processor, as a multiple of the measured one.
@@ -122,6 +126,7 @@ impl Case {
         let (receive, send) =
             if self.has_tls { (cost::RECEIVE_TLS, cost::SEND_TLS) } else { (cost::RECEIVE, cost::SEND) };
         let speed = self.speed / f64::from(self.dilation);
+        let unpack = if self.is_packed { cost::UNPACK } else { 0.0 };
         let is_old = self.program != Program::HeldAtMmap;
         // Any number of threads write to a file in memory, so that counts as a part of receiving.
         let (parallel, locked) = match self.place {
@@ -133,7 +138,7 @@ impl Case {
         [
             ("PROCESSORS", 192.0),
             ("SCALE", SCALE as f64),
-            ("RECEIVE", (receive + parallel) / speed),
+            ("RECEIVE", (receive + unpack + parallel) / speed),
             ("WRITE", locked / speed),
             ("HASH", cost::SHA_256 / speed),
             ("SEND", send / speed),
