@@ -24,7 +24,7 @@ use super::retry::{Refusals, RetryPolicy};
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
-use super::terms::Throughput;
+use super::terms::TermLimiter;
 use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, FileId, Nic};
@@ -63,7 +63,7 @@ pub(super) struct FetchContext {
     pub(super) has_begun: AtomicBool,
     /// The written slices of each block that is not ready, one bit for each, so that a hedge or a retry counts once.
     pub(super) arrived: Lock<HashMap<(FileId, BlockIndex), u128>>,
-    pub(super) throughput: Throughput,
+    pub(super) term_limiter: TermLimiter,
     pub(super) threads: u32,
     pub(super) checksums: Checksums,
     pub(super) hashers: Hashers,
@@ -147,7 +147,7 @@ impl FetchContext {
             block_buffers: Semaphore::new(BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
             arrived: Lock::default(),
-            throughput: Throughput::default(),
+            term_limiter: TermLimiter::default(),
             threads,
             rate_limiter: RateLimiter::new(config.bandwidth_limit, now),
             origin_rate_limiter: RateLimiter::new(config.origin_max_rate, now),

@@ -337,7 +337,7 @@ impl<'a> Transfer<'a> {
 
     /// Records the slices that the bytes from `start` on have filled.
     fn record_arrival(&self, start: u64) {
-        self.shared.throughput.add(self.position - start);
+        self.shared.term_limiter.on_bytes(self.position - start, self.term.is_some());
         let filled = ByteRange::new(start, start.max(self.position - self.position % Layout::SLICE_BYTES));
         let slices = self.layout.slices_of(self.block(), filled);
         self.shared

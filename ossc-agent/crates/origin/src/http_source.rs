@@ -111,7 +111,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// The Xet storage that has an object, once its route is known.
+    /// The Xet storage that has an object. Until the object's route is known, that of other objects.
     fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
         None
     }

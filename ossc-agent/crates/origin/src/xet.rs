@@ -21,6 +21,7 @@ use crate::sources::hub::repository::Repository;
 use ossc_base::{ByteRange, Object, error_chain, lock};
 use ossc_http::exchange::Response;
 use ossc_http::secret::Secret;
+use ossc_http::uri;
 
 /// Most bytes of a file in one query, as the protocol recommends. hf_xet asks for 256 MB to 8 GB.
 const QUERY_BYTES: u64 = 10 << 30;
@@ -41,6 +42,8 @@ pub struct Xet {
     repository: Arc<Repository>,
     /// Path at which the hub issues tokens.
     token_target: String,
+    /// Path at which it has the files.
+    files_target: String,
     /// Locked during a query, so that there is one at a time.
     token: tokio::sync::Mutex<Option<Token>>,
     state: Mutex<State>,
@@ -89,8 +92,14 @@ impl State {
 }
 
 impl Xet {
-    pub(crate) fn new(repository: Arc<Repository>, token_target: String) -> Arc<Self> {
-        Arc::new(Self { repository, token_target, token: Default::default(), state: Mutex::default() })
+    pub(crate) fn new(repository: Arc<Repository>, token_target: String, files_target: String) -> Arc<Self> {
+        Arc::new(Self {
+            repository,
+            token_target,
+            files_target,
+            token: Default::default(),
+            state: Mutex::default(),
+        })
     }
 
     /// Asks in the background for the terms of a file from `offset` on, unless they are known or Xet has failed.
@@ -103,13 +112,22 @@ impl Xet {
         Some(*state.querying_since.get_or_insert_with(|| {
             let (this, object) = (Arc::clone(self), object.clone());
             tokio::spawn(async move {
-                if let Err(error) = this.term_at(&object, offset).await {
+                if let Err(error) = this.look_up(&object, offset).await {
                     this.on_failure(&object.key, &error);
                 }
                 lock(&this.state).querying_since = None;
             });
             Instant::now()
         }))
+    }
+
+    /// Asks the hub whether a file is in Xet, and then Xet for its terms.
+    async fn look_up(self: &Arc<Self>, object: &Object, offset: u64) -> Result<()> {
+        self.repository.route(object, &format!("{}/{}", self.files_target, uri::path(&object.key))).await?;
+        if self.repository.session.routes.of(&object.key).xet_hash.get().is_some() {
+            self.term_at(object, offset).await?;
+        }
+        Ok(())
     }
 
     /// The bytes of the first known term that begins in `range` and is worth a request.

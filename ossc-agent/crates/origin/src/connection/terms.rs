@@ -17,7 +17,7 @@ use ossc_base::{ByteRange, Object};
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {
-    /// The Xet storage that has an object. It is known after the first request for the object.
+    /// The Xet storage that may have an object. It is known after the first request for any object in it.
     #[must_use]
     pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)

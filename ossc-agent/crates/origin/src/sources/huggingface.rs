@@ -234,9 +234,16 @@ impl HttpSource for HuggingFace {
     fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         let (xet, Commit { repository, id, .. }) = (self.xet.as_ref()?, self.commit.get()?);
         // Only the file's digest shows a wrong chunk.
-        self.session().routes.of(&object.key).xet_hash.get().and(object.digest.as_ref())?;
-        let target = || format!("{}/api/models/{repository}/xet-read-token/{id}", self.repository.base());
-        Some(Arc::clone(xet.get_or_init(|| Xet::new(Arc::clone(&self.repository), target()))))
+        object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
+        let (file, base) = (self.session().routes.of(&object.key), self.repository.base());
+        if file.xet_hash.get().is_none() {
+            return xet.get().filter(|_| file.get().is_none()).cloned();
+        }
+        let new = || {
+            let token = format!("{base}/api/models/{repository}/xet-read-token/{id}");
+            Xet::new(Arc::clone(&self.repository), token, format!("{base}/{repository}/resolve/{id}"))
+        };
+        Some(Arc::clone(xet.get_or_init(new)))
     }
 
     async fn probe_rate_limit(&self) -> Result<()> {
