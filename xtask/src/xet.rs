@@ -53,6 +53,10 @@ impl Storage {
         self.0.join("files")
     }
 
+    pub(crate) fn xorbs(&self) -> PathBuf {
+        self.0.join("data/xorbs")
+    }
+
     fn hashes(&self) -> PathBuf {
         self.0.join("hashes.json")
     }

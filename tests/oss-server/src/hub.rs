@@ -124,9 +124,15 @@ pub(crate) fn answer(
     if dialect == Dialect::Registry {
         return crate::registry::answer(service, request, key, fault, now);
     }
+    if let Some(xorb) = hub.xet_server.as_ref().and_then(|server| server.xorb(request)) {
+        return get::answer(request, &xorb, fault, dialect);
+    }
     if let Some(path) = request.path.strip_prefix(xet::CAS) {
         if !xet::is_authorized(request, now) {
             return Ok(Response::empty(401));
+        }
+        if let Some(server) = &hub.xet_server {
+            return server.forward(request, path).ok_or_else(|| OssError::of("InternalError"));
         }
         let objects = service.objects.read();
         let hash = path.strip_prefix("/v2/reconstructions/").unwrap_or_default();

@@ -56,6 +56,9 @@ struct Arguments {
     /// JSON object with the hash that each file has on that server
     #[arg(long, value_name = "FILE", requires = "xet_server")]
     xet_hashes: Option<PathBuf>,
+    /// Send the xorbs in this folder of that server, and pass only queries on to it
+    #[arg(long, value_name = "DIR", requires = "xet_server")]
+    xet_xorbs: Option<PathBuf>,
     /// Rate limit for all connections together, in bytes per second; 0 = no limit
     #[arg(long, default_value = "0", value_parser = size_argument)]
     rate: u64,
@@ -150,8 +153,13 @@ fn config(arguments: &Arguments) -> Result<Config> {
         .collect::<Result<_>>()?;
     let milliseconds = |count: u32| Duration::from_millis(count.into());
     let xet_server = arguments.xet_server.clone().zip(arguments.xet_hashes.as_ref());
-    let xet_server = xet_server
-        .map(|(url, file)| anyhow::Ok(XetServer { url, hashes: serde_json::from_slice(&fs::read(file)?)? }));
+    let xet_server = xet_server.map(|(url, file)| {
+        anyhow::Ok(XetServer {
+            url,
+            xorbs: arguments.xet_xorbs.clone(),
+            hashes: serde_json::from_slice(&fs::read(file)?)?,
+        })
+    });
     let xet_server = xet_server.transpose().context("cannot read --xet-hashes")?;
     let xet = arguments.xet || xet_server.is_some();
     Ok(Config {

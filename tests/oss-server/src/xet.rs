@@ -5,8 +5,12 @@
 //! huggingface.co/docs/xet/download-protocol.
 
 use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use serde_json::json;
 
 use crate::error::OssError;
@@ -34,6 +38,31 @@ pub struct XetServer {
     pub url: String,
     /// The Xet hash of each file, by its key.
     pub hashes: BTreeMap<String, String>,
+    /// The folder of its xorbs, if the hub is to send them. Xet's test server reads a whole term before it answers, and
+    /// stops its other responses meanwhile.
+    pub xorbs: Option<PathBuf>,
+}
+
+impl XetServer {
+    /// Passes a query on. The addresses in the answer have the request's `Host`.
+    pub(crate) fn forward(&self, request: &Request, path: &str) -> Option<Response> {
+        let (mut stream, mut text) =
+            (TcpStream::connect(self.url.strip_prefix("http://")?).ok()?, String::new());
+        let (host, range) = (request.header("host")?, request.header("range").unwrap_or("bytes=0-"));
+        stream
+            .write_all(format!("GET {path} HTTP/1.0\r\nhost: {host}\r\nrange: {range}\r\n\r\n").as_bytes())
+            .ok()?;
+        stream.read_to_string(&mut text).ok()?;
+        let (head, body) = text.split_once("\r\n\r\n")?;
+        Some(Response::text(head.split(' ').nth(1)?.parse().ok()?, "application/json", body.to_owned()))
+    }
+
+    /// The xorb at such an address.
+    pub(crate) fn xorb(&self, request: &Request) -> Option<Object> {
+        let term = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(request.param("term")?).ok()?).ok()?;
+        let file = self.xorbs.as_ref()?.join(format!("default.{}", term.split(':').next()?));
+        Some(Object::file(&file).ok()?.without_crc64())
+    }
 }
 
 /// The packed chunks of a file.
@@ -52,7 +81,11 @@ pub(crate) fn hash(hub: &HubConfig, key: &str, id: &str) -> String {
 
 /// Names the storage and a token for it.
 pub(crate) fn token(hub: &HubConfig, host: &str, ends: i64) -> Response {
-    let address = hub.xet_server.as_ref().map_or_else(|| format!("http://{host}{CAS}"), |it| it.url.clone());
+    let address = hub
+        .xet_server
+        .as_ref()
+        .filter(|it| it.xorbs.is_none())
+        .map_or_else(|| format!("http://{host}{CAS}"), |it| it.url.clone());
     let token = format!("XET-TOKEN-{ends}");
     let text = json!({"casUrl": address, "accessToken": token, "exp": ends}).to_string();
     let mut response = Response::text(200, "application/json", text);

@@ -33,7 +33,8 @@ const METHOD: &str = "\
 the median of 5 rounds, from the start of the command, with the fastest and the slowest round in brackets.
 
 - **The servers** share the processors with the tools. Xet's is `local_cas_server` of the crate xet-client 1.8.2, compiled without optimization and
-  filled by hf_xet 1.8.2. The [test server](../../tests/oss-server) is the hub, and sends the plain files. Neither uses TLS. The real service was not reached.
+  filled by hf_xet 1.8.2. It answers the queries. The [test server](../../tests/oss-server) is the hub, and sends the plain files and the xorbs that Xet's server has stored,
+  because that server stalls for seconds at 1 Gbit/s. Neither uses TLS. The real service was not reached.
 - **The link** is an [emulated path](tcp.md) with this round trip. Its time is that of the plain files with the headers of IP and TCP.
   At 100 Mbit/s, packets have 1,500 bytes and the queue 50 ms; at 1 Gbit/s, 9,000 bytes and 20 ms.
 - **BF16** is SmolLM2-135M-Instruct, which Xet packs to 0.87 of its size. A larger model consists of copies that differ in the last bits of each weight. **Q8_0** is GPT-2.
@@ -120,10 +121,18 @@ fn measure(args: &Args, case: &Case, storage: &Storage, bytes: u64, memory: &Pat
         let ((server, url), silent) = (stored.start(host)?, TcpListener::bind((host, 0))?);
         let url = if kind == Hub::Blocked { format!("http://{}", silent.local_addr()?) } else { url };
         let mut hub = Settings { listen: Some((host, 0).into()), build, ..stored.hub(&url) };
-        hub.options.extend((kind == Hub::Mirror).then(|| "--mirror".to_owned()));
+        hub.options.extend(match kind {
+            Hub::WithXet => Some(format!("--xet-xorbs={}", stored.xorbs().display())),
+            Hub::Mirror => Some("--mirror".to_owned()),
+            Hub::Blocked => None,
+        });
         anyhow::Ok((Server::start(&hub)?, server, silent))
     };
     let (hub, _server, _silent) = if let Some(path) = &path { path.on_server(start)? } else { start() }?;
+    // The hub has read the plain files into the page cache.
+    for xorb in fs::read_dir(storage.xorbs())? {
+        std::io::copy(&mut fs::File::open(xorb?.path())?, &mut std::io::sink())?;
+    }
     let tools = if args.tool.is_empty() { tools } else { &args.tool };
     let mut cells =
         Vec::from_iter(tools.iter().map(|&tool| Cell { tool, seconds: Vec::new(), memory_mib: None }));
