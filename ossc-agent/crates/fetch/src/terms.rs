@@ -136,7 +136,11 @@ pub(super) async fn choose(
     let (received, missing) = (limiter.bytes(), queue.missing_bytes());
     let (rate, size) = (received as f64 / limiter.seconds(), received + missing);
     let (is_link_full, connections) = shared.connections.with(|path| (path.is_link_full(), path.limit()));
-    if !saves_time(size, rate, limiter.limit(missing).min(connections), shared.threads)
+    let terms = limiter.limit(missing).min(connections);
+    // The last bytes come in short requests, while the slowest terms end and are hashed.
+    let is_ending = missing as f64 / rate < (2 * u64::from(terms) * TERM_BYTES) as f64 / HASH_RATE;
+    if !saves_time(size, rate, terms, shared.threads)
+        || is_ending
         || !is_link_full
         || shared.checksums.has_mismatched(file.id())
         || queue.has_short_read()
