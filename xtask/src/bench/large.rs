@@ -29,6 +29,8 @@ const METHOD: &str = "\
   the test server 0.26, and 1.8 with TLS.
 - **The processors** have twice that speed, because [an AMD EPYC](places.md) needs half the time or less for the same loads over http.
   SHA-256 takes that EPYC [1.1 s](../developers/data-path.md). So one file needs 24.6 s for its writes, 13.1 s with large folios, and 48.7 s for its SHA-256.
+- **Unpacking** BF16 weights from [Xet](xet.md) takes that Xeon 0.87 s for a GB. One row charges this for each byte, while its link carries the plain bytes and its
+  requests are plain ones. At this rate ossc [uses Xet](../guides/hubs.md#compressed-downloads-with-xet) only for files that the hub refuses over HTTP.
 - **The disk** writes 15 GB/s, behind a dirty limit of 100 GB.
 - **The first two rows** load into anonymous files, so the disk has no part in them. With the small pages of Linux 5.10, that EPYC fills such a file in 1.06 s for a GB,
   and the reader maps it in 0.13 s. The other rows leave out the reader's time.
@@ -92,7 +94,6 @@ const CASES: [(&str, &str, Case); 22] = [
     ("mmap-memory", "held at mmap(2), `--in-memory`", Case { place: Place::Memory, ..MMAP }),
     ("hub-disk", "`download` from a hub, with SHA-256", HUB),
     ("hub-memory", "the same into a tmpfs", Case { place: Place::Memory, ..HUB }),
-    ("hub-xet", "to a disk, with the cost of unpacking Xet's chunks", Case { is_packed: true, ..HUB }),
     ("download", "`download`", DOWNLOAD),
     ("peers-2-plain", "held at open(2) on 2 peers, without TLS", Case { nodes: 2, has_tls: false, ..OPEN }),
     ("peers-2-tls", "`download` on 2 peers", Case { nodes: 2, ..DOWNLOAD }),
@@ -101,6 +102,7 @@ const CASES: [(&str, &str, Case); 22] = [
     ("limit-one-file", "one file on a disk", Case { files: 1, ..OPEN }),
     ("limit-disk", "a disk of 2 GB/s", Case { place: Place::SlowDisk, ..OPEN }),
     ("limit-processors", "processors of half the speed", Case { speed: 1.0, ..OPEN }),
+    ("limit-xet", "`download` from a hub, with the cost of unpacking", Case { is_packed: true, ..HUB }),
     ("limit-400", "400 Gbit/s, `--in-memory`", Case { dilation: 4, ..MEMORY }),
 ];
 /// These cases take up to six minutes, and run once.
@@ -131,7 +133,7 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         "# A model of a large machine\n\n\
          **These are figures of a scale model, not of a real machine.** Written by `cargo xtask bench --large`, on this one:\n\n\
          {machine}\n{METHOD}\n## Results\n\n\
-         The time from the start of the command until the reader ends or the last file is verified. Medians of {rounds} rounds. The rows from \"one file on a disk\" on show limits, in one round, for a reader held at open(2).\n\n\
+         The time from the start of the command until the reader ends or the last file is verified. Medians of {rounds} rounds. The rows from \"one file on a disk\" on show limits, in one round, for a reader held at open(2) unless they name `download`.\n\n\
          | | defaults, s | of the link | first file, s | `vcpus: 32, workers: 32`, s | of the link | first file, s |\n|---|---|---|---|---|---|---|\n"
     );
     let earlier = std::fs::read_to_string(crate::cmd::root().join(PAGE)).unwrap_or_default();

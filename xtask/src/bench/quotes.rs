@@ -57,7 +57,7 @@ pub(super) const SLOW_DISK: &str = "slow-disk";
 /// A column that the READMEs quote, its title there, and the tools to quote if they take part.
 struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
 
-const QUOTES: [Quote; 5] = [
+const QUOTES: [Quote; 6] = [
     Quote(
         OVERLAP,
         ["Until vLLM's first token, model in a distant bucket", "vLLM 输出首个 token，模型位于远端存储桶"],
@@ -70,6 +70,14 @@ const QUOTES: [Quote; 5] = [
             "llama.cpp 开始应答，磁盘速度为链路的六分之一",
         ],
         DISKS,
+    ),
+    Quote(
+        "xet-slow-distant",
+        [
+            "Until 269 MB of BF16 weights are loaded from a hub at 100 Mbit/s",
+            "以 100 Mbit/s 从模型平台加载完 269 MB 的 BF16 权重",
+        ],
+        HUBS,
     ),
     Quote(
         "xet-gigabit-distant",

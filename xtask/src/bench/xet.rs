@@ -39,6 +39,7 @@ the median of 5 rounds, from the start of the command, with the fastest and the 
   At 100 Mbit/s, packets have 1,500 bytes and the queue 50 ms; at 1 Gbit/s, 9,000 bytes and 20 ms.
 - **BF16** is SmolLM2-135M-Instruct, which Xet packs to 0.87 of its size. A larger model consists of copies that differ in the last bits of each weight. **Q8_0** is GPT-2.
 - **hf_xet** is `hf download`, by default and with `HF_XET_HIGH_PERFORMANCE=1`. ossc also compares each file with its SHA-256.
+- **At 1 Gbit/s** two processors without SHA instructions are about 90 % busy with that hash, the unpacking and the emulated link.
 - **Without Xet** is ossc with `HF_HUB_DISABLE_XET=1`. In `xet-mirror` the hub sends the files itself, and in `xet-blocked` Xet's server never answers.
 ";
 
@@ -56,12 +57,11 @@ const ALL: &[Tool] = &[AgentDownload, AgentWithoutXet, HfXet, HfXetHighPerforman
 const WITH_XET: &[Tool] = &[AgentDownload, HfXet, HfXetHighPerformance];
 const AGENTS: &[Tool] = &[AgentDownload, AgentWithoutXet];
 
-const CASES: [Case; 9] = [
-    Case("xet-small", Files::Bf16(1), path(1, 100), Hub::WithXet, ALL),
-    Case("xet-slow-near", Files::Bf16(2), path(1, 100), Hub::WithXet, WITH_XET),
-    Case("xet-slow-distant", Files::Bf16(2), path(30, 100), Hub::WithXet, WITH_XET),
+const CASES: [Case; 8] = [
+    Case("xet-slow-near", Files::Bf16(1), path(1, 100), Hub::WithXet, ALL),
+    Case("xet-slow-distant", Files::Bf16(1), path(30, 100), Hub::WithXet, ALL),
     Case("xet-gigabit-near", Files::Bf16(8), path(1, 1000), Hub::WithXet, WITH_XET),
-    Case("xet-gigabit-distant", Files::Bf16(8), path(30, 1000), Hub::WithXet, WITH_XET),
+    Case("xet-gigabit-distant", Files::Bf16(8), path(30, 1000), Hub::WithXet, ALL),
     Case("xet-quantized", Files::Quantized, path(30, 100), Hub::WithXet, ALL),
     Case("xet-mirror", Files::Quantized, path(30, 100), Hub::Mirror, AGENTS),
     Case("xet-blocked", Files::Quantized, path(30, 100), Hub::Blocked, AGENTS),

@@ -37,7 +37,7 @@ mod cost {
     pub(super) const WRITE_ANONYMOUS: f64 = 2.1;
     pub(super) const MAP: f64 = 0.26;
     /// LZ4 and byte grouping of BF16 weights from Xet.
-    pub(super) const UNPACK: f64 = 1.0;
+    pub(super) const UNPACK: f64 = 0.87;
     pub(super) const SEND: f64 = 0.26;
     pub(super) const SEND_TLS: f64 = 1.8;
     /// That Xeon has no SHA instructions, so this is twice the time of an AMD EPYC.
