@@ -2,6 +2,8 @@
 
 mod distant;
 mod in_memory;
+mod late;
+mod links;
 pub(crate) mod manifest;
 mod names;
 pub(crate) mod origin_rate;
@@ -449,6 +451,8 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer_slow() -> anyhow::Resu
         let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
         let first = agent_with_list(&cluster, 0)?;
         first.wait_for(ALL_COMPLETE)?;
+        // A store that is faster than the peers would get the blocks instead.
+        cluster.origin().server().set_rate(1_000_000);
         let silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
         let second = agent_with_list(&cluster, 2)?;
         second.wait_for(FILES_VISIBLE)?;
@@ -460,8 +464,8 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer_slow() -> anyhow::Resu
         ensure!(silent.blocks_sent() > 0, "no request to the silent peer");
         let ended = [first.terminate()?, second.terminate()?];
         ended.iter().try_for_each(|ended| ended.expect_status(exit::OK))?;
-        // The whole model once, and one byte of each file, with which the second node gets the checksum from OSS.
-        Ok((ended.into(), traffic::check_sent(cluster.origin(), cluster.origin().size() + 2)))
+        // The second node may try the store.
+        Ok((ended.into(), traffic::check_sent(cluster.origin(), cluster.origin().size() * 110 / 100)))
     })
 }
 

@@ -27,6 +27,11 @@ fn seed(probe: &SeedProbe) -> Vec<Check> {
         ProbeOutcome::Reachable(node, time) => {
             Check::ok(name.clone(), format!("{node} at {address} answers in {} ms", time.as_millis()))
         }
+        ProbeOutcome::NoBlock(node, error) => Check::warn(
+            name.clone(),
+            format!("{node} at {address} answers, but a block does not arrive: {error}"),
+            "check that the MTU of both nodes fits the network between them; until then, blocks are read from the store",
+        ),
         ProbeOutcome::Unreachable(error) => Check::warn(
             name.clone(),
             format!("no answer from {address}: {error}"),

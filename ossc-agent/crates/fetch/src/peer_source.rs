@@ -45,8 +45,16 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
             held: has_parts
                 .then(|| Vec::with_capacity(transfer.remaining_range().len().try_into().unwrap_or(0))),
         });
-        let received = transfer.receive(&mut *body, sender).await;
+        let received = tokio::select! {
+            biased;
+            received = transfer.receive(&mut *body, sender) => Some(received),
+            () = fetch.overdue() => None,
+        };
         shared.queue.end_peer_block(file.id(), block);
+        let Some(received) = received else {
+            transfer.restart_block();
+            continue;
+        };
         let error = match received {
             Ok(_) => {
                 fetch.received(body, Ok(()));

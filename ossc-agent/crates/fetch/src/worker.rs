@@ -34,6 +34,7 @@ use super::watchers;
 use ossc_base::{Extent, Priority, error_chain};
 use ossc_modeldir::File;
 use ossc_origin::Error as OriginError;
+use ossc_peer::OriginLease;
 
 /// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
@@ -271,7 +272,7 @@ impl<C: Connection + 'static> Worker<C> {
         };
         tokio::select! {
             biased;
-            () = self.read_origin(&mut transfer, priority, &is_stream) => return,
+            is_done = self.try_origin(&mut transfer, priority, lease.as_ref(), &is_stream) => if is_done { return },
             () = overtaken => {}
         }
         tracing::debug!(
@@ -286,15 +287,34 @@ impl<C: Connection + 'static> Worker<C> {
         transfer.give_back();
     }
 
-    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no ranges.
-    async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
-        let shared = transfer.shared;
+    /// Reads the blocks of a transfer from the object store. False if they are left to peers, because a trial has failed.
+    async fn try_origin(
+        &mut self,
+        transfer: &mut Transfer<'_>,
+        priority: Priority,
+        lease: Option<&OriginLease>,
+        is_stream: &Cell<bool>,
+    ) -> bool {
         transfer.choose_chunk_size(self.request_sizer.is_fast());
         self.begin_request(transfer.file, transfer.remaining_range().len());
-        let nic = shared.nics.rebalance(self.nic, Instant::now());
+        let nic = transfer.shared.nics.rebalance(self.nic, Instant::now());
         if nic != self.nic {
             self.connect(nic);
         }
+        if lease.is_some_and(OriginLease::is_trial) {
+            match self.request(transfer, priority, 1, false).await {
+                Ok(()) => return true,
+                Err(RequestError::Origin(_)) => return false,
+                Err(_) => self.connect(self.nic),
+            }
+        }
+        self.read_origin(transfer, priority, is_stream).await;
+        true
+    }
+
+    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no ranges.
+    async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
+        let shared = transfer.shared;
         let mut retry = Retry::new(shared.retry_policy);
         let (mut moves, mut had_no_ranges) = (0, false);
         for tries in 1.. {

@@ -130,6 +130,9 @@ async fn supervise<C: Connection + 'static>(
         Worker::new(Arc::clone(&shared), Arc::clone(&connector), Rc::clone(&idle), number, threads).run()
     };
     let (reserved, has_reserved) = (shared.connections.reserved(), thread == threads);
+    if let Some(peers) = shared.peers.as_ref().filter(|_| !has_reserved) {
+        peers.register_thread();
+    }
     // The lowest numbers, which are active when few connections are, are spread over the threads.
     let (mut tasks, mut next, mut limit) = (JoinSet::new(), thread, 0);
     for number in reserved.clone().filter(|_| has_reserved) {

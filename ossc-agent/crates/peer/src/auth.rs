@@ -33,14 +33,21 @@ pub(super) enum Auth {
     Psk(PreSharedKey),
 }
 
+/// Reads the key that the nodes share, if they have one.
+pub(super) fn shared_key(security: &Security) -> Result<Option<PreSharedKey>, Error> {
+    match security {
+        Security::Insecure | Security::Tls(_) => Ok(None),
+        Security::Psk(file) => PreSharedKey::load(file).map(Some),
+        Security::Key(key) => PreSharedKey::of_text(key.expose()).map(Some).map_err(Error::Key),
+    }
+}
+
 impl Auth {
     /// Reads the configured keys.
     pub(super) fn new(security: &Security, cluster: &Name, node: &Name) -> Result<Self, Error> {
         match security {
-            Security::Insecure => Ok(Self::Insecure),
             Security::Tls(files) => Ok(Self::Tls(Box::new(Certificates::load(files, cluster, node)?))),
-            Security::Psk(file) => Ok(Self::Psk(PreSharedKey::load(file)?)),
-            Security::Key(key) => Ok(Self::Psk(PreSharedKey::of_text(key.expose()).map_err(Error::Key)?)),
+            _ => Ok(shared_key(security)?.map_or(Self::Insecure, Self::Psk)),
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::cluster_state::{BlockId, NodeIndex};
 use super::id::Name;
+use super::origin_limit::MEASURE_INTERVAL;
 use super::request::{FALLBACK_TIMEOUT, MAX_HOPS, RequestOutcome, Role};
 use super::scheduler::PeerScheduler;
 use super::stats::PeerBytes;
@@ -26,6 +27,8 @@ const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
 const OWNER_READS: u32 = 4;
 /// Longest duration of a read that counts for this: the origin may have stalled.
 const MAX_READ_TIME: Duration = Duration::from_secs(30);
+/// During the fallback, a peer has at least this time for a block, unless the origin has nothing else to read.
+const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
 #[derive(Debug)]
@@ -164,6 +167,9 @@ impl PeerScheduler {
         if !self.is_sharing(now) {
             return self.read_origin(at, |bytes| &mut bytes.no_peers, now);
         }
+        if self.fall_back_if_overdue(lookup, now) {
+            return self.read_origin(at, |bytes| &mut bytes.fallback, now);
+        }
         let redirect = lookup.redirect.take().filter(|(node, _)| self.can_ask(lookup, *node, now));
         if let Some((node, hop)) = redirect {
             return self.ask(lookup, node, Role::Owner, hop);
@@ -184,7 +190,8 @@ impl PeerScheduler {
         if let Some(owner) = owner.filter(|owner| self.can_ask(lookup, *owner, now)) {
             return self.ask(lookup, owner, Role::Owner, 0);
         }
-        let may_ask_backups = !lookup.is_available_soon;
+        let may_ask_backups =
+            !lookup.is_available_soon && owner.is_none_or(|owner| !self.nodes[owner].is_busy(now));
         for node in ranks.into_iter().flatten().filter(|_| may_ask_backups) {
             if node == NodeIndex::ME {
                 return self.read_origin(at, |bytes| &mut bytes.backup, now);
@@ -197,6 +204,22 @@ impl PeerScheduler {
             return self.read_origin(at, |bytes| &mut bytes.fallback, now);
         }
         lookup.pause()
+    }
+
+    /// Gives a block to the fallback if the origin would have delivered it by now. True if the fallback has the block.
+    pub(super) fn fall_back_if_overdue(&mut self, lookup: &BlockLookup, now: Instant) -> bool {
+        let (at, bytes) = (lookup.at, self.files.len(lookup.at));
+        if self.may_fall_back(at) && !self.fallback.contains(at) {
+            let read_time = self.origin_limit.read_time(bytes).unwrap_or_default().min(MAX_READ_TIME);
+            let timeout = match self.in_flight.origin_count() <= self.max_origin_reads() / 2 {
+                true => read_time.max(MEASURE_INTERVAL),
+                false => (read_time * OWNER_READS).max(MIN_PEER_TIME),
+            };
+            if now >= lookup.began + timeout {
+                self.fallback.insert(at, bytes);
+            }
+        }
+        self.fallback.contains(at)
     }
 
     /// Next step for a block that this node is to read from the origin, unless a peer has it.

@@ -12,10 +12,11 @@ use tokio::task::JoinSet;
 
 use super::block_lookup::{BlockLookup, NextStep};
 use super::cluster_state::{BlockId, NodeIndex};
-use super::connection_pool::{OutgoingRequest, RESPONSE_HEAD_TIMEOUT, ResponseBody};
+use super::connection_pool::{OutgoingRequest, ResponseBody};
 use super::context::BlockProvenance;
+use super::origin_limit::MEASURE_INTERVAL;
 use super::protocol::{self, ResponseHead};
-use super::request::{HOLD_TIMEOUT, RequestOutcome, Role};
+use super::request::{BUSY_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
 use super::{Name, PeerContext, Peers};
 use ossc_base::{BlockIndex, FileId, lock};
 use ossc_http::{PeerRequest, Sink};
@@ -269,7 +270,14 @@ impl BlockFetch {
                         return None;
                     }
                 }
-                () = tokio::time::sleep(HEDGE_INTERVAL), if may_hedge => {
+                () = tokio::time::sleep(HEDGE_INTERVAL) => {
+                    if self.is_overdue() {
+                        waiting.into_iter().for_each(|node| self.inner.scheduler().on_cancelled(node));
+                        return None;
+                    }
+                    if !may_hedge {
+                        continue;
+                    }
                     // None if no reader waits, or no other node has the block. Both may change.
                     let second = self.inner.scheduler().hedge(&mut self.lookup, Instant::now());
                     if let Some(node) = second {
@@ -282,6 +290,24 @@ impl BlockFetch {
                         may_hedge = false;
                     }
                 }
+            }
+        }
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
+    }
+
+    /// Waits until the current body is to be given up for the origin. That takes the place of [`Self::received`].
+    pub async fn overdue(&mut self) {
+        loop {
+            tokio::time::sleep(MEASURE_INTERVAL).await;
+            if self.is_overdue() {
+                return self
+                    .from
+                    .take()
+                    .into_iter()
+                    .for_each(|(node, _)| self.inner.scheduler().on_cancelled(node));
             }
         }
     }
@@ -336,12 +362,12 @@ impl BlockFetch {
         }
     }
 
-    /// Whether a request timed out only because the peer is busy: other data still arrives from it.
+    /// Whether a request timed out only because the peer is busy: other data has arrived from it lately.
     fn is_timeout_of_busy_peer(&self, node: NodeIndex, error: &io::Error) -> bool {
         let name = self.inner.scheduler().name(node).clone();
         let address = lock(&self.inner.addresses).get(&name).copied();
         error.kind() == io::ErrorKind::TimedOut
-            && address.is_some_and(|address| self.inner.pool.is_alive(address, RESPONSE_HEAD_TIMEOUT))
+            && address.is_some_and(|address| self.inner.pool.is_alive(address, BUSY_TIMEOUT))
     }
 
     /// Records the result of a body.
@@ -399,6 +425,13 @@ impl Drop for BlockFetch {
 }
 
 impl OriginLease {
+    /// Whether the read only tries the origin. If it fails, the block is left to the peers, which have it.
+    #[must_use]
+    pub fn is_trial(&self) -> bool {
+        let fallback = &self.inner.scheduler().fallback;
+        fallback.contains((self.file, BlockIndex(self.blocks.start))) && !fallback.is_active()
+    }
+
     /// Waits until the read has lasted a while, and a peer has the next block that it is to bring.
     pub async fn overtaken(&self) {
         loop {

@@ -39,7 +39,7 @@ pub struct Config {
     pub serve_slots: NonZeroU32,
     /// How long a node that stops when its load is complete still serves its peers after that.
     pub linger: Duration,
-    /// NICs for outgoing connections, used in turn.
+    /// NICs that send and receive blocks.
     pub sources: Vec<Nic>,
     /// Manifest that blocks from peers must match.
     pub manifest: Option<ManifestFiles>,

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use self::paths::{Path, PathLease, Paths};
 use super::auth::Auth;
 use super::id::Name;
 use super::protocol::HEAD_ROOM;
@@ -21,6 +21,7 @@ use ossc_base::{Nic, lock};
 use ossc_http::{PieceBuffer, Sink, Stream, with_timeout};
 use ossc_sys::socket::HappyEyeballs;
 
+mod paths;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +36,7 @@ const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 const HANDSHAKE: Duration = Duration::from_secs(2);
 /// Timeout for the head of a reply, added to the time for which the peer may hold the request. All data from the peer
 /// restarts it, because a reply may queue behind many others on a full link.
-pub(super) const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
+const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for the next byte of a body. All data from the peer restarts it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a head or for the next byte of a body while other data arrives from the peer.
@@ -45,14 +46,12 @@ const SMALL_PIECE: usize = 256 << 10;
 
 /// Pool of the open connections to all peers.
 pub(super) struct ConnectionPool {
-    idle: Mutex<HashMap<SocketAddr, Vec<PeerConnection>>>,
+    idle: Mutex<HashMap<Path, Vec<PeerConnection>>>,
     last_heard: Mutex<HashMap<SocketAddr, Arc<LastHeard>>>,
     auth: Arc<Auth>,
     cluster: Name,
     me: Name,
-    /// NICs for new connections, used in turn.
-    sources: Vec<Nic>,
-    turn: AtomicUsize,
+    paths: Arc<Paths>,
     dialer: HappyEyeballs,
 }
 
@@ -84,8 +83,8 @@ impl<'a> OutgoingRequest<'a> {
 impl ConnectionPool {
     pub(super) fn new(auth: Arc<Auth>, cluster: Name, me: Name, sources: Vec<Nic>) -> Self {
         let (idle, last_heard) = (Mutex::default(), Mutex::default());
-        let (turn, dialer) = (AtomicUsize::new(0), HappyEyeballs::default());
-        Self { idle, last_heard, auth, cluster, me, sources, turn, dialer }
+        let (paths, dialer) = (Arc::new(Paths::new(sources)), HappyEyeballs::default());
+        Self { idle, last_heard, auth, cluster, me, paths, dialer }
     }
 
     /// Sends a request. Returns the head of the reply, and its body, which is small.
@@ -102,23 +101,42 @@ impl ConnectionPool {
         self: &Arc<Self>,
         request: OutgoingRequest<'_>,
     ) -> io::Result<(ResponseHead, ResponseBody)> {
+        let (mut tried, mut failure) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
         loop {
-            let idle = self.take_idle(request.to).await;
+            let Some(lease) = self.paths.choose(request.to, &tried) else { return Err(failure) };
+            let idle = self.take_idle(lease.path).await;
             let was_idle = idle.is_some();
-            let mut connection = match idle {
-                Some(connection) => connection,
-                None => self.connect(request.to).await?,
+            let connected = match idle {
+                Some(connection) => Ok(connection),
+                None => self.connect(request.to, &lease).await,
+            };
+            let mut connection = match connected {
+                Ok(connection) => connection,
+                Err(error) => {
+                    lease.on_failure();
+                    tried.push(lease.path);
+                    failure = error;
+                    continue;
+                }
             };
             // Signed again for each connection: the peer accepts each signature only once.
             let (head, signature) = self.head(&request);
             let limit = request.wait + RESPONSE_HEAD_TIMEOUT;
             match connection.round_trip(&head, request.body, limit).await {
                 Ok(reply) => {
-                    return self.verify_response(request.to, connection, reply, signature.as_deref());
+                    let (reply, body) =
+                        self.verify_response(lease, connection, reply, signature.as_deref())?;
+                    if reply.node.is_some() {
+                        self.paths.set_addresses(request.to, reply.nics.clone());
+                    }
+                    return Ok((reply, body));
                 }
                 // The peer has closed this connection meanwhile, and maybe the other idle ones, too.
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
-                Err(error) => return Err(error),
+                Err(error) => {
+                    lease.on_failure();
+                    return Err(error);
+                }
             }
         }
     }
@@ -143,7 +161,7 @@ impl ConnectionPool {
     /// Accepts a reply if its sender is authentic.
     fn verify_response(
         self: &Arc<Self>,
-        to: SocketAddr,
+        lease: PathLease,
         connection: PeerConnection,
         reply: ResponseHead,
         signature: Option<&str>,
@@ -167,18 +185,17 @@ impl ConnectionPool {
         }
         let (pool, pieces) = (Arc::clone(self), PieceBuffer::default());
         let mut body =
-            ResponseBody { pool, to, connection: Some(connection), remaining: reply.length, pieces, hash };
+            ResponseBody { pool, lease, connection: Some(connection), remaining: reply.length, pieces, hash };
         body.release_if_received();
         Ok((reply, body))
     }
 
-    async fn connect(&self, to: SocketAddr) -> io::Result<PeerConnection> {
-        let usable: Vec<_> = self.sources.iter().filter(|source| source.can_connect_to(to.ip())).collect();
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let source = turn.checked_rem(usable.len()).and_then(|at| usable.get(at)).copied();
-        let last_heard = Arc::clone(lock(&self.last_heard).entry(to).or_default());
-        let limit = if last_heard.is_within(ALIVE_WINDOW) { CONNECT_ALIVE } else { CONNECT };
-        let (stream, _) = self.dialer.connect(&[to], source, limit).await?;
+    async fn connect(&self, member: SocketAddr, lease: &PathLease) -> io::Result<PeerConnection> {
+        let last_heard = Arc::clone(lock(&self.last_heard).entry(member).or_default());
+        // A firewall may drop the packets to the member's other addresses.
+        let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
+        let limit = if is_alive { CONNECT_ALIVE } else { CONNECT };
+        let (stream, _) = self.dialer.connect(&[lease.path.to], lease.nic(), limit).await?;
         let stream = with_timeout(HANDSHAKE, self.auth.connect(stream)).await?;
         Ok(PeerConnection { stream: Stream::new(stream), last_heard })
     }
@@ -188,9 +205,9 @@ impl ConnectionPool {
         lock(&self.last_heard).get(&address).is_some_and(|last_heard| last_heard.is_within(time))
     }
 
-    async fn take_idle(&self, to: SocketAddr) -> Option<PeerConnection> {
+    async fn take_idle(&self, path: Path) -> Option<PeerConnection> {
         loop {
-            let mut connection = lock(&self.idle).get_mut(&to)?.pop()?;
+            let mut connection = lock(&self.idle).get_mut(&path)?.pop()?;
             // Another thread may have opened it.
             if connection.stream.is_reusable().await
                 && let Ok(stream) = connection.stream.io.reattach()
@@ -265,7 +282,7 @@ impl LastHeard {
 /// Body of a reply. If it is dropped before its end, its connection is closed.
 pub(super) struct ResponseBody {
     pool: Arc<ConnectionPool>,
-    to: SocketAddr,
+    lease: PathLease,
     connection: Option<PeerConnection>,
     /// Number of bytes that were not received yet.
     remaining: u64,
@@ -287,7 +304,7 @@ impl ResponseBody {
             let count = Self::receive(&mut self.connection, wanted, async |stream| {
                 pieces.receive(stream, wanted).await
             });
-            let count = count.await?;
+            let count = count.await.inspect_err(|_| self.lease.on_failure())?;
             self.remaining = self.remaining.saturating_sub(count as u64);
             self.add_to_hash(count)?;
             self.release_if_received();
@@ -312,7 +329,7 @@ impl ResponseBody {
         }
         let count =
             Self::receive(&mut self.connection, max, async |stream| stream.receive_into(sink, max).await);
-        let count = count.await?;
+        let count = count.await.inspect_err(|_| self.lease.on_failure())?;
         self.remaining = self.remaining.saturating_sub(count as u64);
         self.release_if_received();
         Ok(count)
@@ -376,8 +393,9 @@ impl ResponseBody {
             return;
         }
         let Some(connection) = self.connection.take() else { return };
+        self.lease.on_success();
         let mut idle = lock(&self.pool.idle);
-        let connections = idle.entry(self.to).or_default();
+        let connections = idle.entry(self.lease.path).or_default();
         // As many stay as are used at once.
         if connections.len() < crate::cluster_state::per_peer() as usize {
             connections.push(connection);

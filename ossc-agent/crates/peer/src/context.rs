@@ -3,7 +3,7 @@
 //! and nothing here does network I/O.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
@@ -21,10 +21,12 @@ use super::protocol;
 use super::refusal::RefusalLog;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
+use super::run_delay::RunDelay;
 use super::scheduler::PeerScheduler;
+use super::stats::PeerStats;
 use super::store::{Store, StoredFile};
 use super::upload_slots::UploadSlots;
-use ossc_base::{BlockIndex, FileId, lock};
+use ossc_base::{BlockIndex, BlockSize, FileId, lock};
 use ossc_http::AuditLog;
 
 pub(super) struct PeerContext {
@@ -33,8 +35,14 @@ pub(super) struct PeerContext {
     pub(super) instance: u64,
     /// Addresses at which other nodes answer under the name of this one.
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
-    /// Addresses of the nodes that have polled this one since its last round of polls.
+    /// Addresses of the nodes that have polled this one, or that a peer has named, since its last round of polls.
     pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
+    /// Addresses that the members of that round have given themselves.
+    pub(super) members: Mutex<BTreeSet<SocketAddr>>,
+    /// Why the latest poll or look-up of another node has failed.
+    pub(super) discovery_failure: Mutex<Option<String>>,
+    /// Addresses of the NICs on which this node sends blocks, if the settings name NICs.
+    pub(super) nic_addresses: Vec<IpAddr>,
     pub(super) cluster: Name,
     pub(super) weight: f64,
     pub(super) started: Instant,
@@ -51,6 +59,7 @@ pub(super) struct PeerContext {
     pub(super) discovered: OnceLock<()>,
     /// Bytes that have arrived from the origin.
     pub(super) origin_bytes: AtomicU64,
+    pub(super) run_delay: Mutex<RunDelay>,
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
@@ -83,6 +92,7 @@ impl PeerContext {
 
     /// Measures what this node reads from the origin, until the runtime shuts down.
     pub(super) async fn measure_origin(self: Arc<Self>) {
+        let mut has_fallen_back = false;
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
             let may_read_more = {
@@ -90,12 +100,38 @@ impl PeerContext {
                 let before = scheduler.max_origin_reads();
                 let (bytes, now) = (self.origin_bytes.load(Ordering::Relaxed), Instant::now());
                 scheduler.measure_origin(bytes, now);
-                scheduler.measure_senders(bytes, now);
-                scheduler.max_origin_reads() > before
+                let is_loading = scheduler.fetches() != (0, 0);
+                let missing = if is_loading { self.store.missing_bytes() } else { 0 };
+                scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
+                if scheduler.fallback.is_active() && !std::mem::replace(&mut has_fallen_back, true) {
+                    tracing::info!(
+                        event = "store_faster_than_peers",
+                        "the store is faster than the peers; this node reads from both"
+                    );
+                }
+                scheduler.max_origin_reads() > before || is_loading && scheduler.fallback.has_budget()
             };
             if may_read_more {
                 self.wake();
             }
+        }
+    }
+
+    /// Why a load that has read the origin has exchanged no block. `None` if no other node was expected, or a refusal was logged.
+    pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
+        let scheduler = self.scheduler();
+        let PeerStats { bytes, requests } = scheduler.stats;
+        // A small file, such as config.json, passes even a path that loses full packets.
+        let least = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
+        if bytes.received >= least || self.refusals.was_refused() {
+            None
+        } else if bytes.fallback > 0 || requests.failed > 0 {
+            Some("peers have answered, but no full block has arrived in time; check the MTU between the nodes, and their --peers-serve-rate".to_owned())
+        } else if scheduler.nodes.peers().next().is_none() {
+            lock(&self.discovery_failure).clone()
+        } else {
+            let why = "the peers have another model, version, --block-size or --peers-zone";
+            (!scheduler.nodes.has_shared_files()).then(|| why.to_owned())
         }
     }
 
@@ -194,6 +230,15 @@ impl PeerContext {
         ];
         headers.extend(is_avoided.then(|| ("x-ossc-avoided", "1".to_owned())));
         headers.extend(zone.map(|zone| ("x-ossc-zone", zone.to_string())));
+        headers.extend(protocol::list_header("x-ossc-nics", &self.nic_addresses));
+        if !self.scheduler().nodes.is_settled(to, Instant::now()) {
+            let mut members = lock(&self.members).clone();
+            members.extend(lock(&self.callers).iter());
+            headers.extend(protocol::list_header(
+                "x-ossc-members",
+                &fastrand::choose_multiple(members, protocol::MAX_MEMBERS),
+            ));
+        }
         (headers, body)
     }
 

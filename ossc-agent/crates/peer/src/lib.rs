@@ -26,6 +26,7 @@ mod listener;
 pub mod manifest;
 mod membership;
 mod order_exchange;
+mod origin_fallback;
 pub mod origin_limit;
 mod piece_picker;
 mod placement;
@@ -34,6 +35,7 @@ mod protocol;
 mod refusal;
 pub mod request;
 pub mod request_policy;
+mod run_delay;
 pub mod scheduler;
 mod server;
 mod slow_sender;
@@ -60,13 +62,14 @@ pub use context::{BlockProvider, OrderExchange};
 pub use error::Error;
 pub use id::{BadName, Name, ObjectId};
 pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
-pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
+pub use stats::{PeerBytes, PeerReport, PeerRequests, PeerState, PeerStats, PeerSummary};
 pub use store::CompleteFile;
 
 use self::cluster_state::{BlockId, Node, per_peer};
 use auth::Auth;
 use connection_pool::ConnectionPool;
 use context::PeerContext;
+use listener::Listeners;
 use manifest::Manifest;
 use ossc_base::lock;
 use ossc_http::AuditLog;
@@ -138,22 +141,23 @@ impl Peers {
         Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
     }
 
-    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of a physical link.
+    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of its physical links.
     ///
     /// # Errors
     /// As [`Self::start`].
     pub fn seed(config: &Config, buckets: &[String], files: Vec<CompleteFile>) -> Result<Self, Error> {
-        let (listener, address) = listener::open(config, PORT_WAIT)?;
-        let mbits = interfaces::interface_of(address.ip()).and_then(|name| interfaces::speed(&name));
-        let share = mbits.map(|mbits| u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
+        let listeners = listener::open(config, PORT_WAIT)?;
+        let mbits =
+            interfaces::interface_of(listeners.address.ip()).and_then(|name| interfaces::speed(&name));
+        let nics = listeners.nic_addresses.len().max(1) as u64;
+        let share = mbits.map(|mbits| nics * u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
         let config = Config { serve_rate: config.serve_rate.or(share), manifest: None, ..config.clone() };
-        Self::serve(&config, (listener, address), buckets, Store::of_complete(files), 0, None)
+        Self::serve(&config, listeners, buckets, Store::of_complete(files), 0, None)
     }
 
-    /// Other nodes reach the listener at `address`.
     fn serve(
         config: &Config,
-        (listener, address): (std::net::TcpListener, SocketAddr),
+        Listeners { sockets, address, nic_addresses, alternate_ports }: Listeners,
         buckets: &[String],
         store: Store,
         peer_slots: u32,
@@ -168,7 +172,9 @@ impl Peers {
             .build()
             .map_err(Error::Runtime)?;
         let runtime = PeerRuntime(Some(runtime));
-        let listener = runtime.register(listener).map_err(|error| Error::Listen(address, error))?;
+        let sockets = sockets.into_iter().map(|socket| runtime.register(socket));
+        let sockets =
+            sockets.collect::<Result<Vec<_>, _>>().map_err(|error| Error::Listen(address, error))?;
         let me = config.node_name(address);
         let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
         let sources = config.sources.clone();
@@ -196,7 +202,11 @@ impl Peers {
             me,
             instance: fastrand::u64(..),
             name_conflicts: Mutex::default(),
+            members: Mutex::default(),
             callers: Mutex::default(),
+            discovery_failure: Mutex::default(),
+            nic_addresses,
+            run_delay: Mutex::default(),
             cluster: config.cluster.clone(),
             weight: config.weight,
             started,
@@ -219,7 +229,7 @@ impl Peers {
             order_exchange: Mutex::new(None),
             gossip: Mutex::new(None),
         });
-        runtime.spawn(server::serve(Arc::clone(&inner), listener));
+        sockets.into_iter().for_each(|socket| runtime.spawn(server::serve(Arc::clone(&inner), socket)));
         runtime.spawn({
             let inner = Arc::clone(&inner);
             async move { inner.auth.reload_periodically().await }
@@ -229,7 +239,12 @@ impl Peers {
             return Err(Error::UnspecifiedAddress(address));
         }
         let gossip_address = config.gossip.then_some(address);
-        runtime.spawn(membership::run(Arc::clone(&inner), config.seeds.clone(), gossip_address));
+        runtime.spawn(membership::run(
+            Arc::clone(&inner),
+            config.seeds.clone(),
+            alternate_ports,
+            gossip_address,
+        ));
         tracing::info!(
             event = "peer_exchange_started",
             %address,
@@ -243,6 +258,11 @@ impl Peers {
     /// Connects the exchange to the fetcher. Called once, when the fetcher runs.
     pub fn set_block_provider(&self, provider: Arc<dyn BlockProvider>) {
         *lock(&self.inner.block_provider) = Some(provider);
+    }
+
+    /// Registers the calling thread as one that receives blocks.
+    pub fn register_thread(&self) {
+        lock(&self.inner.run_delay).add_this_thread();
     }
 
     /// How blocks are chosen now. Called by the queue of `fetch` before each choice.
@@ -286,7 +306,8 @@ impl Peers {
     /// Number of nodes among which the blocks are divided, at least 1.
     #[must_use]
     pub fn owner_count(&self) -> u64 {
-        self.inner.scheduler().ownership.owner_count()
+        let scheduler = self.inner.scheduler();
+        if scheduler.fallback.is_reading() { 1 } else { scheduler.ownership.owner_count() }
     }
 
     /// Counts bytes that have arrived from the origin.
@@ -343,9 +364,10 @@ impl Peers {
         self.inner.scheduler().nodes.peers().map(Node::summary).collect()
     }
 
-    /// Logs the statistics. Called by the agent at the end of the load.
-    pub fn log_stats(&self) {
-        self.stats().log();
+    /// The report for the log. Called at the end of the load.
+    #[must_use]
+    pub fn report(&self) -> PeerReport {
+        PeerReport { stats: self.stats(), why_nothing: self.inner.why_nothing_was_shared() }
     }
 
     /// Gives up the ownership of all blocks; the node still serves its peers. Called by the agent before it stops.

@@ -1,7 +1,9 @@
-//! Opens the port on which a node serves its peers.
+//! Opens the ports on which a node serves its peers.
 //!
 //! Without an address in the settings, the node listens where the route to its first seed leaves. If the seed is this machine, or has no
 //! address yet, other nodes may know this one by any address, so it listens on all of them.
+//!
+//! If another job has the port, such a node takes one of a few alternate ports that follow from its key, where its peers look, too.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -9,18 +11,46 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use socket2::{Domain, SockRef, Socket, Type};
+
+use super::auth::shared_key;
 use super::{Config, Error};
+use ossc_base::Nic;
+use ossc_sys::interfaces;
 
 /// Longest wait for the address of the first seed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of tries at a port that is in use.
 const BIND_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of a job's alternate ports, and how far they are above its port at most.
+const ALTERNATE_PORTS: (u16, u16) = (4, 64);
 /// Addresses that only a default route covers (RFC 5737, RFC 3849). No packet is sent there.
 const DISTANT: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// The listener, and the address at which other nodes reach it. Waits for at most `patience` while the port is in use.
-pub(super) fn open(config: &Config, patience: Duration) -> Result<(TcpListener, SocketAddr), Error> {
+/// The sockets on which a node serves its peers.
+pub(super) struct Listeners {
+    pub(super) sockets: Vec<TcpListener>,
+    /// The address at which other nodes reach this one.
+    pub(super) address: SocketAddr,
+    /// Addresses of the configured NICs on which it listens at the same port.
+    pub(super) nic_addresses: Vec<IpAddr>,
+    pub(super) alternate_ports: Vec<u16>,
+}
+
+/// The ports that the nodes of this job take if another process has theirs. A node with an address in its settings has none.
+pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
+    let Some(key) = shared_key(&config.security)?.filter(|_| config.is_automatic) else {
+        return Ok(Vec::new());
+    };
+    let [first, ..] = *key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize().as_bytes();
+    let offsets = (0..ALTERNATE_PORTS.0).map(|number| 1 + (u16::from(first) + number) % ALTERNATE_PORTS.1);
+    Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
+}
+
+/// Opens the sockets. Waits for at most `patience` while the port is in use.
+pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Error> {
+    let alternate_ports = alternate_ports(config)?;
     let (mut address, mut reachable) = (config.listen, config.listen.ip());
     if config.is_automatic {
         let route = config.seeds.first().and_then(|seed| route_to(seed));
@@ -32,17 +62,70 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<(TcpListener, 
     }
     let open = || {
         let listener = match bind(address, patience) {
-            // Another node of this machine has the port, and tells the others about this one.
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
-                TcpListener::bind((address.ip(), 0))
+                // A node on a random port is found by way of the nodes that have the others.
+                let others =
+                    alternate_ports.iter().chain(&[0]).map(|port| SocketAddr::new(address.ip(), *port));
+                TcpListener::bind(others.collect::<Vec<_>>().as_slice())
             }
             result => result,
         }?;
         listener.set_nonblocking(true)?;
         let own = SocketAddr::new(reachable, listener.local_addr()?.port());
-        Ok((listener, config.advertised(own)))
+        let (mut sockets, nic_addresses) = open_on_nics(config, &listener, config.advertised(own))?;
+        sockets.push(listener);
+        Ok(Listeners { sockets, address: config.advertised(own), nic_addresses, alternate_ports })
     };
     open().map_err(|error| Error::Listen(address, error))
+}
+
+/// Listens at the port of `main` on the configured NICs, too. Returns the further sockets, and the addresses of the NICs.
+fn open_on_nics(
+    config: &Config,
+    main: &TcpListener,
+    advertised: SocketAddr,
+) -> io::Result<(Vec<TcpListener>, Vec<IpAddr>)> {
+    let (local, all) = (main.local_addr()?, interfaces::addresses());
+    let address_of = |nic: &Nic| match nic {
+        Nic::Address(address) => Some(*address).filter(|_| nic.can_connect_to(advertised.ip())),
+        Nic::Interface(name) => {
+            let mut own = all.iter().filter(|(interface, _)| interface == name).map(|(_, address)| *address);
+            own.find(|address| is_routable(address) && address.is_ipv4() == advertised.is_ipv4())
+        }
+    };
+    let nics: Vec<_> = config.sources.iter().filter_map(|nic| Some((nic, address_of(nic)?))).collect();
+    // A user who has named an address on another network, or behind a NAT, wants the peers there.
+    let is_named = !config.is_automatic && !local.ip().is_unspecified() || config.advertise.is_some();
+    let is_elsewhere = is_named && !nics.iter().any(|(_, address)| *address == advertised.ip());
+    let (mut sockets, mut addresses) = (Vec::new(), Vec::new());
+    if nics.len() < 2 || is_elsewhere || local.port() != advertised.port() {
+        return Ok((sockets, addresses));
+    }
+    // Only after bind(2), so that a second node still finds the port in use.
+    SockRef::from(main).set_reuse_port(true)?;
+    for (nic, address) in nics {
+        if address != advertised.ip() {
+            // `fetch` warns about a NIC that cannot be used.
+            let Ok(socket) = bind_to_nic(nic, SocketAddr::new(address, local.port())) else { continue };
+            sockets.push(socket);
+        }
+        addresses.push(address);
+    }
+    Ok((sockets, addresses))
+}
+
+/// A NIC that is given by name may have no routing rule, so its socket is bound to the device (socket(7)).
+fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    if let Nic::Interface(name) = nic {
+        socket.bind_device(Some(name.as_bytes()))?;
+    }
+    socket.bind(&address.into())?;
+    // The kernel lowers the backlog to `somaxconn` (listen(2)).
+    socket.listen(i32::MAX)?;
+    Ok(socket.into())
 }
 
 fn bind(address: SocketAddr, patience: Duration) -> io::Result<TcpListener> {
@@ -77,12 +160,15 @@ fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The source address of the default route, or else the first address of a NIC.
-fn default_address() -> Option<IpAddr> {
-    let is_routable = |address: &IpAddr| match address {
+fn is_routable(address: &IpAddr) -> bool {
+    match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
         IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
-    };
-    let of_nics = ossc_sys::interfaces::addresses().into_iter().map(|(_, address)| address);
+    }
+}
+
+/// The source address of the default route, or else the first address of a NIC.
+fn default_address() -> Option<IpAddr> {
+    let of_nics = interfaces::addresses().into_iter().map(|(_, address)| address);
     DISTANT.into_iter().filter_map(source_towards).chain(of_nics).find(is_routable)
 }

@@ -1,10 +1,11 @@
 //! Cluster membership: polls all members for their blocks, and detects dead members. The members come from the settings,
-//! from gossip, and from their own polls of this node. Only failed polls end a membership, because gossip is late on a full link.
+//! from gossip, from their own polls of this node, and from the first answer of each. Only failed polls end a membership, because gossip is late on a full link.
 //! New members are polled at once. In each round, all members are polled while they are few, and a changing part of them when they are many.
 
 pub(super) mod gossip;
 
 use std::collections::{BTreeSet, HashMap};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -24,6 +25,8 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
 /// Longest wait for the first answers of the seeds at the start.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
+/// The same while the first poll of a member has neither an answer nor an error, as with busy processors.
+const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Shortest wait at the start if members are found by gossip, for nodes that start at the same time. Seeds that name this node among others are
@@ -34,6 +37,8 @@ const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to send its bitmaps.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Most seeds whose alternate ports are polled. One node of the job is enough, because it tells the others.
+const MAX_SEEDS_WITH_ALTERNATES: usize = 2;
 
 /// Polls of one member.
 #[derive(Debug, Default)]
@@ -48,11 +53,20 @@ struct MemberState {
     failures: u32,
     /// It is polled even if it does not answer, because it is a seed, or alive according to gossip.
     is_expected: bool,
+    /// The node has given itself this address. A seed may be one that only this machine has for it.
+    is_advertised: bool,
+    /// Its host has answered the last poll, but no node of this job has the port.
+    is_vacant: bool,
 }
 
 /// Polls the members until the runtime shuts down. With an address at which other nodes reach this one, the seeds tell
 /// further members by gossip. Otherwise the seeds are all members.
-pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_address: Option<SocketAddr>) {
+pub(super) async fn run(
+    inner: Arc<PeerContext>,
+    seeds: Vec<String>,
+    alternate_ports: Vec<u16>,
+    gossip_address: Option<SocketAddr>,
+) {
     let (mut listed, mut next_lookup) = (BTreeSet::new(), Instant::now());
     let gossip = match gossip_address {
         None => None,
@@ -69,6 +83,7 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
         },
     };
     let began = Instant::now();
+    let mut next_greeting = began;
     let mut states: HashMap<SocketAddr, MemberState> = HashMap::new();
     let mut polls = JoinSet::new();
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
@@ -77,23 +92,33 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
         tokio::select! {
             _ = ticks.tick() => {
                 if Instant::now() >= next_lookup {
-                    (listed, next_lookup) = look_up(&seeds).await;
+                    (listed, next_lookup) = look_up(&inner, &seeds).await;
                 }
+                let vacant = listed.iter().filter(|seed| states.get(seed).is_some_and(|state| state.is_vacant));
+                let alternates = vacant.take(MAX_SEEDS_WITH_ALTERNATES).flat_map(|seed| at_ports(*seed, &alternate_ports));
+                let listed: BTreeSet<_> = listed.iter().copied().chain(alternates).collect();
                 let (mut expected, mut members) = (listed.clone(), listed.clone());
                 if let Some(gossip) = &gossip {
                     let gossip::Members { known, live } = gossip::members(gossip).await;
                     // chitchat looks the seeds up only once a minute, and a first node may start last.
                     let has_answered = |state: &MemberState| state.name.is_some() && !state.is_polling;
                     let is_stranger = |seed: &&SocketAddr| !known.contains(seed) && states.get(seed).is_some_and(has_answered);
-                    if let Some(seed) = fastrand::choice(listed.iter().filter(is_stranger).collect::<Vec<_>>()) {
+                    if let Some(seed) = fastrand::choice(listed.iter().filter(is_stranger).collect::<Vec<_>>())
+                        && Instant::now() >= next_greeting
+                    {
+                        next_greeting = Instant::now() + BUSY_DISCOVERY_TIMEOUT;
                         gossip.gossip(*seed).ok();
                     }
-                    for caller in std::mem::take(&mut *lock(&inner.callers)) {
+                    let callers = std::mem::take(&mut *lock(&inner.callers));
+                    for caller in callers {
                         let state = states.entry(caller).or_default();
                         if state.has_failed() {
                             *state = MemberState::default();
                         }
+                        state.is_advertised = true;
                     }
+                    let advertised = states.iter().filter(|(_, state)| state.is_advertised && !state.has_failed());
+                    *lock(&inner.members) = advertised.map(|(member, _)| *member).collect();
                     expected.extend(live);
                     members.extend(known);
                     members.extend(states.iter().filter(|(_, state)| !state.has_failed()).map(|(member, _)| *member));
@@ -107,7 +132,8 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
                 }
                 lock(&inner.name_conflicts).retain(|member| states.get(member).is_some_and(MemberState::is_polled));
                 poll_members(&inner, &mut states, &mut polls, gossip_address.filter(|_| gossip.is_some()));
-                let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT;
+                let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT
+                    && states.len() <= MAX_POLLS_PER_ROUND;
                 if is_starting || inner.scheduler().nodes[NodeIndex::ME].is_draining {
                     ticks.reset_after(FAST_POLL_INTERVAL);
                 }
@@ -115,25 +141,49 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
             Some(Ok((member, result))) = polls.join_next() => {
                 if let Some(state) = states.get_mut(&member) {
                     state.is_polling = false;
+                    state.is_vacant = result.as_ref().is_err_and(is_vacant);
+                    if let (Err(error), true) = (&result, listed.contains(&member)) {
+                        *lock(&inner.discovery_failure) = Some(format!(
+                            "{member} does not answer: {error}; if a node runs there, check the firewall and the MTU"
+                        ));
+                    }
                     on_reply(&inner, member, state, result);
                 }
             }
             // In a test, the load starts on all nodes at the same moment.
             () = tokio::time::sleep(until(inner.test_hooks.start)), if !until(inner.test_hooks.start).is_zero() => {}
         }
+        if inner.discovered.get().is_some() {
+            continue;
+        }
         let all_heard = states.values().all(|state| !state.is_polled() || state.heard.is_some());
         let waited = began.elapsed();
+        let is_new = |state: &MemberState| state.heard.is_none() && state.failures == 0;
+        let is_unknown =
+            |member: &SocketAddr| !states.contains_key(member) && Some(*member) != gossip_address;
+        let expects_answers = states.values().any(is_new) || lock(&inner.callers).iter().any(is_unknown);
         let is_listed = listed.len() > 1 && states.values().any(|state| state.is_me);
         let knows_all = gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
         let may_start = until(inner.test_hooks.start).is_zero();
-        if inner.discovered.get().is_none()
-            && may_start
-            && (all_heard && knows_all || waited >= DISCOVERY_TIMEOUT)
+        if may_start
+            && (!expects_answers && (all_heard && knows_all || waited >= DISCOVERY_TIMEOUT)
+                || waited >= BUSY_DISCOVERY_TIMEOUT
+                || inner.scheduler().nodes.has_complete_peer())
         {
             inner.discovered.get_or_init(|| ());
             inner.wake();
         }
     }
+}
+
+/// Whether a poll has reached the host, but no node of this job has the port.
+pub(super) fn is_vacant(error: &std::io::Error) -> bool {
+    !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
+}
+
+/// The host of a seed with each of these ports.
+pub(super) fn at_ports(seed: SocketAddr, ports: &[u16]) -> impl Iterator<Item = SocketAddr> {
+    ports.iter().map(move |port| SocketAddr::new(seed.ip(), *port))
 }
 
 /// Time until `start`.
@@ -164,8 +214,8 @@ impl MemberState {
     }
 }
 
-/// The answer of a member, and the number of its process.
-type Answer = (PeerAnnouncement, Option<u64>);
+/// The answer of a member, and the head of its reply.
+type Answer = (PeerAnnouncement, protocol::ResponseHead);
 type PollResult = (SocketAddr, std::io::Result<Answer>);
 
 /// Polls some members, first those whose last poll is oldest. A slow member does not delay the others.
@@ -181,7 +231,7 @@ fn poll_members(
             && !inner.pool.is_alive(**member, UNRESPONSIVE_TIMEOUT)
     };
     for name in states.iter().filter(is_silent).filter_map(|(_, state)| state.name.as_ref()) {
-        inner.scheduler().on_poll_failure(name);
+        inner.scheduler().on_poll_timeout(name, Instant::now());
     }
     let mut next: Vec<_> =
         states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
@@ -205,8 +255,8 @@ fn on_reply(
     result: std::io::Result<Answer>,
 ) {
     match result {
-        Ok((announcement, instance)) if announcement.name == inner.me => {
-            state.is_me = instance == Some(inner.instance);
+        Ok((announcement, reply)) if announcement.name == inner.me => {
+            state.is_me = reply.instance == Some(inner.instance);
             (state.heard, state.failures) = (Some(Instant::now()), 0);
             if !state.is_me && lock(&inner.name_conflicts).insert(member) {
                 tracing::warn!(
@@ -217,7 +267,8 @@ fn on_reply(
                 );
             }
         }
-        Ok((announcement, _)) => {
+        Ok((announcement, reply)) => {
+            inner.add_members(reply.members);
             lock(&inner.name_conflicts).remove(&member);
             if state.name.is_none() {
                 tracing::info!(
@@ -239,8 +290,12 @@ fn on_reply(
                 inner.refusals.on_refused_by(member, &refusal);
             }
             state.failures = state.failures.saturating_add(1);
-            if let Some(name) = &state.name {
-                inner.scheduler().on_poll_failure(name);
+            match &state.name {
+                Some(name) if error.kind() == ErrorKind::TimedOut => {
+                    inner.scheduler().on_poll_timeout(name, Instant::now())
+                }
+                Some(name) => inner.scheduler().on_poll_failure(name),
+                None => {}
             }
             if state.failures >= MAX_FAILURES
                 && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT)
@@ -270,7 +325,7 @@ pub(super) async fn poll_member(
         return Err(std::io::Error::other(format!("unexpected HTTP status {}", reply.status)));
     }
     let announcement = protocol::parse_announcement(&reply, &body).map_err(std::io::Error::other)?;
-    Ok((announcement, reply.instance))
+    Ok((announcement, reply))
 }
 
 /// Interval between two look-ups.
@@ -279,7 +334,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The addresses of the seeds, and when to look them up again: one name may stand for all nodes (a headless service).
-async fn look_up(seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
+async fn look_up(inner: &PeerContext, seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
     let now = Instant::now();
     let mut found = BTreeSet::new();
     let mut interval = RESOLVE_INTERVAL;
@@ -288,6 +343,8 @@ async fn look_up(seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
             Ok(addresses) => found.extend(addresses),
             Err(error) => {
                 interval = RETRY_INTERVAL;
+                *lock(&inner.discovery_failure) =
+                    Some(format!("{seed} has no address: {error}; check OSSC_PEERS"));
                 tracing::debug!(
                     event = "seed_lookup_failed",
                     %error,

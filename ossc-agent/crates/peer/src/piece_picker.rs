@@ -44,6 +44,10 @@ const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 /// all other nodes wait for these blocks, which share its link with the blocks from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
+/// Reads from the origin for each request to a peer during the fallback, and the fewest such requests. On a full link, the
+/// origin needs most of the connections to show that it is faster.
+const FALLBACK_READS_PER_REQUEST: (u32, u32) = (4, 2);
+
 /// Best block to request from a peer so far.
 struct BestBlock {
     group: u64,
@@ -61,7 +65,8 @@ impl PeerScheduler {
         self.refresh(now);
         let source = match self.should_read_origin(at, now) {
             true if self.in_flight.origin_count() < self.max_demanded_reads() => BlockSource::Origin,
-            false if self.in_flight.peer_count() < self.settings.peer_slots => FROM_HOLDER,
+            false if self.nodes.loading_count() == 1 && self.try_fall_back(at) => BlockSource::Origin,
+            false if self.has_free_peer_slot() => FROM_HOLDER,
             _ => return false,
         };
         self.in_flight.start(at, source, now);
@@ -85,10 +90,10 @@ impl PeerScheduler {
         let nodes = self.ownership.owner_count();
         let own_turn = self.ownership.own_index() % nodes;
         let origin_free = self.in_flight.origin_count() < self.max_origin_reads();
-        let mut peer_free = self.in_flight.peer_count() < self.settings.peer_slots
+        let mut peer_free = self.has_free_peer_slot()
             && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
         let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
-        let mut limits = None;
+        let (mut limits, mut first_held) = (None, None);
         let mut best: Option<BestBlock> = None;
         let scanned = usize::try_from(MAX_SCANNED_BLOCKS + self.cluster_reads()).unwrap_or(usize::MAX);
         for at in wanted.take(scanned) {
@@ -108,6 +113,7 @@ impl PeerScheduler {
                 }
                 continue;
             }
+            first_held = first_held.or_else(|| self.files.holders(at).next().map(|_| at));
             if !peer_free || position > peer_limit {
                 continue;
             }
@@ -125,7 +131,28 @@ impl PeerScheduler {
                 }
             }
         }
-        best.map(|best| (best.at, best.source))
+        let fallback = first_held.filter(|at| self.try_fall_back(*at)).map(|at| (at, BlockSource::Origin));
+        fallback.or(best.map(|best| (best.at, best.source)))
+    }
+
+    /// Gives the origin a block that a peer has, if the fallback allows that and a read is free.
+    fn try_fall_back(&mut self, at: BlockId) -> bool {
+        let is_allowed = self.may_fall_back(at) && self.in_flight.origin_count() < self.max_origin_reads();
+        if is_allowed {
+            self.fallback.insert(at, self.files.len(at));
+        }
+        is_allowed
+    }
+
+    pub(super) fn may_fall_back(&self, at: BlockId) -> bool {
+        self.fallback.has_budget() && self.files.holders(at).next().is_some()
+    }
+
+    fn has_free_peer_slot(&self) -> bool {
+        let (ratio, least) = FALLBACK_READS_PER_REQUEST;
+        let is_limited = self.fallback.is_reading() && self.nodes.loading_count() == 1;
+        let limit = if is_limited { (self.max_origin_reads() / ratio).max(least) } else { u32::MAX };
+        self.in_flight.peer_count() < self.settings.peer_slots.min(limit)
     }
 
     /// About how many blocks all nodes read from the origin at a time.
@@ -172,6 +199,6 @@ impl PeerScheduler {
             return self.holders(at, now).any(is_free).then_some(FROM_HOLDER);
         }
         let owner = self.owner(ranks, now).filter(|owner| may_speculate && is_free(*owner));
-        owner.map(|_| SPECULATIVE)
+        owner.filter(|owner| !self.nodes[*owner].is_busy(now)).map(|_| SPECULATIVE)
     }
 }

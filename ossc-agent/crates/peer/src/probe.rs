@@ -1,7 +1,7 @@
 //! Connectivity check of the configured seed peers, for `doctor`. It detects before a load whether the seeds can be
 //! reached and accept this node.
 //!
-//! It polls each seed as `membership` does, over a connection of its own.
+//! It polls each seed as `membership` does, over a connection of its own, and receives the beginning of a block.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,8 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::auth::Auth;
-use super::connection_pool::ConnectionPool;
-use super::{Config, Error, Name, membership};
+use super::cluster_state::PeerAnnouncement;
+use super::connection_pool::{ConnectionPool, OutgoingRequest};
+use super::request::{HOLD_TIMEOUT, Role};
+use super::{Config, Error, Name, listener, membership, protocol};
+use ossc_base::BlockIndex;
+
+/// Bytes of a block that must arrive: several packets of any MTU.
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// Result for one seed.
 #[derive(Debug)]
@@ -26,6 +32,8 @@ pub struct SeedProbe {
 pub enum ProbeOutcome {
     /// A node of this cluster has answered, after this time.
     Reachable(Name, Duration),
+    /// A node of this cluster has answered, but a block of it has not arrived.
+    NoBlock(Name, io::Error),
     /// The connection failed, or no reply arrived.
     Unreachable(io::Error),
     /// The peer refuses this node, or its reply is not authentic.
@@ -40,12 +48,12 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     let me = config.node_name(config.listen);
     let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
     let pool = Arc::new(ConnectionPool::new(auth, config.cluster.clone(), me, config.sources.clone()));
-    let mut all = Vec::new();
+    let (mut all, alternate_ports) = (Vec::new(), listener::alternate_ports(config)?);
     for seed in &config.seeds {
         let probe = async {
             let mut outcomes = Vec::new();
             for address in tokio::net::lookup_host(seed).await? {
-                outcomes.push((address, probe_address(&pool, address).await));
+                outcomes.push(probe_host(&pool, address, &alternate_ports).await);
             }
             Ok(outcomes)
         };
@@ -54,10 +62,52 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     Ok(all)
 }
 
+/// The result of a seed, or of the alternate port at which a node of this job answers.
+async fn probe_host(
+    pool: &Arc<ConnectionPool>,
+    seed: SocketAddr,
+    ports: &[u16],
+) -> (SocketAddr, ProbeOutcome) {
+    let outcome = probe_address(pool, seed).await;
+    if matches!(&outcome, ProbeOutcome::Unreachable(error) | ProbeOutcome::Refused(error) if membership::is_vacant(error))
+    {
+        for address in membership::at_ports(seed, ports) {
+            if let found @ (ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..)) =
+                probe_address(pool, address).await
+            {
+                return (address, found);
+            }
+        }
+    }
+    (seed, outcome)
+}
+
+/// Receives the beginning of a block, of the object of which the peer has most. A poll fits into one small packet.
+async fn receive_block(
+    pool: &Arc<ConnectionPool>,
+    to: SocketAddr,
+    peer: &PeerAnnouncement,
+) -> io::Result<()> {
+    let words =
+        peer.haves.iter().flat_map(|(object, words)| (0..).zip(words).map(move |word| (object, word)));
+    let fullest = words.filter(|(_, (_, word))| **word != 0).max_by_key(|(_, (_, word))| word.count_ones());
+    let Some((object, (number, word))) = fullest else { return Ok(()) };
+    let line = protocol::block_line(*object, BlockIndex(number * u64::BITS + word.trailing_zeros()));
+    let headers = protocol::block_headers(Role::Holder, 0, true);
+    let (_, mut body) = pool
+        .send(OutgoingRequest { headers: &headers, ..OutgoingRequest::get(to, &line, HOLD_TIMEOUT) })
+        .await?;
+    body.fill(BLOCK_BYTES, |_| true).await
+}
+
 async fn probe_address(pool: &Arc<ConnectionPool>, address: SocketAddr) -> ProbeOutcome {
     let sent_at = Instant::now();
     match membership::poll_member(pool, address, None).await {
-        Ok((announcement, _)) => ProbeOutcome::Reachable(announcement.name, sent_at.elapsed()),
+        Ok((announcement, _)) => match (sent_at.elapsed(), receive_block(pool, address, &announcement).await)
+        {
+            (time, Ok(())) => ProbeOutcome::Reachable(announcement.name, time),
+            (_, Err(error)) => ProbeOutcome::NoBlock(announcement.name, error),
+        },
         Err(error) => match error.kind() {
             io::ErrorKind::ConnectionRefused
             | io::ErrorKind::TimedOut

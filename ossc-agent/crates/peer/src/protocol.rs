@@ -2,7 +2,7 @@
 //! and refuses malformed input with a reason instead of guessing. Pure.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -12,10 +12,14 @@ use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
 use ossc_base::BlockIndex;
 
-/// Longest head, bytes; the agent's own heads have less than 600.
+/// Longest head, bytes; the agent's own heads have less than 600, besides lists of addresses.
 const MAX_HEAD: usize = 8 << 10;
 /// Most headers of a head; the agent's own heads have a dozen.
 const MAX_HEADERS: usize = 32;
+/// Most NICs of a peer that are used. Machines with eight GPUs have up to 32.
+const MAX_NICS: usize = 32;
+/// Most members in a reply, so that those of IPv6 fit into its head. Each of them names others.
+pub(super) const MAX_MEMBERS: usize = 100;
 /// Longest body that is kept in memory: the bitmaps of 100 million blocks, or a gossip message.
 pub(super) const MAX_BODY: u64 = 16 << 20;
 /// Longest time for which a peer may ask to hold a request.
@@ -69,6 +73,10 @@ pub(super) struct ResponseHead {
     pub(super) avoided: bool,
     pub(super) zone: Option<Name>,
     pub(super) origin: Option<OriginReport>,
+    /// Addresses at which the peer sends blocks, all with the same port.
+    pub(super) nics: Vec<IpAddr>,
+    /// Other members, for a node that the peer does not know yet.
+    pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node, with status 403.
     pub(super) refused: Option<String>,
     pub(super) signature: Option<String>,
@@ -94,6 +102,11 @@ pub(super) fn block_line(object: ObjectId, block: BlockIndex) -> String {
 
 /// Names and values of headers.
 pub(super) type Headers = Vec<(&'static str, String)>;
+
+/// A header with these words, if there are any.
+pub(super) fn list_header(name: &'static str, words: &[impl Display]) -> Option<(&'static str, String)> {
+    (!words.is_empty()).then(|| (name, words.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")))
+}
 
 /// Headers of every request.
 pub(super) fn request_headers(cluster: &Name, from: &Name) -> Headers {
@@ -220,6 +233,8 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
     let crc64 = crc64.map(|text| hex64(text).ok_or_else(|| bad("header x-ossc-crc64 is invalid")));
     let weight = fields.parse::<f64>("x-ossc-weight")?;
     let head = ResponseHead {
+        nics: fields.list("x-ossc-nics", MAX_NICS)?,
+        members: fields.list("x-ossc-members", MAX_MEMBERS)?,
         status,
         length: fields.number("content-length")?.ok_or_else(|| bad("header content-length is missing"))?,
         crc64: crc64.transpose()?,
@@ -265,6 +280,17 @@ impl<'a> Fields<'a> {
     fn parse<T: FromStr>(&self, name: &str) -> Result<Option<T>, Malformed> {
         let value = self.text(name)?.map(str::parse);
         value.transpose().map_err(|_| bad(format!("header {name} is invalid")))
+    }
+
+    /// The first `max` words of a header that are valid, so that later versions can add others.
+    fn list<T: FromStr>(&self, name: &str, max: usize) -> Result<Vec<T>, Malformed> {
+        Ok(self
+            .text(name)?
+            .unwrap_or_default()
+            .split(' ')
+            .filter_map(|word| word.parse().ok())
+            .take(max)
+            .collect())
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Malformed> {

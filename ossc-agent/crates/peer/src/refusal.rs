@@ -20,7 +20,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Refusal {
     #[error("the nodes belong to different clusters; set the same --peers-cluster on both")]
     Cluster,
-    #[error("the nodes have different keys; give both the same OSSC_PEERS_KEY or --peers-psk-file")]
+    #[error(
+        "the nodes have different keys; if they belong to one job, give both the same OSSC_PEERS_KEY or --peers-psk-file; separate jobs need no change"
+    )]
     Key,
     /// Difference in seconds.
     #[error("the clocks of the nodes are {0} s apart; synchronize them")]
@@ -98,6 +100,11 @@ impl RefusalLog {
                 "this node shares no blocks with a peer, because they do not accept each other"
             );
         }
+    }
+
+    /// Whether a peer has refused this node.
+    pub(super) fn was_refused(&self) -> bool {
+        !lock(&self.reported).is_empty()
     }
 
     /// This node has refused a peer.

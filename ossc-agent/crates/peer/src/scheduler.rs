@@ -20,9 +20,10 @@ use super::cluster_state::{
     BlockId, BlockSource, InFlight, NodeIndex, Ownership, PeerAnnouncement, PeerTable, Settings, SharedFiles,
 };
 use super::id::{Name, ObjectId};
+use super::origin_fallback::{OriginFallback, Sample};
 use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
 use super::placement::{RANKS, Ranks};
-use super::request::FALLBACK_TIMEOUT;
+use super::request::{BUSY_TIMEOUT, FALLBACK_TIMEOUT};
 use super::slow_sender::{AVOID_TIME, Inflow, SlowSenderDetector, Verdict};
 use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
@@ -48,6 +49,7 @@ pub struct PeerScheduler {
     /// Blocks that are fetched only from the origin.
     pub(super) origin_only: HashSet<BlockId>,
     pub(super) budget: OriginFallbackBudget,
+    pub(super) fallback: OriginFallback,
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
@@ -80,6 +82,7 @@ impl PeerScheduler {
             taken_over: HashSet::new(),
             origin_only: HashSet::new(),
             budget: OriginFallbackBudget::new(files.total_bytes(), files.max_block_bytes(), now),
+            fallback: OriginFallback::new(files.max_block_bytes()),
             origin_limit: OriginLimit::new(now),
             origin_meter: OriginMeter::default(),
             stragglers: StragglerDetector::new(),
@@ -134,7 +137,14 @@ impl PeerScheduler {
     /// Pauses requests for blocks to a peer that did not answer a poll, until it answers one.
     pub fn on_poll_failure(&mut self, name: &Name) {
         if let Some(node) = self.find(name) {
-            self.nodes[node].is_silent = true;
+            (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, None);
+        }
+    }
+
+    /// The same for a peer whose answer is late. It keeps its blocks for a while, because its processors may only be busy.
+    pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
+        if let Some(node) = self.find(name).filter(|node| !self.nodes[*node].is_silent) {
+            (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, Some(now + BUSY_TIMEOUT));
         }
     }
 
@@ -199,8 +209,14 @@ impl PeerScheduler {
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
-    /// Records that `bytes` have arrived from the origin so far, and avoids peers that send too slowly.
-    pub(super) fn measure_senders(&mut self, bytes: u64, now: Instant) {
+    /// Compares the peers with the origin, from which `bytes` have arrived so far.
+    pub(super) fn measure_senders(
+        &mut self,
+        bytes: u64,
+        missing_bytes: u64,
+        run_delay: Duration,
+        now: Instant,
+    ) {
         let origin = Inflow { bytes, requests: self.in_flight.origin_count().into() };
         let peers = self.nodes.peers().map(|node| Inflow { bytes: node.arrived.load(Relaxed), requests: 0 });
         let mut sources: Vec<_> = std::iter::once(origin).chain(peers).collect();
@@ -209,8 +225,30 @@ impl PeerScheduler {
                 source.requests += u64::from(self.files.holders(at).any(|holder| holder == node));
             }
         }
+        let peer_bytes = sources.iter().skip(1).map(|source| source.bytes).sum();
+        let loading_nodes = self.nodes.loading_count();
+        let is_late =
+            loading_nodes == 1 || self.nodes.has_complete_peer() && bytes + peer_bytes < missing_bytes;
+        self.fallback.measure(Sample {
+            at: now,
+            origin_bytes: bytes,
+            peer_bytes,
+            missing_bytes,
+            run_delay,
+            waits_for_holder: sources.iter().skip(1).any(|source| source.requests > 0),
+            loading_nodes,
+            origin_peak: (!is_late).then(|| self.slow_senders.peak_rate()),
+        });
+        if loading_nodes == 1 || self.fallback.lacks_processors() {
+            self.slow_senders.restart();
+        }
+        self.avoid_slow_senders(&sources, now);
+    }
+
+    /// Avoids peers that send too slowly, so that one node reads their blocks for all that are loading.
+    fn avoid_slow_senders(&mut self, sources: &[Inflow], now: Instant) {
         let origin_rate = self.origin_report().load.rate;
-        match self.slow_senders.measure(&sources, origin_rate, self.ownership.owner_count(), now) {
+        match self.slow_senders.measure(sources, origin_rate, self.ownership.owner_count(), now) {
             // Each block needs a usable node among its ranks. Many slow senders are a slow network, and no faulty peers.
             Some(Verdict::Slow(nodes)) if nodes.len() + self.nodes.peers().filter(|node| node.is_avoided(now)).count() >= RANKS => {}
             Some(Verdict::Slow(nodes)) => nodes.into_iter().for_each(|node| {
@@ -229,6 +267,9 @@ impl PeerScheduler {
     /// Whether the read of a block from the origin is to be given up, because a peer has got the block meanwhile.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
         let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
+        if self.fallback.is_reading() || self.fallback.contains(at) {
+            return is_held && !self.fallback.keeps_reads(now);
+        }
         is_held && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
     }
 
@@ -271,9 +312,10 @@ impl PeerScheduler {
         self.ownership.ranks(&self.files, at)
     }
 
-    /// Usable node with the best rank. Stragglers come last.
+    /// Usable or busy node with the best rank. Stragglers come last.
     pub(super) fn owner(&self, ranks: Ranks, now: Instant) -> Option<NodeIndex> {
-        let usable = || ranks.into_iter().flatten().filter(|node| self.nodes.is_usable(*node, now));
+        let may_own = |node: &NodeIndex| self.nodes.is_usable(*node, now) || self.nodes[*node].is_busy(now);
+        let usable = || ranks.into_iter().flatten().filter(may_own);
         usable().find(|node| !self.stragglers.is_straggler(*node)).or_else(|| usable().next())
     }
 
@@ -323,6 +365,7 @@ impl PeerScheduler {
 
     /// Removes a block that is ready or was given up.
     pub fn finish_fetch(&mut self, at: BlockId, now: Instant) {
+        self.fallback.remove(at);
         self.in_flight.finish(at, now);
     }
 

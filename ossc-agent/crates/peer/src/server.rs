@@ -100,7 +100,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
         match request.kind {
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
             RequestKind::Have(address) => {
-                inner.on_polled_by(address);
+                inner.add_members(address);
                 let (headers, body) = inner.availability_reply(&request.from);
                 responder.small(200, headers, &body).await?;
             }

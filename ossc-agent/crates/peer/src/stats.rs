@@ -23,7 +23,7 @@ pub struct PeerBytes {
     pub owner: u64,
     /// The owner cannot be asked, or a peer asked this node instead.
     pub backup: u64,
-    /// Peers did not deliver the blocks for a long time.
+    /// Peers did not deliver the blocks in time, or the origin was tried beside them.
     pub fallback: u64,
     /// There were no peers.
     pub no_peers: u64,
@@ -98,10 +98,27 @@ impl PeerStats {
         };
         *count += by;
     }
+}
 
-    /// Logs the statistics.
+/// Result of the exchange at the end of a load.
+#[derive(Debug)]
+pub struct PeerReport {
+    pub(super) stats: PeerStats,
+    /// Why the peers have given nothing, if that is so.
+    pub(super) why_nothing: Option<String>,
+}
+
+impl PeerReport {
+    /// Logs the report.
     pub fn log(&self) {
-        let Self { bytes, requests } = self;
+        if let Some(reason) = &self.why_nothing {
+            tracing::warn!(
+                event = "peers_gave_nothing",
+                reason,
+                "peers are set, but the model came from the store"
+            );
+        }
+        let PeerStats { bytes, requests } = self.stats;
         tracing::info!(
             event = "peer_stats_reported",
             own = bytes.owner,

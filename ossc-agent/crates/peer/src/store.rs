@@ -153,6 +153,15 @@ impl Store {
         self.files.get(id.index())
     }
 
+    /// About how many bytes are not ready.
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        let missing = |(_, file): (_, &StoredFile)| {
+            let ready: u64 = file.ready_words().iter().map(|word| u64::from(word.count_ones())).sum();
+            file.layout().size().saturating_sub(ready * file.layout().block_size().bytes())
+        };
+        self.files().map(missing).sum()
+    }
+
     pub(crate) fn files(&self) -> impl Iterator<Item = (FileId, &StoredFile)> {
         (0..).map(FileId).zip(&self.files)
     }

@@ -100,7 +100,7 @@ impl AgentLoop<'_> {
         self.load.trace.record_completion();
         self.load.end_trace();
         if let Some(peers) = &self.load.peers {
-            peers.log_stats();
+            peers.report().log();
         }
         // Saved now, in case this process is killed later.
         self.save_access_order();

@@ -1,7 +1,7 @@
 //! Tests of the port on which a node serves its peers. Invalid and unauthorized requests are refused, regardless of
 //! their sender, and peers are still served.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -103,6 +103,12 @@ fn a_node_that_polls_becomes_a_member_without_gossip() -> anyhow::Result<()> {
     ensure!(response_status(cluster.address(0), poll.as_bytes())? == 200);
     let found = first.wait_for("peer_discovered")?;
     ensure!(found.field("address") == Some(&cluster.address(1).to_string().into()), "{}", found.line());
+    // The next new node hears of it with its first poll.
+    let mut stream = TcpStream::connect(cluster.address(0))?;
+    stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
+    let head: Vec<_> =
+        BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    ensure!(head.contains(&format!("x-ossc-members: {}", cluster.address(1))), "{head:?}");
     second.terminate()?.expect_status(exit::OK)?;
     first.wait_for("peer_disconnected")?;
     first.terminate()?.expect_status(exit::OK)

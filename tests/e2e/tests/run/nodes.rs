@@ -171,6 +171,29 @@ fn a_node_with_another_key_or_version_gets_no_byte_and_a_changed_file_gives_no_w
 }
 
 #[test]
+fn a_job_finds_its_first_node_while_another_job_has_the_port_and_after_that() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (stranger, _) =
+        start_and_read(&machine, &node(&machine, 9).env("OSSC_PEERS_KEY", "another key of 16 bytes"))?;
+    wait_for_seeder(&stranger, true)?;
+    let (first, _) = start_and_read(&machine, &node(&machine, 0))?;
+    wait_for_seeder(&first, true)?;
+    let check = |number| {
+        let mut doctor = Command::new(Build::UnderTest.binary()?);
+        doctor.arg("doctor").env_clear().envs([("OSSC_PEERS", ADDRESS), ("OSSC_PEERS_KEY", KEY)]);
+        let report = String::from_utf8(doctor.output()?.stdout)?;
+        ensure!(report.contains("answers in"), "{report}");
+        let (late, sent) = start_and_read(&machine, &node(&machine, number))?;
+        ensure!(sent <= 2 * SHARD_BYTES / 20, "the store has sent {sent} bytes to node {number}");
+        late.terminate().map(drop)
+    };
+    check(1)?;
+    stranger.terminate()?;
+    check(2)?;
+    end(&machine, [first])
+}
+
+#[test]
 fn a_node_with_one_new_shard_takes_the_other_from_three_old_nodes() -> anyhow::Result<()> {
     let machine = machine_with(16 * MIB)?;
     let mut nodes = Vec::new();

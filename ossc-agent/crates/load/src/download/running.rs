@@ -107,7 +107,7 @@ impl RunningDownload {
         }
         self.load.stop_peers().await;
         self.load.end_trace();
-        let peers = self.load.peers.as_ref().map(Peers::stats);
+        let peers = self.load.peers.as_ref().map(Peers::report);
         let (mut progress, started) = (self.load.progress(), self.load.started);
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.placement.model.cancel_sync();
@@ -141,7 +141,7 @@ impl RunningDownload {
             unverified,
             "download ended"
         );
-        peers.inspect(|stats| stats.log());
+        peers.inspect(|report| report.log());
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 

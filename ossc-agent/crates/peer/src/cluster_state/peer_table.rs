@@ -71,6 +71,8 @@ pub(crate) struct Node {
     heard: Option<Instant>,
     /// It did not answer the last poll.
     pub(crate) is_silent: bool,
+    /// Until when that silence may be one of busy processors.
+    pub(crate) busy_until: Option<Instant>,
     /// Until when it gets no requests, because it has sent blocks too slowly.
     pub(crate) avoided_until: Option<Instant>,
     /// It does the same to this node.
@@ -129,6 +131,7 @@ impl PeerTable {
             breaker: CLOSED_BREAKER,
             heard: None,
             is_silent: false,
+            busy_until: None,
             avoided_until: None,
             avoids_me: false,
             arrived: Arc::default(),
@@ -233,6 +236,26 @@ impl PeerTable {
         self.peers().any(|node| node.is_usable(now) && !node.progress.is_complete)
     }
 
+    /// Whether a node is known, and has had the time to learn of the others.
+    pub(crate) fn is_settled(&self, name: &Name, now: Instant) -> bool {
+        self.find(name).is_some_and(|node| self[node].is_alive && now >= self[node].started + JOIN_DELAY)
+    }
+
+    /// Whether a peer has all blocks.
+    pub(crate) fn has_complete_peer(&self) -> bool {
+        self.peers().any(|node| node.is_sharing() && node.progress.is_complete)
+    }
+
+    /// Number of the nodes that share blocks and lack some, with this one.
+    pub(crate) fn loading_count(&self) -> u64 {
+        1 + self.peers().filter(|node| node.is_sharing() && !node.progress.is_complete).count() as u64
+    }
+
+    /// Whether a peer has had one of this node's files in its last announcement.
+    pub(crate) fn has_shared_files(&self) -> bool {
+        self.peers().any(|node| node.progress.has_shared_files)
+    }
+
     /// Whether a node can be asked now; this node always can.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         node == NodeIndex::ME || self[node].is_usable(now)
@@ -279,6 +302,11 @@ impl Node {
     /// Whether the node can be asked for a block now.
     fn is_usable(&self, now: Instant) -> bool {
         self.is_sharing() && !self.is_silent && self.breaker.is_closed(now) && !self.is_avoided(now)
+    }
+
+    /// Whether the node cannot be asked now, but is expected to answer soon.
+    pub(crate) fn is_busy(&self, now: Instant) -> bool {
+        self.is_silent && self.busy_until.is_some_and(|until| now < until) && !self.is_avoided(now)
     }
 
     pub(crate) fn is_avoided(&self, now: Instant) -> bool {

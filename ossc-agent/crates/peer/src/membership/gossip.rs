@@ -19,7 +19,8 @@ use crate::connection_pool::OutgoingRequest;
 use ossc_base::lock;
 
 /// Interval between two rounds. Each message lists all nodes, so that a round costs each of 50 nodes about 40 KB.
-const ROUND: Duration = Duration::from_secs(1);
+/// Polls spread the news of a member sooner.
+const ROUND: Duration = Duration::from_secs(10);
 /// How long dead nodes and deleted keys are remembered.
 const GRACE: Duration = Duration::from_secs(600);
 /// Most messages that are being sent; further ones are dropped, as datagrams would be.
@@ -43,6 +44,7 @@ pub(super) async fn start(
         seed_nodes: seeds,
         failure_detector_config: FailureDetectorConfig {
             initial_interval: ROUND,
+            max_interval: 3 * ROUND,
             dead_node_grace_period: GRACE,
             ..Default::default()
         },
@@ -133,10 +135,10 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
-    /// Tells the membership of a node that has polled this one. Without gossip, the seeds are all members.
-    pub(crate) fn on_polled_by(&self, address: Option<SocketAddr>) {
+    /// Tells the membership of nodes that have polled this one, or that a peer has named. Without gossip, the seeds are all members.
+    pub(crate) fn add_members(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         if lock(&self.gossip).is_some() {
-            lock(&self.callers).extend(address);
+            lock(&self.callers).extend(addresses);
         }
     }
 

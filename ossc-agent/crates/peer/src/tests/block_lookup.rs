@@ -9,7 +9,7 @@ use crate::cluster_state::PER_PEER;
 use crate::cluster_state::{NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
 use crate::origin_limit::{OriginLoad, OriginReport};
-use crate::request::{BlockRequest, FALLBACK_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
+use crate::request::{BUSY_TIMEOUT, BlockRequest, FALLBACK_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
 use crate::request_policy::{Decision, REJECT_QUEUE_PEERS};
 use crate::scheduler::PeerScheduler;
 use ossc_base::{BlockIndex, BlockSize, FileId, Layout};
@@ -290,6 +290,22 @@ fn owner_is_assigned_a_block_until_a_peer_has_it() {
         scheduler.outcome(&mut lookup, node, &RequestOutcome::Failed, now);
         assert!(scheduler.is_assigned_to_me(others[0], now), "the owner cannot be asked");
     }
+}
+
+#[test]
+fn a_peer_whose_answers_are_late_keeps_its_blocks_for_a_while_and_a_dead_one_does_not() {
+    let (now, peer) = (Instant::now(), "peer".parse().unwrap());
+    let mut scheduler = scheduler(1.0, Settings::default(), now);
+    scheduler.on_announcement(announcement("peer", vec![(OBJECT, vec![0; 2])]), now);
+    scheduler.refresh(now);
+    let mut blocks = (0..100).map(|block| (FileId(0), BlockIndex(block)));
+    let at = blocks.find(|at| !scheduler.is_assigned_to_me(*at, now)).unwrap();
+    scheduler.on_poll_timeout(&peer, now);
+    scheduler.on_poll_timeout(&peer, now + BUSY_TIMEOUT / 2);
+    assert!(matches!(scheduler.next_step(&mut BlockLookup::new(at, false, now), now), NextStep::Wait(_)));
+    assert!(!scheduler.is_assigned_to_me(at, now) && scheduler.is_assigned_to_me(at, now + BUSY_TIMEOUT));
+    scheduler.on_poll_failure(&peer);
+    assert!(scheduler.is_assigned_to_me(at, now));
 }
 
 #[test]

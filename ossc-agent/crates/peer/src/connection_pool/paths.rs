@@ -1,0 +1,138 @@
+//! Chooses the NIC of this node and the address of a peer for each request.
+//!
+//! The first NIC is paired with the peer's first address, and so on, which also suits a separate network for each pair.
+//! A request takes the path with the fewest requests, so a faster one carries more. If no pair works, the peer is
+//! reached at the address by which it is a member.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use crate::circuit_breaker::CLOSED_BREAKER;
+use ossc_base::{Nic, lock};
+use ossc_flow::CircuitBreaker;
+
+/// The two ends of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Path {
+    /// Number of the NIC; `None` leaves it to the routing table.
+    nic: Option<usize>,
+    pub(super) to: SocketAddr,
+}
+
+/// The paths to all peers.
+pub(super) struct Paths {
+    nics: Vec<Nic>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The addresses that each member has announced.
+    addresses: HashMap<SocketAddr, Vec<IpAddr>>,
+    /// Paths whose last request has failed.
+    breakers: HashMap<Path, CircuitBreaker>,
+    /// The path of each request in flight.
+    requests: Vec<Path>,
+}
+
+/// Counts a request for its path until it is dropped.
+pub(super) struct PathLease {
+    paths: Arc<Paths>,
+    pub(super) path: Path,
+}
+
+impl Paths {
+    pub(super) fn new(nics: Vec<Nic>) -> Self {
+        Self { nics, state: Mutex::default() }
+    }
+
+    pub(super) fn set_addresses(&self, member: SocketAddr, addresses: Vec<IpAddr>) {
+        lock(&self.state).addresses.insert(member, addresses);
+    }
+
+    /// The best path to a member that was not `tried`.
+    pub(super) fn choose(self: &Arc<Self>, member: SocketAddr, tried: &[Path]) -> Option<PathLease> {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        let announced = state.addresses.get(&member).map_or(&[][..], Vec::as_slice);
+        let pairs = self.pairs(member, announced);
+        let mut all = [&pairs[..], &self.pairs(member, &[member.ip()])].concat();
+        all.retain(|path| !tried.contains(path));
+        fastrand::shuffle(&mut all);
+        let path = all.into_iter().min_by_key(|path| {
+            let is_down = state.breakers.get(path).is_some_and(|breaker| !breaker.is_closed(now));
+            let shared_ends =
+                |other: &Path| usize::from(other.nic == path.nic) + usize::from(other.to == path.to);
+            (is_down, !pairs.contains(path), state.requests.iter().map(shared_ends).sum::<usize>())
+        })?;
+        state.requests.push(path);
+        Some(PathLease { paths: Arc::clone(self), path })
+    }
+
+    /// Pairs the NICs with these addresses of a member, so that each of both has a path.
+    fn pairs(&self, member: SocketAddr, addresses: &[IpAddr]) -> Vec<Path> {
+        let nics = self.nics.iter().enumerate().filter(|(_, nic)| nic.can_connect_to(member.ip()));
+        let count = nics.clone().count().max(addresses.len());
+        let mut nics = nics.map(|(number, _)| number).cycle();
+        let path = |address: &IpAddr| {
+            let mut to = member;
+            to.set_ip(*address);
+            Path { nic: nics.next(), to }
+        };
+        addresses.iter().cycle().take(count).map(path).collect()
+    }
+}
+
+impl PathLease {
+    pub(super) fn nic(&self) -> Option<&Nic> {
+        self.paths.nics.get(self.path.nic?)
+    }
+
+    pub(super) fn on_success(&self) {
+        lock(&self.paths.state).breakers.remove(&self.path);
+    }
+
+    /// Lets requests prefer other paths for a while.
+    pub(super) fn on_failure(&self) {
+        lock(&self.paths.state)
+            .breakers
+            .entry(self.path)
+            .or_insert(CLOSED_BREAKER)
+            .on_failure(Instant::now());
+    }
+}
+
+impl Drop for PathLease {
+    fn drop(&mut self) {
+        let requests = &mut lock(&self.paths.state).requests;
+        if let Some(at) = requests.iter().position(|path| *path == self.path) {
+            requests.swap_remove(at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_spread_over_the_pairs_that_work_and_then_take_the_address_of_the_member() {
+        let paths = Arc::new(Paths::new(vec!["eth0".parse().unwrap(), "eth1".parse().unwrap()]));
+        let member = "10.9.0.7:7600".parse().unwrap();
+        let expect = |expected: [&str; 2]| {
+            let mut leases = [(); 2].map(|()| paths.choose(member, &[]).unwrap());
+            leases.sort_by_key(|lease| lease.path.nic);
+            let found =
+                leases.each_ref().map(|lease| format!("{} {}", lease.nic().unwrap(), lease.path.to.ip()));
+            assert_eq!(found, expected);
+            leases
+        };
+        // An earlier release announces no addresses.
+        expect(["eth0 10.9.0.7", "eth1 10.9.0.7"]);
+        paths.set_addresses(member, vec![[10, 0, 0, 7].into(), [10, 1, 0, 7].into()]);
+        expect(["eth0 10.0.0.7", "eth1 10.1.0.7"])[0].on_failure();
+        expect(["eth1 10.1.0.7", "eth1 10.1.0.7"])[0].on_failure();
+        expect(["eth0 10.9.0.7", "eth1 10.9.0.7"]);
+    }
+}

@@ -1,0 +1,260 @@
+//! Decides whether a node also reads from the store what its peers already have.
+//!
+//! A node that waits for peers cannot see whether they are the limit, or its own link or disk. So it tries the store
+//! beside them, with a small part of the model. It keeps the store while that raises the throughput and delivers more
+//! than the peers. Both sources together are never slower than the store alone.
+//!
+//! Pure; part of [`PeerScheduler`](super::scheduler::PeerScheduler).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::cluster_state::BlockId;
+
+/// Shortest measurement. A late node loses this time beside peers that send nothing.
+const SHORT_WINDOW: Duration = Duration::from_millis(300);
+/// Measurement that shows a slowdown of peers, and not only a busy moment.
+const LONG_WINDOW: Duration = Duration::from_secs(2);
+/// Longest trial. The connections to a distant store grow within this time. Peers that complete the load sooner get none.
+const TRIAL_TIME: Duration = Duration::from_secs(3);
+/// Time from a failed trial to the next one, unless the peers slow down. The shorter one holds if the store has sent nothing.
+const TRIAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(120));
+/// The trials of all loading nodes together read one in so many of the missing bytes.
+const TRIAL_RATIO: u64 = 40;
+/// A smaller ratio of two throughputs is noise.
+const MIN_GAIN: f64 = 1.1;
+/// A node that waits for a processor for this share of the time is its own limit.
+const MAX_RUN_DELAY: f64 = 0.5;
+/// Noise in a ratio of two throughputs at that delay. It grows with the square of the delay.
+const MAX_NOISE: f64 = 8.0;
+/// Share of an earlier throughput below which peers have slowed down.
+const SLOWDOWN: f64 = 0.75;
+/// Factor by which the time between two measurements of the peers alone grows.
+const RECHECK_BACKOFF: f64 = 8.0;
+
+/// State of the node at one moment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    pub(super) at: Instant,
+    /// Bytes so far from the store and from peers.
+    pub(super) origin_bytes: u64,
+    pub(super) peer_bytes: u64,
+    pub(super) missing_bytes: u64,
+    /// Time that the node has waited for a processor so far.
+    pub(super) run_delay: Duration,
+    /// The node waits for a block that the asked peer has.
+    pub(super) waits_for_holder: bool,
+    /// Nodes that lack blocks, with this one.
+    pub(super) loading_nodes: u64,
+    /// Best bytes per second from the store. `None` for a late node, which has had no reason to read it.
+    pub(super) origin_peak: Option<f64>,
+}
+
+/// Bytes per second from each source.
+#[derive(Debug, Clone, Copy)]
+struct Rates {
+    origin: f64,
+    peers: f64,
+    /// Share of the time in which the node has waited for a processor.
+    run_delay: f64,
+}
+
+impl Rates {
+    fn between(first: &Sample, last: &Sample) -> Self {
+        let rate = |from: u64, to: u64| to.saturating_sub(from) as f64 / (last.at - first.at).as_secs_f64();
+        Self {
+            origin: rate(first.origin_bytes, last.origin_bytes),
+            peers: rate(first.peer_bytes, last.peer_bytes),
+            run_delay: last.run_delay.saturating_sub(first.run_delay).div_duration_f64(last.at - first.at),
+        }
+    }
+
+    fn total(self) -> f64 {
+        self.origin + self.peers
+    }
+
+    /// Smallest ratio to another throughput that is no noise.
+    fn min_gain(self) -> f64 {
+        MIN_GAIN + MAX_NOISE * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
+    }
+
+    /// The store's rate, divided by the one that the peers allow. Among loading nodes, an owner adds its share to theirs.
+    fn lead(self, loading_nodes: u64) -> f64 {
+        self.origin / self.peers * loading_nodes.saturating_sub(1).max(1) as f64 / loading_nodes as f64
+    }
+}
+
+/// Each `baseline` is the throughput before the trial, in bytes per second.
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    /// The store has not been tried lately.
+    Untried,
+    /// The store may send `budget` more bytes, and must prove `gain` times as fast.
+    Trial { began: Sample, baseline: f64, budget: u64, gain: f64 },
+    /// The store takes as many blocks as it can.
+    Active { began: Sample, baseline: f64 },
+    /// The peers alone are measured against the `rate` of both sources, because the store displaces them on a full link.
+    Recheck { at: Instant, rate: f64 },
+    /// The store has not helped.
+    Rejected { until: Instant, baseline: f64 },
+}
+
+/// The fallback of one node.
+pub(super) struct OriginFallback {
+    phase: Phase,
+    /// The latest samples of this phase, the newest first.
+    samples: VecDeque<Sample>,
+    /// Blocks that are read from the store in place of their holders.
+    blocks: HashSet<BlockId>,
+    block_bytes: u64,
+    /// Seconds that the bytes of peers must have saved before a recheck, which costs time.
+    recheck_price: f64,
+}
+
+impl OriginFallback {
+    pub(super) fn new(block_bytes: u64) -> Self {
+        Self {
+            phase: Phase::Untried,
+            samples: VecDeque::new(),
+            blocks: HashSet::new(),
+            block_bytes,
+            recheck_price: SHORT_WINDOW.as_secs_f64(),
+        }
+    }
+
+    /// Whether the store has proved faster than the peers.
+    pub(super) fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Active { .. })
+    }
+
+    /// Whether the store is read beside the peers, also on trial.
+    pub(super) fn is_reading(&self) -> bool {
+        matches!(self.phase, Phase::Active { .. } | Phase::Trial { .. })
+    }
+
+    /// Whether the reads in flight may go on. Otherwise the peers take their blocks back.
+    pub(super) fn keeps_reads(&self, now: Instant) -> bool {
+        self.is_reading() || matches!(self.phase, Phase::Recheck { at, .. } if now < at + TRIAL_TIME)
+    }
+
+    /// Whether the store may get another block.
+    pub(super) fn has_budget(&self) -> bool {
+        matches!(self.phase, Phase::Active { .. } | Phase::Trial { budget: 1.., .. })
+    }
+
+    /// Gives the store a block of this length, until [`Self::remove`].
+    pub(super) fn insert(&mut self, at: BlockId, bytes: u64) {
+        if let Phase::Trial { budget, .. } = &mut self.phase {
+            *budget = budget.saturating_sub(bytes);
+        }
+        self.blocks.insert(at);
+    }
+
+    pub(super) fn contains(&self, at: BlockId) -> bool {
+        self.blocks.contains(&at)
+    }
+
+    pub(super) fn remove(&mut self, at: BlockId) {
+        self.blocks.remove(&at);
+    }
+
+    /// Whether the node's own processors are the limit while it waits for peers.
+    pub(super) fn lacks_processors(&self) -> bool {
+        self.rates(LONG_WINDOW).is_some_and(|rates| rates.run_delay >= MAX_RUN_DELAY)
+    }
+
+    /// Records a sample. Due at each [`super::origin_limit::MEASURE_INTERVAL`].
+    pub(super) fn measure(&mut self, sample: Sample) {
+        let is_void = match self.phase {
+            Phase::Untried | Phase::Rejected { .. } => !sample.waits_for_holder,
+            // The wait for the first response says nothing about the throughput.
+            Phase::Trial { began, .. } => sample.origin_bytes == began.origin_bytes,
+            Phase::Recheck { .. } => !self.blocks.is_empty(),
+            Phase::Active { .. } => false,
+        };
+        if is_void {
+            self.samples.clear();
+        }
+        if !is_void || self.is_reading() {
+            self.samples.push_front(sample);
+        }
+        if let Some(oldest) = self.samples.iter().position(|old| sample.at >= old.at + LONG_WINDOW) {
+            self.samples.truncate(oldest + 1);
+        }
+        if let Some(phase) = self.next_phase(sample) {
+            tracing::debug!(
+                event = "origin_fallback_changed",
+                ?phase,
+                "the use of the store beside peers has changed"
+            );
+            self.recheck_price *= if matches!(phase, Phase::Recheck { .. }) { RECHECK_BACKOFF } else { 1.0 };
+            self.phase = phase;
+            self.samples.truncate(1);
+        }
+    }
+
+    fn next_phase(&self, now: Sample) -> Option<Phase> {
+        match self.phase {
+            Phase::Untried => match now.origin_peak {
+                Some(peak) => self.trial_below(peak * SLOWDOWN, LONG_WINDOW, now),
+                // Even one block is much of a small load.
+                None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
+                    self.trial_below(f64::INFINITY, LONG_WINDOW, now)
+                }
+                None => self.trial_below(f64::INFINITY, SHORT_WINDOW, now),
+            },
+            Phase::Trial { began, baseline, budget, gain } => {
+                // A fast store spends the budget within the window. The few blocks of one among many nodes prove nothing.
+                let whole = self.samples.back().filter(|_| budget == 0 && now.loading_nodes == 1);
+                let rates = self.rates(SHORT_WINDOW).or(whole.map(|first| Rates::between(first, &now)));
+                if rates.is_some_and(|it| it.total() > baseline * gain && it.lead(now.loading_nodes) > gain) {
+                    return Some(Phase::Active { began: now, baseline });
+                }
+                let is_over = budget == 0 && self.blocks.is_empty() || now.at >= began.at + TRIAL_TIME;
+                let pause =
+                    if now.origin_bytes == began.origin_bytes { TRIAL_INTERVAL.0 } else { TRIAL_INTERVAL.1 };
+                is_over.then_some(Phase::Rejected { until: now.at + pause, baseline })
+            }
+            Phase::Active { began, baseline } => {
+                let (recent, rate) = (self.rates(2 * SHORT_WINDOW)?, Rates::between(&began, &now).total());
+                let is_useless = recent.lead(now.loading_nodes) < 1.0 || rate < baseline * MIN_GAIN.sqrt();
+                let saved = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
+                (is_useless || saved > self.recheck_price).then_some(Phase::Recheck { at: now.at, rate })
+            }
+            Phase::Recheck { rate, .. } => {
+                let rejected = Phase::Rejected {
+                    until: now.at + TRIAL_INTERVAL.1,
+                    baseline: self.baseline(SHORT_WINDOW)?.total(),
+                };
+                self.trial_below(rate / MIN_GAIN, SHORT_WINDOW, now).or(Some(rejected))
+            }
+            Phase::Rejected { until, .. } if now.at >= until => Some(Phase::Untried),
+            Phase::Rejected { baseline, .. } => self.trial_below(baseline * SLOWDOWN, LONG_WINDOW, now),
+        }
+    }
+
+    /// A trial, if the throughput of at least this window is at most `rate`, and the load is not about to end.
+    fn trial_below(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
+        let rates = self.baseline(window)?;
+        let (baseline, gain) = (rates.total(), rates.min_gain());
+        let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
+        let is_recheck = matches!(self.phase, Phase::Recheck { .. });
+        let lasts = is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
+        (baseline <= rate && lasts).then_some(Phase::Trial { began: now, baseline, budget, gain })
+    }
+
+    /// The rates of all samples, if they cover this time. Noisy ones must cover more.
+    fn baseline(&self, window: Duration) -> Option<Rates> {
+        let rates = Rates::between(self.samples.back()?, self.samples.front()?);
+        self.rates(window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW)).map(|_| rates)
+    }
+
+    /// The rates of the latest samples that cover this time.
+    fn rates(&self, window: Duration) -> Option<Rates> {
+        let last = self.samples.front()?;
+        Some(Rates::between(self.samples.iter().find(|first| last.at >= first.at + window)?, last))
+    }
+}

@@ -1,0 +1,75 @@
+//! Tests of a node that starts beside a complete one.
+
+use anyhow::ensure;
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, exit};
+use e2e::cluster::Cluster;
+use e2e::events::named;
+use e2e::malicious_peer::{Attack, MaliciousPeer};
+use e2e::origin::shards;
+use oss_server::{Config, Fault, Operation, Rule};
+
+use super::PEER_STATS_REPORTED;
+use crate::MIB;
+
+const GAVE_NOTHING: &str = "peers_gave_nothing";
+
+fn agent(cluster: &Cluster, node: u8) -> AgentCommand {
+    cluster.agent(node).option("--peers-discovery", "list").option("--block-size", "128K")
+}
+
+fn load(command: &AgentCommand) -> anyhow::Result<Agent> {
+    let running = command.spawn()?;
+    running.wait_for(ALL_COMPLETE)?;
+    running.wait_for(PEER_STATS_REPORTED)?;
+    Ok(running)
+}
+
+fn load_and_end(cluster: &Cluster, node: u8, command: &AgentCommand) -> anyhow::Result<AgentOutput> {
+    let ended = load(command)?.terminate()?;
+    ended.expect_status(exit::OK)?;
+    cluster.verify_files(node)?;
+    Ok(ended)
+}
+
+#[test]
+fn a_node_beside_a_capped_peer_reads_the_store() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(2, 32 * MIB))?;
+    // Each of its blocks arrives in time, but the model would take more than four minutes.
+    let first = load(&agent(&cluster, 0).option("--peers-serve-rate", "250K"))?;
+    load_and_end(&cluster, 1, &agent(&cluster, 1))?.expect_event("store_faster_than_peers", &[])?;
+    first.terminate()?.expect_status(exit::OK)
+}
+
+#[test]
+fn a_store_that_refuses_the_trial_leaves_the_blocks_to_the_peer() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(1, 32 * MIB))?;
+    let first = load(&agent(&cluster, 0).option("--peers-serve-rate", "250K"))?;
+    let denied = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
+    let refusal = cluster.origin().server().faults().add(Rule::new(denied).operation(Operation::Get));
+    let late = agent(&cluster, 1).option("--log-level", "debug").spawn()?;
+    late.wait_for("request_overtaken")?;
+    let ended = late.interrupt()?;
+    ensure!(refusal.hits() > 0 && named(&ended.log, "block_failed").count() == 0, "{}", ended.log_text());
+    first.terminate()?.expect_status(exit::OK)
+}
+
+#[test]
+fn one_warning_says_why_the_peers_have_given_nothing() -> anyhow::Result<()> {
+    let cluster = Cluster::new(6, Config::default(), shards(2, 4 * MIB))?;
+    let beside = |node, seed| agent(&cluster, node).env("OSSC_PEERS", cluster.address(seed).to_string());
+    let first = load(&beside(0, 0))?;
+    let _silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
+    for (node, command, reason) in [
+        (2, beside(2, 0), None),
+        (3, beside(3, 1), Some("no full block has arrived")),
+        (4, beside(4, 5), Some("does not answer")),
+        (5, beside(5, 0).option("--peers-zone", "other"), Some("--peers-zone")),
+    ] {
+        let ended = load_and_end(&cluster, node, &command)?;
+        ensure!(named(&ended.log, GAVE_NOTHING).count() == reason.iter().count(), "{}", ended.log_text());
+        reason.map(|reason| ended.expect_event(GAVE_NOTHING, &[reason])).transpose()?;
+    }
+    let first = first.terminate()?;
+    ensure!(named(&first.log, GAVE_NOTHING).count() == 0, "the only node warns: {}", first.log_text());
+    Ok(())
+}
