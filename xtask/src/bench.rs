@@ -116,7 +116,7 @@ pub(crate) struct Args {
     /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes docs/bench/trace.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
     trace: bool,
-    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared or own-8; with all
+    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared, own-8, late or nics; with all
     /// cases, writes docs/bench/nodes.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,

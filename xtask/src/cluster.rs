@@ -8,7 +8,7 @@
 //! Gbit/s and write 66 Gbit/s. The links must be the bottleneck, not the few processors that all nodes share here. So
 //! the programs are optimised like the release build, but have the test switches that some scenarios need.
 
-mod net;
+pub(crate) mod net;
 mod node;
 mod outcome;
 mod reader;
@@ -24,7 +24,7 @@ use anyhow::{Context, Result, ensure};
 use self::report::Report;
 use self::scenario::Scenario;
 use self::scenario_run::ScenarioRun;
-use crate::cmd;
+use crate::{build, cmd};
 
 const MIB: u64 = 1 << 20;
 /// Cargo profile of the programs.
@@ -72,6 +72,9 @@ pub(crate) struct Args {
     /// Write the agents' logs to this directory, at level debug
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
+    /// Measure this build of the agent. A release build has no test switches, and runs only spread, cold, key and the late nodes
+    #[arg(long, value_name = "PROGRAM")]
+    agent: Option<PathBuf>,
 }
 
 impl Args {
@@ -82,6 +85,11 @@ impl Args {
             "cargo xtask cluster --nodes {nodes} --block {block} --link {link} --origin {origin} --sink {sink} \
              --connections {connections}"
         )
+    }
+
+    /// Mbit/s at which a single node loads.
+    fn speed(&self) -> u32 {
+        self.link.min(self.origin).min(if self.sink > 0 { self.sink } else { u32::MAX })
     }
 
     fn model_bytes(&self) -> u64 {
@@ -95,9 +103,17 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
         return simulate::simulate(args.write);
     }
     cmd::require_root("cluster")?;
-    cmd::run(&mut cmd::cargo(&["build", "--profile", PROFILE, "-p", "ossc-agent", "-p", "oss-server"]))?;
-    let target = cmd::root().join("target");
     let scenarios = Scenario::expand(&args.scenario);
+    if args.agent.is_some() {
+        ensure!(
+            !scenarios.iter().any(|it| it.is_warm()),
+            "--agent runs only spread, cold, key and the late nodes"
+        );
+        build::debug(&["oss-server"])?;
+    } else {
+        cmd::run(&mut cmd::cargo(&["build", "--profile", PROFILE, "-p", "ossc-agent", "-p", "oss-server"]))?;
+    }
+    let target = cmd::root().join("target");
     let mut report = Report::new(args);
     let single = run_scenario(args, Scenario::Single, None, &target)?;
     let alone = single.seconds().first().copied().context("the single node did not complete")?;

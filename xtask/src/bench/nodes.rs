@@ -1,11 +1,13 @@
 //! Bench: several nodes download one model as peers, beside one node alone.
 //!
-//! The nodes are processes with their defaults that share the loopback interface. `cargo xtask cluster` has limited links and faults.
+//! The nodes are processes with their defaults that share the loopback interface. `links` has nodes behind limited links.
+
+mod links;
 
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -23,7 +25,7 @@ const FILES: u32 = 4;
 
 /// A cluster and its store.
 #[derive(Debug)]
-pub(super) struct Case {
+struct Case {
     /// Name on the command line. The nodes have a path each if it begins with `own`.
     name: &'static str,
     nodes: usize,
@@ -53,9 +55,10 @@ struct Load {
     store_reads: f64,
 }
 
-/// The cases whose names begin with one of `names`, or all.
-pub(super) fn cases(names: &[String]) -> Result<Vec<&'static Case>> {
-    select(&CASES, |case| case.name, names)
+/// The names of the cases that begin with one of `names`, or all.
+pub(super) fn cases(names: &[String]) -> Result<Vec<&'static str>> {
+    let all: Vec<_> = CASES.iter().map(|case| case.name).chain(["late", "nics"]).collect();
+    Ok(select(&all, |name| *name, names)?.into_iter().copied().collect())
 }
 
 /// Runs the measurement and returns the report.
@@ -71,7 +74,8 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
          | case | nodes | paths | store | model, MiB | one node, s | all nodes, s | of the ideal | reads of the store |\n\
          |---|---|---|---|---|---|---|---|---|\n"
     );
-    for case in cases(&args.columns)? {
+    let chosen = cases(&args.columns)?;
+    for case in CASES.iter().filter(|case| chosen.contains(&case.name)) {
         let mut loads = [Vec::new(), Vec::new()];
         for round in 0..rounds {
             for turn in turns(round, loads.len()) {
@@ -83,7 +87,42 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         }
         text += &case.row(&loads[0], &loads[1]);
     }
+    let bench = links::Bench {
+        agent: args.agent.first().cloned().unwrap_or_else(agent::release_build),
+        server_build: args.agent.first().map(|_| "debug"),
+        memory: memory.path(),
+        rounds,
+    };
+    if chosen.contains(&"late") {
+        text += &bench.late_node()?;
+    }
+    if chosen.contains(&"nics") {
+        text += &bench.two_nics()?;
+    }
     Ok(text)
+}
+
+/// Runs these `download` commands at once, each into a folder in `work`. Returns the seconds until the last one has exited.
+fn download_on_all(commands: impl IntoIterator<Item = Command>, url: &str, work: &Path) -> Result<f64> {
+    let (began, mut running) = (Instant::now(), Vec::new());
+    for (number, mut command) in commands.into_iter().enumerate() {
+        let log = work.join(format!("{number}.log"));
+        command.arg(url).arg(work.join(number.to_string()));
+        command.stdout(Stdio::null()).stderr(fs::File::create(&log)?);
+        running.push((ChildGuard::spawn(&mut command)?, command, log));
+    }
+    // A download succeeds only if its files match the checksums of the store.
+    for (process, command, log) in &mut running {
+        cmd::check_status(process.child().wait()?, command)
+            .with_context(|| fs::read_to_string(log).unwrap_or_default())?;
+    }
+    Ok(began.elapsed().as_secs_f64())
+}
+
+/// Bytes of objects that the servers with these logs have sent.
+fn store_bytes(logs: &[PathBuf]) -> Result<u64> {
+    let requests = parse_log(&logs.iter().map(fs::read_to_string).collect::<Result<String, _>>()?)?;
+    Ok(requests.iter().filter(|request| request.operation == "get").map(|get| get.sent).sum())
 }
 
 impl Case {
@@ -109,10 +148,9 @@ impl Case {
         let servers = logs.iter().map(|log| Server::start(&settings(log))).collect::<Result<Vec<_>>>()?;
         let _reserve = MemoryReserve::fill(workload.bytes() * nodes as u64)?;
         let addresses = free_addresses(nodes)?;
-        let (began, mut running) = (Instant::now(), Vec::new());
-        for (address, server) in addresses.iter().zip(servers.iter().cycle()) {
+        let commands = addresses.iter().zip(servers.iter().cycle()).map(|(address, server)| {
             let mut command = cmd::die_with_parent(program.cloned().unwrap_or_else(agent::release_build));
-            command.arg("download").arg(server.url(PREFIX)).arg(work.path().join(address));
+            command.arg("download").envs(server.environment(PREFIX));
             if nodes > 1 {
                 command.args([
                     "--insecure-peers",
@@ -122,21 +160,11 @@ impl Case {
                     &addresses.join(","),
                 ]);
             }
-            let log = work.path().join(format!("{address}.log"));
-            command.envs(server.environment(PREFIX)).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
-            running.push((ChildGuard::spawn(&mut command)?, command, log));
-        }
-        // A download succeeds only if its files match the checksums of the store.
-        for (process, command, log) in &mut running {
-            cmd::check_status(process.child().wait()?, command)
-                .with_context(|| fs::read_to_string(log).unwrap_or_default())?;
-        }
-        let seconds = began.elapsed().as_secs_f64();
+            command
+        });
+        let seconds = download_on_all(commands, &servers[0].url(PREFIX), work.path())?;
         drop(servers);
-        let requests = parse_log(&logs.iter().map(fs::read_to_string).collect::<Result<String, _>>()?)?;
-        let sent: u64 =
-            requests.iter().filter(|request| request.operation == "get").map(|get| get.sent).sum();
-        Ok(Load { seconds, store_reads: sent as f64 / workload.bytes() as f64 })
+        Ok(Load { seconds, store_reads: store_bytes(&logs)? as f64 / workload.bytes() as f64 })
     }
 
     fn row(&self, alone: &[Load], all: &[Load]) -> String {

@@ -27,6 +27,25 @@ const ROUTER: &str = "169.254.1.1";
 /// Third byte of the addresses in each half of the nodes.
 const HALVES: [u8; 2] = [0, 2];
 
+/// What holds back the running nodes beside a late one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handicap {
+    /// Their caps add up to half of the late node's speed.
+    Cap,
+    /// Their links add up to a fifth of it.
+    SlowLink,
+    /// The router drops their full packets silently.
+    WrongMtu,
+}
+
+impl Handicap {
+    /// The agent's flag on each of `count` running nodes, if the late one has `speed` Mbit/s.
+    pub(crate) fn flag(self, speed: u32, count: u8) -> Option<String> {
+        (self == Self::Cap)
+            .then(|| format!("--peers-serve-rate={}", u64::from(speed) * 125_000 / 2 / u64::from(count)))
+    }
+}
+
 /// The namespaces of one run.
 #[derive(Debug)]
 pub(crate) struct Network {
@@ -62,6 +81,32 @@ impl Network {
     pub(crate) fn set_speed(&self, node: u8, speed: u32) -> Result<()> {
         shape(&namespace_name("hub"), &format!("p-{node}"), speed)?;
         shape(&self.node(node), "eth0", speed)
+    }
+
+    /// Changes the link of one of `count` running nodes, if the late one has `speed` Mbit/s.
+    pub(crate) fn impair(&self, node: u8, handicap: Handicap, speed: u32, count: u8) -> Result<()> {
+        match handicap {
+            Handicap::Cap => Ok(()),
+            Handicap::SlowLink => self.set_speed(node, (speed / 5 / u32::from(count)).max(1)),
+            Handicap::WrongMtu => {
+                // A veth passes a packet of several segments whatever its MTU is (`is_skb_forwardable`).
+                ip(&["-n", &self.node(node), "link", "set", "eth0", "gso_max_segs", "1"])?;
+                ip(&["-n", &namespace_name("hub"), "link", "set", &format!("p-{node}"), "mtu", "1400"])
+            }
+        }
+    }
+
+    /// Gives a node a second NIC. Returns its `HTTP_SOURCE_IP`, with names or with addresses, which need a routing rule.
+    pub(crate) fn add_nic(&self, node: u8, speed: u32, by_name: bool) -> Result<String> {
+        let (inside, address) = (self.node(node), Ipv4Addr::new(10, 77, 3, node + 1));
+        connect(&inside, &format!("q-{node}"), 1, address, speed)?;
+        set_sysctl(&inside, "conf/all/rp_filter", "2")?;
+        if by_name {
+            return Ok("eth0,eth1".to_owned());
+        }
+        ip(&["-n", &inside, "route", "add", ALL, "via", ROUTER, "dev", "eth1", "onlink", "table", "101"])?;
+        ip(&["-n", &inside, "rule", "add", "from", &address.to_string(), "table", "101"])?;
+        Ok(format!("{},{address}", Self::address(node, self.nodes)))
     }
 
     /// Disconnects a node silently.
@@ -106,20 +151,22 @@ impl Network {
     }
 
     fn add_link(&mut self, what: &str, address: Ipv4Addr, speed: u32) -> Result<()> {
-        let (hub, port) = (namespace_name("hub"), format!("p-{what}"));
-        let inside = self.add_namespace(what)?;
-        ip(&["-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &inside])?;
-        ip(&["-n", &hub, "addr", "add", &format!("{ROUTER}/32"), "dev", &port])?;
-        ip(&["-n", &hub, "link", "set", &port, "up"])?;
-        ip(&["-n", &hub, "route", "add", &format!("{address}/32"), "dev", &port])?;
-        ip(&["-n", &inside, "addr", "add", &format!("{address}/32"), "dev", "eth0"])?;
-        ip(&["-n", &inside, "link", "set", "eth0", "up"])?;
-        ip(&["-n", &inside, "route", "add", ALL, "via", ROUTER, "dev", "eth0", "onlink"])?;
-        for (namespace, device) in [(&hub, port.as_str()), (&inside, "eth0")] {
-            shape(namespace, device, speed)?;
-        }
-        Ok(())
+        connect(&self.add_namespace(what)?, &format!("p-{what}"), 0, address, speed)
     }
+}
+
+/// Connects the NIC of this number in a namespace to a new port of the router.
+fn connect(inside: &str, port: &str, number: u8, address: Ipv4Addr, speed: u32) -> Result<()> {
+    let (hub, nic, metric) = (namespace_name("hub"), format!("eth{number}"), number.to_string());
+    ip(&["-n", &hub, "link", "add", port, "type", "veth", "peer", "name", &nic, "netns", inside])?;
+    ip(&["-n", &hub, "addr", "add", &format!("{ROUTER}/32"), "dev", port])?;
+    ip(&["-n", &hub, "link", "set", port, "up"])?;
+    ip(&["-n", &hub, "route", "add", &format!("{address}/32"), "dev", port])?;
+    ip(&["-n", inside, "addr", "add", &format!("{address}/32"), "dev", &nic])?;
+    ip(&["-n", inside, "link", "set", &nic, "up"])?;
+    ip(&["-n", inside, "route", "add", ALL, "via", ROUTER, "dev", &nic, "onlink", "metric", &metric])?;
+    shape(&hub, port, speed)?;
+    shape(inside, &nic, speed)
 }
 
 /// Limits the speed at which a device sends.

@@ -53,7 +53,8 @@ impl Node {
         let (model_dir, state_dir) =
             (scratch.join(format!("node-{number}")), scratch.join(format!("state-{number}")));
         fs::create_dir(&model_dir)?;
-        let agent = cmd::root().join("target").join(PROFILE).join("ossc-agent");
+        let agent =
+            args.agent.clone().unwrap_or_else(|| cmd::root().join("target").join(PROFILE).join("ossc-agent"));
         let mut command = cmd::die_with_parent("nsenter");
         command.arg(format!("--net=/run/netns/{}", network.node(number))).arg("--");
         // All agents share one kernel, which would run the eBPF programs of every agent for each system call of any
@@ -90,6 +91,7 @@ impl Node {
         }
         command.args(["--log-level", if args.logs.is_some() { "debug" } else { "info" }]);
         if scenario.uses_run() {
+            command.args(scenario.handicap().and_then(|handicap| handicap.flag(args.speed(), nodes - 1)));
             command.env("OSSC_PEERS_KEY", "the key of a test cluster");
             command.env("MASTER_ADDR", Network::address(0, nodes).to_string()).args(["sleep", "inf"]);
         } else {

@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::net::Handicap;
+
 /// One way to load a model on many nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Scenario {
@@ -25,6 +27,12 @@ pub(crate) enum Scenario {
     Key,
     /// After a load as in `key`, one more node starts, and the first node is killed after a quarter of its load time
     Late,
+    /// A late node, beside nodes whose --peers-serve-rate adds up to half of its speed alone
+    LateCapped,
+    /// A late node, beside nodes whose links add up to a fifth of its speed alone
+    LateSlow,
+    /// A late node, beside nodes whose full packets are lost
+    LateMtu,
     /// Two nodes are killed after a quarter of the load time
     Kill,
     /// Two nodes are stopped with SIGSTOP after a quarter of the load time, and stay on the network
@@ -64,6 +72,9 @@ impl Scenario {
             Self::Cold,
             Self::Key,
             Self::Late,
+            Self::LateCapped,
+            Self::LateSlow,
+            Self::LateMtu,
             Self::Kill,
             Self::Stop,
             Self::Unplug,
@@ -86,6 +97,7 @@ impl Scenario {
             Self::Cold => (1.20, 1.15),
             Self::Key => (1.20, 1.10),
             Self::Late => (1.20, 0.05),
+            Self::LateCapped | Self::LateSlow | Self::LateMtu => (1.10, 1.10),
             Self::Kill | Self::Stop | Self::Unplug => (1.20, 1.05),
             // The other nodes reject the share of the corrupting node, and read it from OSS again.
             Self::Liar => (1.20, 1.03 + 1.0 / f64::from(nodes)),
@@ -102,12 +114,27 @@ impl Scenario {
 
     /// Whether the agents start before the load.
     pub(crate) fn is_warm(self) -> bool {
-        !matches!(self, Self::Spread | Self::Cold) && !self.uses_run()
+        !matches!(self, Self::Single | Self::Spread | Self::Cold) && !self.uses_run()
     }
 
     /// Whether the nodes are `run` without privileges.
     pub(crate) fn uses_run(self) -> bool {
-        matches!(self, Self::Key | Self::Late)
+        self == Self::Key || self.is_late()
+    }
+
+    /// Whether the last node starts when the others are complete.
+    pub(crate) fn is_late(self) -> bool {
+        self == Self::Late || self.handicap().is_some()
+    }
+
+    /// What holds back the nodes beside a late one.
+    pub(crate) fn handicap(self) -> Option<Handicap> {
+        match self {
+            Self::LateCapped => Some(Handicap::Cap),
+            Self::LateSlow => Some(Handicap::SlowLink),
+            Self::LateMtu => Some(Handicap::WrongMtu),
+            _ => None,
+        }
     }
 
     /// Nodes that fail during the load.
@@ -146,6 +173,9 @@ impl fmt::Display for Scenario {
             Self::Cold => "cold, within 2 s",
             Self::Key => "cold, `run` with a key",
             Self::Late => "a late node, 1 killed at 25 %",
+            Self::LateCapped => "a late node beside capped ones",
+            Self::LateSlow => "a late node beside slow ones",
+            Self::LateMtu => "a late node behind a wrong MTU",
             Self::Kill => "2 killed at 25 %",
             Self::Stop => "2 stopped at 25 %",
             Self::Unplug => "2 unplugged at 25 %",

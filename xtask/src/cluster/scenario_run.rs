@@ -63,7 +63,7 @@ impl ScenarioRun<'_> {
             log: Some(log(path)),
             listen: Some(SocketAddr::new(Network::ORIGIN.into(), SERVER_PORT + u16::from(path))),
             network_namespace: Some(network.origin()),
-            build: Some(PROFILE),
+            build: Some(if args.agent.is_some() { "debug" } else { PROFILE }),
             ..Settings::default()
         };
         let servers = (0..paths).map(|path| Server::start(&settings(path))).collect::<Result<Vec<_>>>()?;
@@ -79,16 +79,19 @@ impl ScenarioRun<'_> {
         let alone = Duration::from_secs_f64(self.alone.unwrap_or(0.0));
         let start_window = match scenario {
             Scenario::Spread => alone / 3,
-            Scenario::Cold | Scenario::Key | Scenario::Late => COLD_START_WINDOW,
+            _ if *scenario == Scenario::Cold || scenario.uses_run() => COLD_START_WINDOW,
             _ => Duration::ZERO,
         };
         let mut started = Vec::<Node>::new();
         // The nodes before this one are complete when the measurement begins.
-        let first_measured = if *scenario == Scenario::Late { nodes - 1 } else { 0 };
+        let first_measured = if scenario.is_late() { nodes - 1 } else { 0 };
         for (number, server) in (0..nodes).zip(servers.iter().cycle()) {
             if number == first_measured && number > 0 {
                 let deadline = Instant::now() + TIMEOUT;
                 started.iter_mut().try_for_each(|node| node.wait_complete(deadline).map(drop))?;
+                if let Some(handicap) = scenario.handicap() {
+                    (0..number).try_for_each(|node| network.impair(node, handicap, args.speed(), number))?;
+                }
                 begin = SystemTime::now();
             }
             let config = NodeConfig {
@@ -216,7 +219,7 @@ fn sent(log: &str, begin: SystemTime, scenario: Scenario) -> Result<(u64, Vec<(f
     // Only the end of each response counts, because a block takes little of the whole load time.
     let end =
         |get: &&Request| get.time as f64 / 1e3 + get.end_ns.saturating_sub(get.start_ns) as f64 / 1e9 - begin;
-    let gets: Vec<_> = gets.filter(|get| scenario != Scenario::Late || end(get) >= 0.0).collect();
+    let gets: Vec<_> = gets.filter(|get| !scenario.is_late() || end(get) >= 0.0).collect();
     let sent = gets.iter().map(|get| get.sent).sum();
     let mut ends: Vec<_> = gets.iter().map(|get| (end(get), get.sent as f64)).collect();
     ends.sort_by(|a, b| a.0.total_cmp(&b.0));
