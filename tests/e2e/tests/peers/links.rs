@@ -36,6 +36,8 @@ impl Pair {
     fn new(sources: fn(&Links) -> String) -> anyhow::Result<Self> {
         let links = Links::new(&[1000, 1000])?;
         let (site, dirs) = (site(&links, SHARD_BYTES)?, Scratch::directory()?);
+        // This file fits into one small packet.
+        site.origin().server().put(&format!("{PREFIX}config.json"), Object::bytes(b"{}".to_vec()));
         let first = site
             .agent()
             .env("MODEL_DIR", dirs.path().join("model"))
