@@ -40,6 +40,7 @@ the median of 5 rounds, from the start of the command, with the fastest and the 
 - **BF16** is SmolLM2-135M-Instruct, which Xet packs to 0.87 of its size. A larger model consists of copies that differ in the last bits of each weight. **Q8_0** is GPT-2.
 - **hf_xet** is `hf download`, by default and with `HF_XET_HIGH_PERFORMANCE=1`. ossc also compares each file with its SHA-256.
 - **At 1 Gbit/s** two processors without SHA instructions are about 90 % busy with that hash, the unpacking and the emulated link.
+- **These rounds** had priority over other work on the machine, and two cases at 100 Mbit/s ran at a time. The crates of ossc above `fetch` were mostly not optimized.
 - **Without Xet** is ossc with `HF_HUB_DISABLE_XET=1`. In `xet-mirror` the hub sends the files itself, and in `xet-blocked` Xet's server never answers.
 ";
 
