@@ -246,7 +246,9 @@ fn wait_for_launcher(
     let mut ends = [own.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE).is_err() {}
     if !is_closed(&own) {
+        // The launcher may have just reported a success, but its downloader ends here, too.
         stop_children();
+        return Ok(Err(1));
     }
     let (mut message, mut downloader) = ([0], None);
     let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());
