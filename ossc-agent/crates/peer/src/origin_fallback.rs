@@ -216,6 +216,8 @@ impl OriginFallback {
                 let is_over = budget == 0 && self.blocks.is_empty() || now.at >= began.at + TRIAL_TIME;
                 let pause =
                     if now.origin_bytes == began.origin_bytes { TRIAL_INTERVAL.0 } else { TRIAL_INTERVAL.1 };
+                // The baseline may include the time before a slowdown, which would then count twice.
+                let baseline = baseline.min(Rates::between(&began, &now).total());
                 is_over.then_some(Phase::Rejected { until: now.at + pause, baseline })
             }
             Phase::Active { began, baseline } => {
