@@ -1,7 +1,7 @@
 //! Decides when a request takes a whole term of Xet, and when it gives up.
 //!
-//! A term has fewer bytes than its blocks, but one connection must read all of its 64 MiB in order. That saves time only
-//! on a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
+//! A term has fewer bytes than its blocks, but one connection must read all of its 64 MiB in order. That saves time
+//! only on a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
 //! therefore run at a time, and each returns its blocks to plain requests as soon as it holds up a reader or the load.
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -287,7 +287,8 @@ impl<C: Connection + 'static> Worker<C> {
         transfer.give_back();
     }
 
-    /// Reads the blocks of a transfer from the object store. False if they are left to peers, because a trial has failed.
+    /// Reads the blocks of a transfer from the object store. False if they are left to peers, because a trial has
+    /// failed.
     async fn try_origin(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -312,7 +313,8 @@ impl<C: Connection + 'static> Worker<C> {
         true
     }
 
-    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no ranges.
+    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no
+    /// ranges.
     async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
         let shared = transfer.shared;
         let mut retry = Retry::new(shared.retry_policy);

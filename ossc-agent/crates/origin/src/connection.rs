@@ -126,7 +126,8 @@ impl Connection {
 
     /// Requests `range` of `object` at its listed version. Returns when the head is checked: right start, end and total, right
     /// ETag. One attempt, apart from the faults that it corrects (see the head of this file). If the future is dropped, the
-    /// connection is closed, and the next call opens a new one. The body of a file in Xet may end before the range does.
+    /// connection is closed, and the next call opens a new one. The body of a file in Xet may end before the range
+    /// does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {

@@ -117,7 +117,8 @@ impl PeerContext {
         }
     }
 
-    /// Why a load that has read the origin has exchanged no block. `None` if no other node was expected, or a refusal was logged.
+    /// Why a load that has read the origin has exchanged no block. `None` if no other node was expected, or a refusal
+    /// was logged.
     pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;

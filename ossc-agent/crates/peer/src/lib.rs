@@ -141,7 +141,8 @@ impl Peers {
         Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
     }
 
-    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of its physical links.
+    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of its
+    /// physical links.
     ///
     /// # Errors
     /// As [`Self::start`].

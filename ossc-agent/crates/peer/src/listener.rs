@@ -3,7 +3,8 @@
 //! Without an address in the settings, the node listens where the route to its first seed leaves. If the seed is this machine, or has no
 //! address yet, other nodes may know this one by any address, so it listens on all of them.
 //!
-//! If another job has the port, such a node takes one of a few alternate ports that follow from its key, where its peers look, too.
+//! If another job has the port, such a node takes one of a few alternate ports that follow from its key, where its
+//! peers look, too.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -38,7 +39,8 @@ pub(super) struct Listeners {
     pub(super) alternate_ports: Vec<u16>,
 }
 
-/// The ports that the nodes of this job take if another process has theirs. A node with an address in its settings has none.
+/// The ports that the nodes of this job take if another process has theirs. A node with an address in its settings has
+/// none.
 pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
     let Some(key) = shared_key(&config.security)?.filter(|_| config.is_automatic) else {
         return Ok(Vec::new());
@@ -79,7 +81,8 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
     open().map_err(|error| Error::Listen(address, error))
 }
 
-/// Listens at the port of `main` on the configured NICs, too. Returns the further sockets, and the addresses of the NICs.
+/// Listens at the port of `main` on the configured NICs, too. Returns the further sockets, and the addresses of the
+/// NICs.
 fn open_on_nics(
     config: &Config,
     main: &TcpListener,

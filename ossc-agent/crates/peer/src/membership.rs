@@ -1,6 +1,7 @@
 //! Cluster membership: polls all members for their blocks, and detects dead members. The members come from the settings,
-//! from gossip, from their own polls of this node, and from the first answer of each. Only failed polls end a membership, because gossip is late on a full link.
-//! New members are polled at once. In each round, all members are polled while they are few, and a changing part of them when they are many.
+//! from gossip, from their own polls of this node, and from the first answer of each. Only failed polls end a
+//! membership, because gossip is late on a full link. New members are polled at once. In each round, all members are
+//! polled while they are few, and a changing part of them when they are many.
 
 pub(super) mod gossip;
 

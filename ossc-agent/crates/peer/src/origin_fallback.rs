@@ -18,9 +18,11 @@ use super::cluster_state::BlockId;
 const SHORT_WINDOW: Duration = Duration::from_millis(300);
 /// Measurement that shows a slowdown of peers, and not only a busy moment.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
-/// Longest trial. The connections to a distant store grow within this time. Peers that complete the load sooner get none.
+/// Longest trial. The connections to a distant store grow within this time. Peers that complete the load sooner get
+/// none.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
-/// Time from a failed trial to the next one, unless the peers slow down. The shorter one holds if the store has sent nothing.
+/// Time from a failed trial to the next one, unless the peers slow down. The shorter one holds if the store has sent
+/// nothing.
 const TRIAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(120));
 /// The trials of all loading nodes together read one in so many of the missing bytes.
 const TRIAL_RATIO: u64 = 40;
@@ -81,7 +83,8 @@ impl Rates {
         MIN_GAIN + MAX_NOISE * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
     }
 
-    /// The store's rate, divided by the one that the peers allow. Among loading nodes, an owner adds its share to theirs.
+    /// The store's rate, divided by the one that the peers allow. Among loading nodes, an owner adds its share to
+    /// theirs.
     fn lead(self, loading_nodes: u64) -> f64 {
         self.origin / self.peers * loading_nodes.saturating_sub(1).max(1) as f64 / loading_nodes as f64
     }
@@ -96,7 +99,8 @@ enum Phase {
     Trial { began: Sample, baseline: f64, budget: u64, gain: f64 },
     /// The store takes as many blocks as it can.
     Active { began: Sample, baseline: f64 },
-    /// The peers alone are measured against the `rate` of both sources, because the store displaces them on a full link.
+    /// The peers alone are measured against the `rate` of both sources, because the store displaces them on a full
+    /// link.
     Recheck { at: Instant, rate: f64 },
     /// The store has not helped.
     Rejected { until: Instant, baseline: f64 },
@@ -207,7 +211,8 @@ impl OriginFallback {
                 None => self.trial_below(f64::INFINITY, SHORT_WINDOW, now),
             },
             Phase::Trial { began, baseline, budget, gain } => {
-                // A fast store spends the budget within the window. The few blocks of one among many nodes prove nothing.
+                // A fast store spends the budget within the window. The few blocks of one among many nodes prove
+                // nothing.
                 let whole = self.samples.back().filter(|_| budget == 0 && now.loading_nodes == 1);
                 let rates = self.rates(SHORT_WINDOW).or(whole.map(|first| Rates::between(first, &now)));
                 if rates.is_some_and(|it| it.total() > baseline * gain && it.lead(now.loading_nodes) > gain) {

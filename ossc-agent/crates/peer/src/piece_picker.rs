@@ -44,8 +44,8 @@ const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 /// all other nodes wait for these blocks, which share its link with the blocks from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
-/// Reads from the origin for each request to a peer during the fallback, and the fewest such requests. On a full link, the
-/// origin needs most of the connections to show that it is faster.
+/// Reads from the origin for each request to a peer during the fallback, and the fewest such requests. On a full link,
+/// the origin needs most of the connections to show that it is faster.
 const FALLBACK_READS_PER_REQUEST: (u32, u32) = (4, 2);
 
 /// Best block to request from a peer so far.

@@ -65,7 +65,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Most members polled in a round, unless more are new.
 pub const MAX_POLLS_PER_ROUND: usize = 8;
 
-/// How long a peer whose answers time out counts as busy, and keeps its blocks. A killed one refuses connections at once.
+/// How long a peer whose answers time out counts as busy, and keeps its blocks. A killed one refuses connections at
+/// once.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the

@@ -141,7 +141,8 @@ impl PeerScheduler {
         }
     }
 
-    /// The same for a peer whose answer is late. It keeps its blocks for a while, because its processors may only be busy.
+    /// The same for a peer whose answer is late. It keeps its blocks for a while, because its processors may only be
+    /// busy.
     pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
         if let Some(node) = self.find(name).filter(|node| !self.nodes[*node].is_silent) {
             (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, Some(now + BUSY_TIMEOUT));

@@ -13,7 +13,8 @@ use crate::xet::decoder::Decoder;
 use crate::xet::{Term, Xet};
 use ossc_base::{ByteRange, Object};
 
-/// Attempts for a range that may use Xet. The caller gives up a stalled request, so a silent server shows only in these.
+/// Attempts for a range that may use Xet. The caller gives up a stalled request, so a silent server shows only in
+/// these.
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {

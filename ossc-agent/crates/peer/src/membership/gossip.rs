@@ -135,7 +135,8 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
-    /// Tells the membership of nodes that have polled this one, or that a peer has named. Without gossip, the seeds are all members.
+    /// Tells the membership of nodes that have polled this one, or that a peer has named. Without gossip, the seeds are
+    /// all members.
     pub(crate) fn add_members(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         if lock(&self.gossip).is_some() {
             lock(&self.callers).extend(addresses);
