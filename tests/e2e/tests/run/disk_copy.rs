@@ -226,9 +226,12 @@ fn later_starts(dialect: Dialect) -> anyhow::Result<()> {
     ensure!(site.sent() < loaded + MIB, "a warm or offline start has fetched weights");
 
     site.drop_caches()?;
-    let slow = IoCgroup::with_read_limit(site.machine.site.disk().path(), 4 * MIB)?;
+    // Once the copy is in the page cache, a program gets that. At this rate, the engine opens its shards long before.
+    let slow = IoCgroup::with_read_limit(site.machine.site.disk().path(), MIB / 4)?;
     let wrappers = slow.wrapper().into_iter().chain(user::SETPRIV.map(str::to_owned));
-    let ended = site.run(&site.as_root().wrapped_by(wrappers).env("OSSC_IN_MEMORY", "true"))?;
+    let running = site.begin(site.as_root().wrapped_by(wrappers).env("OSSC_IN_MEMORY", "true"));
+    slow.set_read_limit(4 * MIB)?;
+    let ended = site.finish(running?)?;
     ended.expect_event(WAY_CHOSEN, &["into memory", "slower than the network"])?;
     site.expect(&ended, "v1", "memory")?;
     ensure!(site.sent() > loaded + MIB, "the store has not helped");

@@ -1,6 +1,7 @@
 """Stands for an engine whose start has known causes, and prints what each has cost by the kernel's accounts, as JSON.
 
 The variable STEPS names functions of this file. WEIGHTS is the path of the weights, or their name on the hub.
+STEP_FACTOR multiplies the duration of `busy` and `sleep`.
 """
 
 import json
@@ -11,16 +12,17 @@ import sys
 import time
 
 weights = os.environ.get("WEIGHTS", "")
+factor = int(os.environ.get("STEP_FACTOR", "1"))
 
 
 def busy():
-    end = time.thread_time() + 0.6
+    end = time.thread_time() + 0.6 * factor
     while time.thread_time() < end:
         pass
 
 
 def sleep():
-    time.sleep(1)
+    time.sleep(factor)
 
 
 def touch():

@@ -94,14 +94,20 @@ fn three_nodes_fill_one_cache_through_mounts_whose_locks_are_local_slow() -> any
     };
     let (nodes, _mounts): (Vec<_>, Vec<_>) =
         (1..=3).map(start).collect::<anyhow::Result<Vec<_>>>()?.into_iter().unzip();
-    // Each node has a load of its own, because it sees no lock of the others.
-    nodes.iter().try_for_each(|node| node.wait_for("files_laid_out").map(drop))?;
+    // Each node begins a load of its own, because it sees no lock of the others. If another node replaces a file
+    // during the layout, the node leaves the download to its program.
+    let has_begun =
+        |line: &e2e::events::Event| line.name() == "files_laid_out" || line.str_field("way") == "alone";
+    for node in &nodes {
+        node.log().wait_for("the start of a download", TIMEOUT, has_begun)?;
+    }
     stall.remove();
     let ended: Vec<_> = nodes.into_iter().map(Agent::wait).collect::<anyhow::Result<_>>()?;
     for node in &ended {
         node.expect_status(exit::OK)?;
         ensure!(node.output == ended[0].output, "{}\nis not\n{}", node.output, ended[0].output);
     }
+    ensure!(ended.iter().any(|node| node.log_text().contains("files_laid_out")), "no node has loaded");
     expect_model(&machine, &ended[0])
 }
 

@@ -172,7 +172,8 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     let function =
         |n| format!("def f{n}(a):\n{}", "    a = [a + b * 2 for b in a if b] or {a: (1, a)}\n".repeat(20));
     fs::write(disk.path("large.py"), (0..400).map(function).collect::<String>())?;
-    let traced = disk.trace(&[], "module sleep touch busy")?;
+    // The trace also has the interpreter's start and end, which a busy machine prolongs. Long steps outweigh them.
+    let traced = disk.trace(&["env", "STEP_FACTOR=4"], "module sleep touch busy")?;
     traced.expect("before the weights", traced.row("before_weights"), traced.cost("sleep", "run"))?;
     traced.expect("afterwards", traced.row("afterwards"), traced.cost("busy", "running"))?;
     traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
