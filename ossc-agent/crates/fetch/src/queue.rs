@@ -300,6 +300,7 @@ impl Queue {
             }
             let next = match mode {
                 Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(Some(now), peers),
+                Some((_, PeerMode::Starting)) => None,
                 Some((_, PeerMode::Discovering)) => state.scheduler.next_demand(request_bytes, now),
                 Some((_, PeerMode::NoPeers)) | None => state.scheduler.next(request_bytes, thread, now),
             };

@@ -279,7 +279,7 @@ impl<C: Connection + 'static> Worker<C> {
             event = "request_overtaken",
             object = file.object().key,
             range = %transfer.failed_range(),
-            "a peer has the block that this node is still reading from the store; taking it from there"
+            "a peer has or owns the block that this node is still reading from the store; taking it from there"
         );
         self.connect(self.nic);
         // Before the blocks are handed out again.
@@ -305,7 +305,12 @@ impl<C: Connection + 'static> Worker<C> {
         if lease.is_some_and(OriginLease::is_trial) {
             match self.request(transfer, priority, 1, false).await {
                 Ok(()) => return true,
-                Err(RequestError::Origin(_)) => return false,
+                Err(error @ RequestError::Origin(_)) => {
+                    if error.action() == RetryAction::SlowDown {
+                        self.shared.on_throttled();
+                    }
+                    return false;
+                }
                 Err(_) => self.connect(self.nic),
             }
         }

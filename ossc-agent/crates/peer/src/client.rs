@@ -212,7 +212,7 @@ impl Peers {
     pub fn register_origin_read(&self, file: FileId, blocks: std::ops::Range<u32>) -> OriginLease {
         let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
         for block in blocks.clone().map(BlockIndex) {
-            scheduler.stats.bytes.no_peers += scheduler.files.len((file, block));
+            scheduler.on_read_without_peers((file, block), now);
             match block.0 == blocks.start {
                 true => scheduler.start_origin_read((file, block), now),
                 false => scheduler.in_flight.start_continuation((file, block), now),

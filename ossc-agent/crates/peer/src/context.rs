@@ -55,6 +55,8 @@ pub(super) struct PeerContext {
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
     pub(super) hashes: Mutex<HashMap<BlockId, String>>,
+    /// Set when each seed, and each alternate port in its place, has had one poll.
+    pub(super) seeds_polled: OnceLock<()>,
     /// Set when all members have answered once, or the time for discovery is over.
     pub(super) discovered: OnceLock<()>,
     /// Bytes that have arrived from the origin.

@@ -100,6 +100,8 @@ const BYTES_PER_MEGABIT: u64 = 125_000;
 pub enum PeerMode {
     /// Blocks are chosen as if there were no peers.
     NoPeers,
+    /// No blocks, while the first polls of the seeds are under way.
+    Starting,
     /// Only blocks that readers wait for, until a peer is known or discovery has ended.
     Discovering,
     /// Each block is chosen by [`Peers::pick_block`].
@@ -216,6 +218,7 @@ impl Peers {
             provenance: Mutex::default(),
             suspects: Mutex::default(),
             hashes: Mutex::default(),
+            seeds_polled: OnceLock::new(),
             discovered: OnceLock::new(),
             origin_bytes: AtomicU64::new(0),
             test_hooks: config.test_hooks,
@@ -271,10 +274,14 @@ impl Peers {
     pub fn mode(&self) -> PeerMode {
         if self.inner.scheduler().is_sharing(Instant::now()) {
             PeerMode::Sharing
-        } else if self.inner.discovered.get().is_none() {
-            PeerMode::Discovering
-        } else {
+        } else if self.inner.discovered.get().is_some() {
             PeerMode::NoPeers
+        } else if self.inner.seeds_polled.get().is_none()
+            && self.inner.started.elapsed() < membership::DISCOVERY_TIMEOUT
+        {
+            PeerMode::Starting
+        } else {
+            PeerMode::Discovering
         }
     }
 

@@ -25,8 +25,8 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 /// ... if this many polls in a row have failed, too: one answer may be late on a busy node.
 const MAX_FAILURES: u32 = 3;
 /// Longest wait for the first answers of the seeds at the start.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// The same while the first poll of a member has neither an answer nor an error, as with busy processors.
+pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
+/// The same while the first polls of a member are unanswered, as with busy processors or a full link.
 const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -95,10 +95,15 @@ pub(super) async fn run(
                 if Instant::now() >= next_lookup {
                     (listed, next_lookup) = look_up(&inner, &seeds).await;
                 }
-                let vacant = listed.iter().filter(|seed| states.get(seed).is_some_and(|state| state.is_vacant));
-                let alternates = vacant.take(MAX_SEEDS_WITH_ALTERNATES).flat_map(|seed| at_ports(*seed, &alternate_ports));
-                let listed: BTreeSet<_> = listed.iter().copied().chain(alternates).collect();
+                let alternates = |is_searched: fn(&MemberState) -> bool| {
+                    let seeds = listed.iter().filter(|seed| states.get(seed).is_some_and(is_searched));
+                    Vec::from_iter(seeds.take(MAX_SEEDS_WITH_ALTERNATES).flat_map(|seed| at_ports(*seed, &alternate_ports)))
+                };
+                // Earlier nodes of this job on the only seed's host may have found the port taken.
+                let earlier = if listed.len() == 1 { alternates(|state| state.is_me) } else { Vec::new() };
+                let listed: BTreeSet<_> = listed.iter().copied().chain(alternates(|state| state.is_vacant)).collect();
                 let (mut expected, mut members) = (listed.clone(), listed.clone());
+                members.extend(earlier);
                 if let Some(gossip) = &gossip {
                     let gossip::Members { known, live } = gossip::members(gossip).await;
                     // chitchat looks the seeds up only once a minute, and a first node may start last.
@@ -133,6 +138,11 @@ pub(super) async fn run(
                 }
                 lock(&inner.name_conflicts).retain(|member| states.get(member).is_some_and(MemberState::is_polled));
                 poll_members(&inner, &mut states, &mut polls, gossip_address.filter(|_| gossip.is_some()));
+                if states.values().all(|state| state.heard.is_some() || state.failures > 0)
+                    && inner.seeds_polled.set(()).is_ok()
+                {
+                    inner.wake();
+                }
                 let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT
                     && states.len() <= MAX_POLLS_PER_ROUND;
                 if is_starting || inner.scheduler().nodes[NodeIndex::ME].is_draining {
@@ -159,7 +169,7 @@ pub(super) async fn run(
         }
         let all_heard = states.values().all(|state| !state.is_polled() || state.heard.is_some());
         let waited = began.elapsed();
-        let is_new = |state: &MemberState| state.heard.is_none() && state.failures == 0;
+        let is_new = |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
         let is_unknown =
             |member: &SocketAddr| !states.contains_key(member) && Some(*member) != gossip_address;
         let expects_answers = states.values().any(is_new) || lock(&inner.callers).iter().any(is_unknown);

@@ -35,6 +35,9 @@ const READS_FOR_READERS: u32 = 2;
 const HEDGE_RATIO: u64 = 25;
 /// Bytes that each node may hedge, even of a small model.
 const MIN_HEDGED_BYTES: u64 = 1 << 20;
+/// Time from its start in which a node leaves its first reads to their owners. Nodes that have begun without knowing
+/// each other all read the same blocks. Later, too much of these would have arrived.
+const EARLY_READ_TIME: Duration = Duration::from_secs(5);
 
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
 pub struct PeerScheduler {
@@ -56,6 +59,8 @@ pub struct PeerScheduler {
     pub(super) slow_senders: SlowSenderDetector,
     /// Blocks whose read from the origin is not given up for a peer, because peers have had their chance.
     not_to_overtake: HashSet<BlockId>,
+    /// Blocks in flight that this node has requested at its start, before it knew a peer.
+    early_reads: HashSet<BlockId>,
     /// Bytes that were requested from the origin for readers, besides their blocks.
     hedged_bytes: u64,
     pub(super) stats: PeerStats,
@@ -88,6 +93,7 @@ impl PeerScheduler {
             stragglers: StragglerDetector::new(),
             slow_senders: SlowSenderDetector::default(),
             not_to_overtake: HashSet::new(),
+            early_reads: HashSet::new(),
             hedged_bytes: 0,
             stats: PeerStats::default(),
             settings,
@@ -265,13 +271,30 @@ impl PeerScheduler {
         }
     }
 
-    /// Whether the read of a block from the origin is to be given up, because a peer has got the block meanwhile.
+    /// Records a block that is read from the origin without asking peers.
+    pub(super) fn on_read_without_peers(&mut self, at: BlockId, now: Instant) {
+        self.stats.bytes.no_peers += self.files.len(at);
+        if self.is_early(now) {
+            self.early_reads.insert(at);
+        }
+    }
+
+    fn is_early(&self, now: Instant) -> bool {
+        now < self.nodes[NodeIndex::ME].started + EARLY_READ_TIME
+    }
+
+    /// Whether the read of a block from the origin is to be given up, because a peer has got the block meanwhile, or
+    /// has turned out to own it.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
         let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
         if self.fallback.is_reading() || self.fallback.contains(at) {
             return is_held && !self.fallback.keeps_reads(now);
         }
-        is_held && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
+        let is_duplicate = self.is_early(now)
+            && self.early_reads.contains(&at)
+            && self.is_sharing(now)
+            && !self.is_assigned_to_me(at, now);
+        (is_held || is_duplicate) && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
     }
 
     /// Records that the origin has throttled this node.
@@ -367,6 +390,7 @@ impl PeerScheduler {
     /// Removes a block that is ready or was given up.
     pub fn finish_fetch(&mut self, at: BlockId, now: Instant) {
         self.fallback.remove(at);
+        self.early_reads.remove(&at);
         self.in_flight.finish(at, now);
     }
 

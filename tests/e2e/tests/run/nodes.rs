@@ -183,16 +183,12 @@ fn a_job_finds_its_first_node_while_another_job_has_the_port_and_after_that() ->
         doctor.arg("doctor").env_clear().envs([("OSSC_PEERS", ADDRESS), ("OSSC_PEERS_KEY", KEY)]);
         let report = String::from_utf8(doctor.output()?.stdout)?;
         ensure!(report.contains("answers in"), "{report}");
-        let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
-        let late = node(&machine, number).spawn()?;
-        late.wait_for("peer_discovered")?;
-        stall.remove();
+        let (late, sent) = start_and_read(&machine, &node(&machine, number))?;
+        ensure!(sent <= 2 * SHARD_BYTES / 20, "the store has sent {sent} bytes to node {number}");
         ensure!(read_by(&late)? == read_by(&first)?, "node {number} has read other bytes");
         wait_for_seeder(&late, true).map(|()| late)
     };
     let second = check(1)?;
-    let stats = second.wait_for("peer_stats_reported")?;
-    ensure!(!stats.line().contains(r#""peers":0,"#), "no byte is from a peer: {}", stats.line());
     stranger.terminate()?;
     eventually(|| std::net::TcpStream::connect((ADDRESS, 7600)).err().context("the port is open").map(drop))?;
     let third = check(2)?;

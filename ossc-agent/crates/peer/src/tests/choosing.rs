@@ -2,7 +2,7 @@
 //! window, the order within a group, speculative requests (for blocks that no peer is known to have), and the limit
 //! on the number of nodes that are tracked.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::cluster_state::{BlockSource, NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
@@ -223,4 +223,20 @@ fn nodes_with_another_version_of_a_file_own_none_of_its_blocks() {
         let updated = old.map(|peer| PeerAnnouncement { haves: vec![(changed, Vec::new())], ..peer });
         assert!(count_own(updated) < blocks as usize / 2);
     }
+}
+
+#[test]
+fn nodes_that_began_alone_leave_each_first_read_to_its_owner() {
+    let now = Instant::now();
+    let first_blocks = || (0..32).map(|block| (FileId(0), BlockIndex(block)));
+    let given_up = |name, other, seconds| {
+        let (mut scheduler, later) = (node(name, 1.0, roomy(), now), now + Duration::from_secs(seconds));
+        first_blocks().for_each(|at| scheduler.on_read_without_peers(at, now));
+        assert!(!first_blocks().any(|at| scheduler.is_overtaken(at, now)), "{name} has no peer");
+        scheduler.on_announcement(PeerAnnouncement { age: later - now, ..announcement(other, false) }, later);
+        Vec::from_iter(first_blocks().map(|at| scheduler.is_overtaken(at, later)))
+    };
+    let (by_one, by_other) = (given_up("one", "other", 2), given_up("other", "one", 2));
+    assert!(by_one.iter().zip(&by_other).all(|(one, other)| one != other), "{by_one:?} {by_other:?}");
+    assert!(!given_up("one", "other", 6).contains(&true), "a read that is far along was given up");
 }
