@@ -163,7 +163,11 @@ impl BlockScheduler {
     /// The missing blocks of each file, in the order of the background. A reader that maps whole files maps the next one soon.
     /// Without such a reader, each thread begins with a file of its own, or else with the longest, so that files are written and
     /// hashed side by side. Without a `thread`, the files are in their own order, which all peers follow.
-    fn background(&self, thread: Option<usize>, now: Instant) -> impl Iterator<Item = Extent> + Clone {
+    pub(super) fn background(
+        &self,
+        thread: Option<usize>,
+        now: Instant,
+    ) -> impl Iterator<Item = Extent> + Clone {
         let (first, end) = (self.first_missing_file, self.files.len());
         let next = thread.and(self.last_whole_file).map_or(first, |last| last.max(first));
         let files = (next..end).chain(first..next).take_while(|_| self.background).filter_map(move |at| {

@@ -1,18 +1,24 @@
-//! Decides when a request takes a whole term of Xet, and when it gives up.
+//! Decides when a request takes whole terms of Xet, and when it gives them up.
 //!
 //! A term has fewer bytes than its blocks, but one connection must read all of its 64 MiB in order. That saves time
 //! only on a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
-//! therefore run at a time, and each returns its blocks to plain requests as soon as it holds up a reader or the load.
+//! therefore run at a time (`limiter`), in different files if the order allows it, and a connection goes on with the
+//! next term of its file. A term returns its blocks to plain requests as soon as it holds up a reader or the load.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+mod limiter;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::connection::Connection;
+pub(super) use self::limiter::TermLimiter;
+use super::connection::{Body, Connection};
 use super::context::FetchContext;
 use super::sync::Lock;
-use ossc_base::{Extent, Priority};
+use ossc_base::{Extent, FileId, Priority};
 use ossc_modeldir::File;
+use ossc_origin::Xet;
 
 /// Size of a full term (huggingface.co/docs/xet/xorb).
 const TERM_BYTES: u64 = 64 << 20;
@@ -24,78 +30,18 @@ const HASH_RATE: f64 = 400e6;
 const MAX_RATE_PER_THREAD: f64 = 125e6;
 /// Most connections with terms, each of which holds a chunk of 128 KiB.
 const MAX_CONNECTIONS: u32 = 256;
-/// Longest wait for Xet's list of terms: as a share of the load's time, and in seconds.
-const MAX_WAIT: (f64, f64) = (0.02, 2.0);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Longest wait for Xet's list of terms, during which other requests use the link.
+const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
+/// Files behind the present one whose terms are listed in advance.
+const PREPARED_FILES: usize = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds that the last terms may lose by leaving the link partly idle, beyond the time of one block.
-const MAX_LOST_TIME: f64 = 0.2;
-/// Terms at a time: two, or one for so many missing bytes, since a long load can afford more.
-const MIN_TERMS: (u32, u64) = (2, 512 << 20);
-/// A measurement of the rate lasts for so many bytes, within these limits in seconds.
-const WINDOW: (f64, f64, f64) = (16e6, 0.5, 5.0);
-/// More terms run at a time if the rate falls below this share of the best one.
-const MIN_UTILIZATION: f64 = 0.9;
-
-/// Measures a load, and lets only as many terms run at a time as keep the link full.
-#[derive(Default)]
-pub(super) struct TermLimiter {
-    /// About how many bytes have crossed the link, and when the first did.
-    bytes: AtomicU64,
-    began: OnceLock<Instant>,
-    /// Each running term has a clone.
-    permit: Arc<()>,
-    state: Lock<Limit>,
-}
-
-#[derive(Default)]
-struct Limit {
-    /// The start of the current measurement, in seconds and bytes of the load.
-    window: (f64, u64),
-    best_rate: f64,
-    /// Terms that the link has turned out to need.
-    needed: u32,
-}
-
-impl Limit {
-    /// The number of terms that may run, when the load has `bytes` after `seconds`.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
-    fn update(&mut self, seconds: f64, bytes: u64, running: u32, missing: u64) -> u32 {
-        let least = u32::try_from(missing / MIN_TERMS.1).unwrap_or(u32::MAX).max(MIN_TERMS.0);
-        let elapsed = seconds - self.window.0;
-        if elapsed >= (WINDOW.0 * seconds / bytes as f64).clamp(WINDOW.1, WINDOW.2) {
-            let rate = bytes.saturating_sub(self.window.1) as f64 / elapsed;
-            (self.window, self.best_rate) = ((seconds, bytes), self.best_rate.max(rate));
-            if running >= self.needed.max(least) && rate < MIN_UTILIZATION * self.best_rate {
-                self.needed = (f64::from(running) * self.best_rate / rate).ceil() as u32;
-            }
-        }
-        self.needed.max(least)
-    }
-}
-
-impl TermLimiter {
-    /// Counts written bytes. Those of a term were about an eighth fewer on the link.
-    pub(super) fn on_bytes(&self, bytes: u64, is_term: bool) {
-        self.began.get_or_init(Instant::now);
-        self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);
-    }
-
-    fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    fn seconds(&self) -> f64 {
-        self.began.get().map_or(0.0, |began| began.elapsed().as_secs_f64())
-    }
-
-    fn running(&self) -> u32 {
-        u32::try_from(Arc::strong_count(&self.permit) - 1).unwrap_or(u32::MAX)
-    }
-
-    fn limit(&self, missing: u64) -> u32 {
-        self.state.with(|limit| limit.update(self.seconds(), self.bytes(), self.running(), missing))
-    }
-}
+const MAX_LOST_TIME: f64 = 0.02;
+/// Seconds that the change from plain requests to terms may cost.
+const CHANGE_TIME: f64 = 0.5;
+/// Most bytes behind an extent that are received to keep the connection of its term, and the time for them. On a fast
+/// path they are on their way already, and a new connection would take seconds to reach the same speed.
+const MAX_DRAIN: (u64, Duration) = (2 << 20, Duration::from_millis(150));
 
 /// How to fetch an extent.
 pub(super) enum Choice {
@@ -107,15 +53,40 @@ pub(super) enum Choice {
 
 /// A request that has a whole term.
 pub(super) struct TermRequest {
+    xet: Arc<Xet>,
     priority: Priority,
-    /// Bytes per second of the load before the request.
-    rate: f64,
-    /// When the load last kept that rate, and its bytes then.
+    /// Offset at which the term ends. That is inside the block behind the extent, unless the file ends there.
+    pub(super) end: u64,
+    /// The request does not go on with the next term.
+    pub(super) is_last: bool,
+    /// When the load last filled the link, and its bytes then.
     on_time: (Instant, u64),
-    _permit: Arc<()>,
+    file: FileId,
+    running: Arc<Lock<Vec<FileId>>>,
 }
 
-/// Extends `extent` to the end of a term that begins in it, if that saves time.
+/// Exchanges an extent of the background for a block of a file with fewer running terms. The hash of a file follows
+/// only its first term, and has to catch up with the others later.
+pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
+    let running = shared.term_limiter.files.with(|files| files.clone());
+    if !running.contains(&extent.file) || !shared.queue.has_no_peers() {
+        return;
+    }
+    shared.queue.with_scheduler(|scheduler| {
+        let rank = |rest: &Extent| match running.iter().filter(|file| **file == rest.file).count() {
+            0 => (0, Reverse(0)),
+            terms => (terms, Reverse(rest.blocks.len())),
+        };
+        let best = scheduler.background(None, Instant::now()).take(running.len() + 1).min_by_key(rank);
+        if let Some(Extent { file, blocks }) = best.filter(|best| best.file != extent.file)
+            && let Some(blocks) = scheduler.change(file, |file| file.claim(blocks, 1)).flatten()
+        {
+            scheduler.give_back(&std::mem::replace(extent, Extent { file, blocks }));
+        }
+    });
+}
+
+/// Extends `extent` to the end of its term, if that saves time. The rest of a term that has begun earlier is plain.
 pub(super) async fn choose(
     shared: &FetchContext,
     source: &impl Connection,
@@ -132,55 +103,91 @@ pub(super) async fn choose(
         queue.extend(extent, end.div_ceil(layout.block_size().bytes()), priority);
         return Choice::Fetch(None);
     }
-    let limiter = &shared.term_limiter;
-    let (received, missing) = (limiter.bytes(), queue.missing_bytes());
-    let (rate, size) = (received as f64 / limiter.seconds(), received + missing);
-    let (is_link_full, connections) = shared.connections.with(|path| (path.is_link_full(), path.limit()));
-    let terms = limiter.limit(missing).min(connections);
-    // The last bytes come in short requests, while the slowest terms end and are hashed.
-    let is_ending = missing as f64 / rate < (2 * u64::from(terms) * TERM_BYTES) as f64 / HASH_RATE;
-    if !saves_time(size, rate, terms, shared.threads)
-        || is_ending
-        || !is_link_full
-        || shared.checksums.has_mismatched(file.id())
-        || queue.has_short_read()
-    {
+    if useful_terms(shared, file).is_none() {
         return Choice::Fetch(None);
     }
+    let limiter = &shared.term_limiter;
+    let is_at_limit = |requests: u32| limiter.limit(shared).is_some_and(|terms| requests >= terms);
+    // Half of the requests can use the link for a moment.
     let is_query_due = |since: Instant| {
-        let waited = since.elapsed().as_secs_f64();
-        waited < MAX_WAIT.1 && (limiter.running() > 0 || waited < MAX_WAIT.0 * size as f64 / rate)
+        since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
     };
-    let must_wait = || match xet.term_in(object, range) {
-        Some(_) => limiter.running() >= limiter.limit(queue.missing_bytes()),
+    let must_wait = || match xet.compressed_term_at(object, range.end() - 1) {
+        Some(_) => is_at_limit(limiter.running()),
         None => source.xet(object).is_some() && xet.prepare(object, range.start()).is_some_and(is_query_due),
     };
     if must_wait() {
         give_back(shared, extent, priority);
-        while must_wait() && !queue.has_short_read() && !queue.is_endgame() {
+        let _turn = limiter.turn.lock().await;
+        while !queue.has_short_read() && !queue.is_endgame() {
             tokio::time::sleep(POLL_INTERVAL).await;
+            if !must_wait() {
+                break;
+            }
         }
         return Choice::GivenBack;
     }
-    let Some(term) = xet.term_in(object, range) else { return Choice::Fetch(None) };
-    // The block in which the term ends belongs to the next extent.
-    let end = if term.end() == object.size { u64::MAX } else { term.end() / layout.block_size().bytes() };
-    let is_extended = queue.extend(extent, end, priority);
-    Choice::Fetch(is_extended.then(|| TermRequest {
-        priority,
-        rate,
-        on_time: (Instant::now(), received),
-        _permit: Arc::clone(&limiter.permit),
-    }))
+    let Some(end) = extend_to_term(shared, &xet, file, extent, range.end() - 1, priority) else {
+        return Choice::Fetch(None);
+    };
+    limiter.files.with(|files| files.push(file.id()));
+    let for_path = limiter.for_path();
+    shared.connections.with(|path| path.keep_at_least(for_path));
+    prepare_next_files(shared, source, file);
+    let (on_time, running) = ((Instant::now(), limiter.bytes()), Arc::clone(&limiter.files));
+    Choice::Fetch(Some(TermRequest { xet, priority, end, is_last: false, on_time, file: file.id(), running }))
 }
 
-/// Whether terms shorten a load of `size` bytes over a full link of `rate` bytes per second. Finding out how
-/// many `connections` they need may cost one measurement.
+/// The number of terms that may run; `None` if plain requests are better for this file.
+fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
+    let (limiter, queue) = (&shared.term_limiter, &shared.queue);
+    let (rate, size) = (limiter.bytes() as f64 / limiter.seconds(), limiter.bytes() + queue.missing_bytes());
+    limiter.limit(shared).filter(|terms| {
+        saves_time(size, rate, *terms, shared.threads)
+            && !limiter.is_ending.load(Ordering::Relaxed)
+            && !shared.checksums.has_mismatched(file.id())
+            && !queue.has_short_read()
+    })
+}
+
+/// Adds the missing blocks of the compressed term at `offset` to an extent. Returns the term's end, if there were any.
+fn extend_to_term(
+    shared: &FetchContext,
+    xet: &Xet,
+    file: &File,
+    extent: &mut Extent,
+    offset: u64,
+    priority: Priority,
+) -> Option<u64> {
+    let (end, block) =
+        (xet.compressed_term_at(file.object(), offset)?.end(), file.layout().block_size().bytes());
+    // The block in which the term ends belongs to the next extent.
+    let end_block = if end == file.size() { u64::MAX } else { end / block };
+    // Another request may have some of the blocks.
+    shared
+        .queue
+        .extend(extent, end_block, priority)
+        .then(|| end.min((u64::from(extent.blocks.end) + 1) * block))
+}
+
+/// Asks for the terms of the files that follow, so that no connection idles and loses its speed during their queries.
+fn prepare_next_files(shared: &FetchContext, source: &impl Connection, file: &File) {
+    for next in shared.model.files().iter().skip(file.id().index() + 1).take(PREPARED_FILES) {
+        let first_missing = shared.queue.with_scheduler(|scheduler| {
+            scheduler.file(next.id())?.missing_in(0..next.layout().block_count()).next()
+        });
+        if let Some((xet, block)) = source.xet(next.object()).zip(first_missing) {
+            xet.prepare(next.object(), next.layout().range_of(block).start());
+        }
+    }
+}
+
+/// Whether terms shorten a load of `size` bytes over a full link of `rate` bytes per second.
 fn saves_time(size: u64, rate: f64, connections: u32, threads: u32) -> bool {
     let unhashed = size.min(u64::from(connections) * TERM_BYTES) / 2;
     rate <= MAX_RATE_PER_THREAD * f64::from(threads)
         && connections <= MAX_CONNECTIONS
-        && SAVING * size as f64 / rate > unhashed as f64 / HASH_RATE + WINDOW.1
+        && SAVING * size as f64 / rate > unhashed as f64 / HASH_RATE + CHANGE_TIME
 }
 
 /// Returns an extent to the queue, where planned blocks keep their turn.
@@ -192,41 +199,71 @@ fn give_back(shared: &FetchContext, extent: &Extent, priority: Priority) {
 }
 
 impl TermRequest {
-    /// Returns the `remaining` blocks to the queue if a reader, peers or idle connections need them. True if it did.
-    pub(super) fn preempt(&mut self, shared: &FetchContext, remaining: &Extent, block_bytes: u64) -> bool {
-        let (queue, bytes) = (&shared.queue, shared.term_limiter.bytes());
-        let lost = self.on_time.0.elapsed().as_secs_f64() - (bytes - self.on_time.1) as f64 / self.rate;
-        let is_behind = lost > 0.0 && queue.has_idle_connections();
-        if !is_behind {
+    /// Adapts the `remaining` blocks after each block: adds the next term, or returns some or all of them to the queue.
+    /// False if a reader or peers have needed all.
+    pub(super) fn adapt(&mut self, shared: &FetchContext, file: &File, remaining: &mut Extent) -> bool {
+        let blocks = remaining.blocks.clone();
+        if blocks.is_empty() {
+            if self.may_continue(shared, file)
+                && let Some(end) = extend_to_term(shared, &self.xet, file, remaining, self.end, self.priority)
+            {
+                self.end = end;
+            }
+        } else if shared.queue.has_short_read() || !shared.queue.has_no_peers() {
+            give_back(shared, remaining, self.priority);
+            return false;
+        } else if blocks.len() > 1 && self.is_late(shared, file.layout().block_size().bytes()) {
+            // Idle connections take the second half (work stealing).
+            shared.term_limiter.is_ending.store(true, Ordering::Relaxed);
+            remaining.blocks.end = blocks.start.midpoint(blocks.end);
+            give_back(
+                shared,
+                &Extent { file: self.file, blocks: remaining.blocks.end..blocks.end },
+                self.priority,
+            );
+        }
+        true
+    }
+
+    /// Whether the next term of the file is as urgent as any other work, and no fewer terms should run.
+    fn may_continue(&self, shared: &FetchContext, file: &File) -> bool {
+        !self.is_last
+            && shared.queue.has_no_peers()
+            && useful_terms(shared, file).is_some_and(|terms| shared.term_limiter.running() <= terms)
+            && matches!(shared.queue.with_scheduler(|scheduler| scheduler.queued()), [0, 0, _])
+    }
+
+    /// Whether the last terms of the load leave the link partly idle.
+    fn is_late(&mut self, shared: &FetchContext, block_bytes: u64) -> bool {
+        let (bytes, rate) = (shared.term_limiter.bytes(), shared.term_limiter.full_rate());
+        let lost = self.on_time.0.elapsed().as_secs_f64() - (bytes - self.on_time.1) as f64 / rate;
+        let is_behind = lost > 0.0 && shared.queue.has_idle_connections();
+        let is_late = is_behind && lost > MAX_LOST_TIME + block_bytes as f64 / rate;
+        if !is_behind || is_late {
             self.on_time = (Instant::now(), bytes);
         }
-        let is_late = is_behind && lost > MAX_LOST_TIME + block_bytes as f64 / self.rate;
-        let is_needed = is_late || queue.has_short_read() || !queue.has_no_peers();
-        if is_needed {
-            give_back(shared, remaining, self.priority);
+        is_late
+    }
+
+    /// Drops a short rest of the term from `position` on, so that its connection serves the next request.
+    pub(super) async fn drain(&self, body: &mut impl Body, position: u64) {
+        if self.end.saturating_sub(position) <= MAX_DRAIN.0 {
+            let rest = async { while let Ok(Some(_)) = body.next(usize::MAX).await {} };
+            tokio::time::timeout(MAX_DRAIN.1, rest).await.ok();
         }
-        is_needed
+    }
+}
+
+impl Drop for TermRequest {
+    fn drop(&mut self) {
+        self.running
+            .with(|files| files.iter().position(|file| *file == self.file).map(|at| files.swap_remove(at)));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn more_terms_run_only_if_those_at_the_limit_leave_the_link_idle() {
-        let (mut limit, mut bytes) = (Limit::default(), 0);
-        for (second, megabytes, running, missing, expected) in [
-            (1.0, 100, 0, 0, 2),
-            (2.0, 95, 2, 0, 2),
-            (3.0, 10, 1, 0, 2),
-            (4.0, 20, 2, 0, 10),
-            (5.0, 99, 10, 8 << 30, 16),
-        ] {
-            bytes += megabytes * 1_000_000;
-            assert_eq!(limit.update(second, bytes, running, missing), expected, "second {second}");
-        }
-    }
 
     #[test]
     fn terms_are_for_links_that_are_slower_than_the_processors() {

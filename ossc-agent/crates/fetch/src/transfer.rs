@@ -194,7 +194,9 @@ impl<'a> Transfer<'a> {
             if self.term.is_some() {
                 source.accept_term();
             }
-            let after = self.request(source, nic, is_new_connection || self.term.is_some()).await?;
+            let after = self.request(source, nic, is_new_connection || self.term.is_some()).await;
+            // The retries of one term do not count for the next one.
+            let after = after.inspect_err(|_| self.term.iter_mut().for_each(|term| term.is_last = true))?;
             if after == AfterBlock::Break || self.position == self.end {
                 return Ok(after);
             }
@@ -216,7 +218,8 @@ impl<'a> Transfer<'a> {
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
             let dials = is_new_connection.then(|| source.dial_stats(self.file.object())).flatten();
-            let mut response = pin!(source.get(self.file.object(), self.remaining_range()));
+            let end = self.term.as_ref().filter(|term| !term.is_last).map_or(self.end, |term| term.end);
+            let mut response = pin!(source.get(self.file.object(), ByteRange::new(self.position, end)));
             loop {
                 if let Ok(response) = timeout(response_timeout.duration, &mut response).await {
                     let body = response?;
@@ -244,6 +247,8 @@ impl<'a> Transfer<'a> {
         if result.is_err() {
             // The received bytes of an unwritten chunk are lost. The next try uses small chunks, to lose fewer.
             self.chunks.size = MIN_CHUNK_SIZE;
+        } else if let Some(term) = &self.term {
+            term.drain(&mut body, self.position).await;
         }
         result
     }
@@ -303,13 +308,14 @@ impl<'a> Transfer<'a> {
             }
             let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
-            if self.position < self.end {
-                let block = self.layout.block_size().bytes();
-                if let Some(term) = self.term.as_mut().filter(|_| self.position.is_multiple_of(block))
-                    && term.preempt(self.shared, &self.remaining, block)
-                {
+            let block = self.layout.block_size().bytes();
+            if let Some(term) = self.term.as_mut().filter(|_| self.position.is_multiple_of(block)) {
+                if !term.adapt(self.shared, self.file, &mut self.remaining) {
                     return Err(RequestError::Preempted);
                 }
+                self.end = (u64::from(self.remaining.blocks.end) * block).min(self.file.size());
+            }
+            if self.position < self.end {
                 if body.is_finished() {
                     break;
                 }

@@ -248,6 +248,9 @@ impl<C: Connection + 'static> Worker<C> {
     /// Fetches an extent, or fails its first missing block after all retries.
     async fn fetch(&mut self, mut extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
+        if priority == Priority::Background {
+            terms::balance_files(&shared, &mut extent);
+        }
         let Some(file) = shared.model.file(extent.file) else { return };
         let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
         let Choice::Fetch(term) = choice else { return };

@@ -101,6 +101,8 @@ pub struct ConnectionController {
     deferred_limit: Option<u32>,
     /// The last probe has shown that more connections bring no more throughput.
     is_link_full: bool,
+    /// Fewest connections that a full link keeps.
+    min_congested_limit: u32,
     was_throttled: bool,
     last_reduced: Option<Instant>,
     /// End of the pause in growth after the store or the network has refused connections or requests.
@@ -148,6 +150,7 @@ impl ConnectionController {
             is_presumed_distant: false,
             deferred_limit: None,
             is_link_full: false,
+            min_congested_limit: MIN_CONGESTED_LIMIT,
             was_throttled: false,
             last_reduced: None,
             no_growth_until: None,
@@ -215,6 +218,12 @@ impl ConnectionController {
         self.is_link_full
     }
 
+    /// Bytes per second of a far path that has a queue. That is the first sign of a full link, and no proof.
+    #[must_use]
+    pub fn queued_rate(&self) -> Option<f64> {
+        self.congestion.queued_rate()
+    }
+
     /// Whether the link is known to have no queue.
     #[must_use]
     pub fn has_room(&self) -> bool {
@@ -259,6 +268,11 @@ impl ConnectionController {
     #[must_use]
     pub fn is_backing_off(&self, now: Instant) -> bool {
         self.last_reduced.is_some_and(|at| now < at + PROBE_INTERVAL)
+    }
+
+    /// Has a full link keep so many connections, because each one pauses for several round trips between its requests.
+    pub fn keep_at_least(&mut self, connections: u32) {
+        self.min_congested_limit = connections.max(MIN_CONGESTED_LIMIT);
     }
 
     /// Records a request for `bytes`. The load has `remaining` more.
@@ -342,7 +356,7 @@ impl ConnectionController {
                 let is_overloaded = self.congestion.is_overloaded(2);
                 self.preemptions =
                     busy.div_ceil(if is_overloaded { PREEMPTION_RATIO.1 } else { PREEMPTION_RATIO.0 });
-                self.settle(limit.max(MIN_CONGESTED_LIMIT).min(self.limit), Probe::More, now);
+                self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
             }
         }
     }

@@ -27,6 +27,8 @@ use ossc_http::request_observer::ObservedRequest;
 
 /// Longest wait for the end of the chunks.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
+/// Bytes of a term that are waited for at once, so that a fast connection does not wake up for each packet.
+const TERM_BATCH: usize = 256 << 10;
 /// Minimum rate, bytes a second, over one and a half request timeouts of waiting. Below it, another connection does
 /// better. Far below the 100 KiB/s that is the least OSS lets a user throttle a request to (`x-oss-traffic-limit`),
 /// even if 50 share that.
@@ -255,6 +257,11 @@ impl<'a> Body<'a> {
                 return Ok(());
             }
             self.waiting_since.get_or_insert_with(Instant::now);
+            if stream.unread_bytes() == 0 {
+                let batch = usize::try_from(term.decoder.packed_left).unwrap_or(usize::MAX).min(TERM_BATCH);
+                let waited = stream.wait_readable(batch).await;
+                waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))?;
+            }
             let received = timeout(self.request_timeout, stream.receive(term.decoder.room())).await;
             if let Ok(Ok(count)) = received
                 && let Err(reason) = term.decoder.advance(count)
@@ -311,6 +318,9 @@ impl<'a> Body<'a> {
 
     /// Ends the request after an error: neither the connection nor the bytes in the buffer are used.
     fn fail(&mut self, error: Error) -> Error {
+        if let Some(term) = &self.term {
+            term.xet.report(&error);
+        }
         (self.stream, self.file) = (None, None);
         self.pieces = PieceBuffer::default();
         match self.observed.take() {

@@ -9,6 +9,7 @@ pub(crate) mod decoder;
 pub(crate) mod reconstruction;
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -47,6 +48,7 @@ pub struct Xet {
     /// Locked during a query, so that there is one at a time.
     token: tokio::sync::Mutex<Option<Token>>,
     state: Mutex<State>,
+    has_reported: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -91,6 +93,11 @@ impl State {
     }
 }
 
+fn is_worth_a_request(term: &Term) -> bool {
+    let size = term.in_file.len();
+    size >= MIN_TERM.0 && term.in_xorb.len() <= size - size / MIN_TERM.1
+}
+
 impl Xet {
     pub(crate) fn new(repository: Arc<Repository>, token_target: String, files_target: String) -> Arc<Self> {
         Arc::new(Self {
@@ -99,6 +106,7 @@ impl Xet {
             files_target,
             token: Default::default(),
             state: Mutex::default(),
+            has_reported: AtomicBool::new(false),
         })
     }
 
@@ -130,21 +138,21 @@ impl Xet {
         Ok(())
     }
 
-    /// The bytes of the first known term that begins in `range` and is worth a request.
+    /// The bytes of the known term that contains `offset`, if it is worth a request.
     #[must_use]
-    pub fn term_in(&self, object: &Object, range: ByteRange) -> Option<ByteRange> {
-        self.compressed_term(object, range).map(|(_, bytes)| bytes)
+    pub fn compressed_term_at(&self, object: &Object, offset: u64) -> Option<ByteRange> {
+        let state = lock(&self.state);
+        let term = state.terms(object, offset).filter(|_| !state.is_paused())?.first()?;
+        (term.in_file.start() <= offset && is_worth_a_request(term)).then_some(term.in_file)
     }
 
-    /// That term, and its bytes from the start of `range` on. A query's first term begins up to a chunk earlier.
+    /// The first such term that begins in `range`, and its bytes from the start of `range` on. A query's first term
+    /// begins up to a chunk earlier.
     pub(crate) fn compressed_term(&self, object: &Object, range: ByteRange) -> Option<(Term, ByteRange)> {
         let state = lock(&self.state);
         let terms = state.terms(object, range.start()).filter(|_| !state.is_paused())?;
         let term = terms.iter().take_while(|term| term.in_file.start() < range.end()).find(|term| {
-            let size = term.in_file.len();
-            term.in_file.start() + decoder::MAX_CHUNK_BYTES as u64 > range.start()
-                && size >= MIN_TERM.0
-                && term.in_xorb.len() <= size - size / MIN_TERM.1
+            term.in_file.start() + decoder::MAX_CHUNK_BYTES as u64 > range.start() && is_worth_a_request(term)
         })?;
         Some((term.clone(), ByteRange::new(term.in_file.start().max(range.start()), term.in_file.end())))
     }
@@ -170,11 +178,17 @@ impl Xet {
         let mut state = lock(&self.state);
         state.reconstructions.retain(|it| it.key != key);
         state.required.remove(key);
-        if state.failed_at.replace(Instant::now()).is_none() {
+        state.failed_at = Some(Instant::now());
+        self.report(error);
+    }
+
+    /// Logs the first failure.
+    pub(crate) fn report(&self, error: &Error) {
+        if !self.has_reported.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 event = "xet_failed",
                 cause = error_chain(error),
-                "cannot use Xet; trying plain HTTP"
+                "a request to Xet has failed; using plain HTTP where the hub allows it"
             );
         }
     }

@@ -14,7 +14,8 @@ use crate::eventually::eventually;
 pub const MAX_RSS_KIB: u64 = 128 << 10;
 
 /// The peak resident memory of a process in KiB, or 0 if it has ended.
-pub(super) fn peak_kib(pid: Pid) -> u64 {
+#[must_use]
+pub fn peak_kib(pid: Pid) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok()).unwrap_or(0)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
+use e2e::soak::checks::{MAX_RSS_KIB, peak_kib};
 use oss_server::{Config, Dialect, Entry, Fault, HubConfig, Object, Rule, synthetic};
 
 use crate::MIB;
@@ -29,6 +30,11 @@ impl Hub {
         }
         site.server.put(WEIGHTS, Object::bytes(contents.clone()));
         Ok(Self { site, contents })
+    }
+
+    fn refuse_plain_http(&self) {
+        let refusal = Fault::Error { status: 400, code: "BadRequest".to_owned() };
+        self.site.server.faults().add(Rule::new(refusal).target("/storage/*SIGNATURE"));
     }
 
     fn download(&self) -> AgentCommand {
@@ -67,6 +73,21 @@ fn a_full_link_carries_compressed_terms_after_one_query_slow() -> anyhow::Result
 }
 
 #[test]
+fn the_terms_of_several_shards_give_their_bytes_after_one_query_each_slow() -> anyhow::Result<()> {
+    let hub = Hub::new(24, 3)?;
+    let shards = [1, 2].map(|number| (format!("shard-{number}.bin"), &hub.contents[number * 70_001..]));
+    for (name, contents) in &shards {
+        hub.site.server.put(name, Object::bytes(contents.to_vec()));
+    }
+    let log = hub.load()?;
+    for (name, contents) in shards {
+        ensure!(fs::read(hub.site.path("model").join(&name))? == contents, "{name} has wrong bytes");
+    }
+    ensure!(log.matches("xet_queried").count() <= 3 && !log.contains("checksum_mismatched"), "{log}");
+    Ok(())
+}
+
+#[test]
 fn a_file_with_wrong_chunks_comes_again_over_plain_http_slow() -> anyhow::Result<()> {
     let hub = Hub::new(48, 3)?;
     for offset in (1..24).map(|count| count * MIB / 2) {
@@ -80,8 +101,7 @@ fn a_file_with_wrong_chunks_comes_again_over_plain_http_slow() -> anyhow::Result
 #[test]
 fn a_file_that_the_hub_refuses_over_http_loads_from_xet() -> anyhow::Result<()> {
     let hub = Hub::new(16, 0)?;
-    let refusal = Fault::Error { status: 400, code: "BadRequest".to_owned() };
-    hub.site.server.faults().add(Rule::new(refusal).target("/storage/*SIGNATURE"));
+    hub.refuse_plain_http();
     hub.site.server.faults().add(Rule::new(Fault::Reset { after: MIB }).target("*xorb=*").times(2));
     let without_xet = hub.download().env("HF_HUB_DISABLE_XET", "1").spawn()?;
     without_xet.wait_for("request_failed")?;
@@ -89,9 +109,36 @@ fn a_file_that_the_hub_refuses_over_http_loads_from_xet() -> anyhow::Result<()> 
     ensure!(hub.site.server.log().count(is_term) == 0, "Xet was not turned off");
     let log = hub.load()?;
     ensure!(log.matches("xet_queried").count() == 1 && !log.contains("checksum_mismatched"), "{log}");
+    ensure!(log.matches("xet_failed").count() == 1, "the broken transfers have not one line:\n{log}");
     ensure!(
         !log.contains("XET-TOKEN") && !log.contains("STORAGE-SIGNATURE"),
         "a secret is in the log:\n{log}"
     );
+    Ok(())
+}
+
+#[test]
+fn invalid_reconstructions_are_refused_within_the_limit_of_memory_slow() -> anyhow::Result<()> {
+    let fetch = |chunk| {
+        let range = format!(r#"{{"chunks":{{"start":{chunk},"end":0}},"bytes":{{"start":0,"end":9}}}}"#);
+        format!(r#"{{"url":"http://127.0.0.1/","ranges":[{range}]}}"#)
+    };
+    let document = |count: u32| {
+        let fetches = Vec::from_iter((0..count).map(fetch)).join(",");
+        format!(r#"{{"offset_into_first_range":0,"terms":[],"xorbs":{{"a":[{fetches}]}}}}"#)
+    };
+    // The first one is just below the limit of 8 MiB.
+    for (count, reason) in [(80_000, "does not add up"), (150_000, "too long")] {
+        let hub = Hub::new(2, 0)?;
+        hub.refuse_plain_http();
+        let invalid = Fault::Document { status: 200, text: document(count) };
+        hub.site.server.faults().add(Rule::new(invalid).target("/xet/*"));
+        let mut download = hub.download().spawn()?;
+        let failure = download.wait_for("xet_failed")?;
+        let peak = peak_kib(download.process().pid()?);
+        download.terminate()?;
+        ensure!(failure.line().contains(reason), "{}", failure.line());
+        ensure!((1..MAX_RSS_KIB).contains(&peak), "{peak} KiB for a reconstruction that {reason}");
+    }
     Ok(())
 }

@@ -192,7 +192,7 @@ impl FileBlocks {
     }
 
     /// Blocks of a range that can be handed out.
-    pub(super) fn missing_in(&self, within: Range<u32>) -> impl Iterator<Item = BlockIndex> + use<'_> {
+    pub(crate) fn missing_in(&self, within: Range<u32>) -> impl Iterator<Item = BlockIndex> + use<'_> {
         let end = if self.is_paused() { 0 } else { within.end.min(self.layout.block_count()) };
         let start = within.start.max(self.first_missing);
         let states = self.states.get(start as usize..end as usize).unwrap_or_default();
@@ -206,7 +206,7 @@ impl FileBlocks {
     }
 
     /// Hands out the first run of missing blocks in a range, at most `max` of them.
-    pub(super) fn claim(&mut self, within: Range<u32>, max: u32) -> Option<Range<u32>> {
+    pub(crate) fn claim(&mut self, within: Range<u32>, max: u32) -> Option<Range<u32>> {
         if self.is_paused() {
             return None;
         }

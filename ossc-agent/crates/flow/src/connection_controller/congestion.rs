@@ -147,6 +147,11 @@ impl CongestionDetector {
         self.history.last().filter(|_| self.is_full).map(|last| last.rate)
     }
 
+    /// Bytes per second of the last round, if the path has a queue.
+    pub(super) fn queued_rate(&self) -> Option<f64> {
+        self.history.last().filter(|_| self.has_queue()).map(|last| last.rate)
+    }
+
     /// Whether the last round had no queue, or only a delay that has never come with loss.
     pub(super) fn has_room(&self) -> bool {
         let is_harmless = |last: &Signals| !self.was_full && last.out_of_order < LOSS;

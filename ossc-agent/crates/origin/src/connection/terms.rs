@@ -24,7 +24,8 @@ impl Connection {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)
     }
 
-    /// Lets the next request use the term of [`Xet::term_in`]. Its body then ends where that term begins or ends.
+    /// Lets the next request use a compressed term that begins in its range. Its body then ends where that term
+    /// begins or ends.
     pub fn accept_term(&mut self) {
         self.accepts_term = true;
     }

@@ -1,0 +1,180 @@
+//! Limits the number of terms that run at a time.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use crate::context::FetchContext;
+use crate::sync::Lock;
+use ossc_base::FileId;
+
+/// Seconds for which a queue counts as a full link, and the first seconds of a load in which it does. Proof takes more
+/// connections, whose bytes are all plain.
+const QUEUE_TRUST_TIME: (f64, f64) = (1.0, 10.0);
+/// Bytes in flight for which one more term runs, so that the others can use the link while one begins.
+const BYTES_IN_FLIGHT: f64 = 0.6e6;
+/// Terms at a time on a near path: two, or one for so many missing bytes, since a long load can afford more.
+const MIN_TERMS: (u32, u64) = (2, 512 << 20);
+/// A measurement of the rate lasts for so many bytes, within these limits in seconds.
+const WINDOW: (f64, f64, f64) = (16e6, 0.5, 5.0);
+/// More terms run at a time if the rate falls below this share of the best one. Otherwise a queue takes one away.
+const MIN_UTILIZATION: f64 = 0.85;
+/// Largest factor by which they become more. New connections take some time to reach their speed.
+const MAX_GROWTH: f64 = 2.0;
+
+/// Measures a load, and lets only as many terms run at a time as keep the link full.
+#[derive(Default)]
+pub(crate) struct TermLimiter {
+    /// About how many bytes have crossed the link, and when the first did.
+    bytes: AtomicU64,
+    began: OnceLock<Instant>,
+    /// The file of each running term.
+    pub(super) files: Arc<Lock<Vec<FileId>>>,
+    state: Lock<Limit>,
+    /// The last terms have left the link idle, so their blocks come in short requests.
+    pub(super) is_ending: AtomicBool,
+    /// Waiting connections continue one by one. Together they would take the blocks of a term from each other.
+    pub(super) turn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Limit {
+    /// The start of the current measurement, in seconds and bytes of the load.
+    window: (f64, u64),
+    best_rate: f64,
+    /// Terms for the bytes in flight on the path.
+    for_path: u32,
+    /// Terms that the link has turned out to need.
+    needed: u32,
+    /// The last second of the load in which the path had a queue.
+    queued_at: Option<f64>,
+}
+
+/// The state of a load and of its path.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    seconds: f64,
+    bytes: u64,
+    running: u32,
+    missing: u64,
+    rtt: Duration,
+    queued_rate: Option<f64>,
+    is_link_full: bool,
+}
+
+impl Limit {
+    /// The number of terms that may run; `None` if the link is not full.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversions saturate")]
+    fn update(&mut self, sample: Sample) -> Option<u32> {
+        let Sample { seconds, bytes, running, missing, rtt, queued_rate, is_link_full } = sample;
+        let average = bytes as f64 / seconds;
+        // The first measurement includes the slow start.
+        let link_rate = self.best_rate.max(queued_rate.unwrap_or(average));
+        self.for_path = MIN_TERMS.0.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
+        let for_load = u32::try_from(missing / MIN_TERMS.1).unwrap_or(u32::MAX);
+        let least = self.for_path.max(for_load);
+        let elapsed = seconds - self.window.0;
+        if elapsed >= (WINDOW.0 / average).clamp(WINDOW.1, WINDOW.2) {
+            let rate = bytes.saturating_sub(self.window.1) as f64 / elapsed;
+            (self.window, self.best_rate) = ((seconds, bytes), self.best_rate.max(rate));
+            if rate >= MIN_UTILIZATION * self.best_rate {
+                self.needed =
+                    self.needed.saturating_sub((queued_rate.is_some() && running <= self.needed).into());
+            } else if running >= self.needed.max(least) {
+                self.needed = (f64::from(running) * (self.best_rate / rate).min(MAX_GROWTH)).ceil() as u32;
+            }
+        }
+        self.queued_at = queued_rate.and(Some(seconds)).or(self.queued_at);
+        let trusts_queue =
+            self.queued_at.is_some_and(|at| seconds < (at + QUEUE_TRUST_TIME.0).min(QUEUE_TRUST_TIME.1));
+        (is_link_full || trusts_queue).then_some(self.needed.max(least))
+    }
+}
+
+impl TermLimiter {
+    /// Counts written bytes. Those of a term were about an eighth fewer on the link.
+    pub(crate) fn on_bytes(&self, bytes: u64, is_term: bool) {
+        self.began.get_or_init(Instant::now);
+        self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn seconds(&self) -> f64 {
+        self.began.get().map_or(0.0, |began| began.elapsed().as_secs_f64())
+    }
+
+    /// Bytes per second below which the link is partly idle.
+    pub(super) fn full_rate(&self) -> f64 {
+        self.state.with(|limit| limit.best_rate * MIN_UTILIZATION).max(self.bytes() as f64 / self.seconds())
+    }
+
+    /// The terms that the path needs, however short the load is.
+    pub(super) fn for_path(&self) -> u32 {
+        self.state.with(|limit| limit.for_path)
+    }
+
+    pub(super) fn running(&self) -> u32 {
+        u32::try_from(self.files.with(|files| files.len())).unwrap_or(u32::MAX)
+    }
+
+    /// The number of terms that may run; `None` if the link is not full.
+    pub(super) fn limit(&self, shared: &FetchContext) -> Option<u32> {
+        let (is_link_full, queued_rate, rtt, connections) = shared.connections.with(|path| {
+            (path.is_link_full(), path.queued_rate(), path.rtt().unwrap_or_default(), path.limit())
+        });
+        let (seconds, missing) = (self.seconds(), shared.queue.missing_bytes());
+        let sample = Sample {
+            seconds,
+            bytes: self.bytes(),
+            running: self.running(),
+            missing,
+            rtt,
+            queued_rate,
+            is_link_full,
+        };
+        Some(self.state.with(|limit| limit.update(sample))?.min(connections))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_terms_run_only_if_those_at_the_limit_leave_the_link_idle() {
+        let (mut limit, mut bytes) = (Limit::default(), 0);
+        for (second, megabytes, running, missing, expected) in [
+            (1.0, 100, 0, 0, 2),
+            (2.0, 95, 2, 0, 2),
+            (3.0, 10, 1, 0, 2),
+            (4.0, 20, 2, 0, 4),
+            (5.0, 99, 10, 8 << 30, 16),
+        ] {
+            bytes += megabytes * 1_000_000;
+            let sample =
+                Sample { seconds: second, bytes, running, missing, is_link_full: true, ..Sample::default() };
+            assert_eq!(limit.update(sample), Some(expected), "second {second}");
+        }
+    }
+
+    #[test]
+    fn a_queue_stands_for_a_full_link_only_at_the_start_and_takes_terms_away() {
+        let (mut limit, mut bytes) = (Limit::default(), 0);
+        for (seconds, megabytes, running, has_queue, expected) in [
+            (1.0, 100, 0, false, None),
+            (2.0, 100, 0, true, Some(7)),
+            (2.5, 25, 7, false, Some(14)),
+            (3.5, 100, 14, true, Some(13)),
+            (4.5, 100, 13, false, None),
+            (10.5, 600, 13, true, None),
+        ] {
+            bytes += megabytes * 1_000_000;
+            let (rtt, queued_rate) = (Duration::from_millis(31), has_queue.then_some(100e6));
+            let sample = Sample { seconds, bytes, running, rtt, queued_rate, ..Sample::default() };
+            assert_eq!(limit.update(sample), expected, "second {seconds}");
+        }
+    }
+}
