@@ -61,6 +61,9 @@ impl Node {
         // agent. Without observation and without CAP_KILL, the agents load no eBPF programs. Readers are held all the
         // same.
         if scenario.uses_run() {
+            // Linux divides the processors among sessions (sched(7), "The autogroup feature"), and each downloader has
+            // its own. In one session, the last of 50 launchers would start half a minute late.
+            command.arg("setsid");
             command.args(["setpriv", "--bounding-set=-all", "--inh-caps=-all"]).arg(agent);
             command
                 .args(["run", "--ld-preload=on", "--no-warm", "--on-disk"])
