@@ -36,11 +36,11 @@ the median of 5 rounds, from the start of the command, with the fastest and the 
   filled by hf_xet 1.8.2. It answers the queries. The [test server](../../tests/oss-server) is the hub, and sends the plain files and the xorbs that Xet's server has stored,
   because that server stalls for seconds at 1 Gbit/s. Neither uses TLS. The real service was not reached.
 - **The link** is an [emulated path](tcp.md) with this round trip. Its time is that of the plain files with the headers of IP and TCP.
-  At 100 Mbit/s, packets have 1,500 bytes and the queue 50 ms; on faster links, 32,000 bytes and 20 ms. Such packets stand for the offloads of a NIC,
+  At 100 Mbit/s, packets have 1,500 bytes and the queue 50 ms; at 1 Gbit/s, 32,000 bytes and 20 ms. Such packets stand for the offloads of a NIC,
   without which the emulation takes a third of the processors.
 - **BF16** is SmolLM2-135M-Instruct, which Xet packs to 0.87 of its size. A larger model consists of copies that differ in the last bits of each weight. **Q8_0** is GPT-2.
 - **hf_xet** is `hf download`, by default and with `HF_XET_HIGH_PERFORMANCE=1`. ossc also compares each file with its SHA-256.
-- **At 1 Gbit/s** two processors without SHA instructions are about 90 % busy with that hash, the unpacking and the emulated link.
+- **At 1 Gbit/s** two processors without SHA instructions are over 90 % busy with that hash, the unpacking and the emulated link.
 - **Without Xet** is ossc with `HF_HUB_DISABLE_XET=1`. In `xet-mirror` the hub sends the files itself, and in `xet-blocked` Xet's server never answers.
 ";
 
@@ -58,10 +58,9 @@ const ALL: &[Tool] = &[AgentDownload, AgentWithoutXet, HfXet, HfXetHighPerforman
 const WITH_XET: &[Tool] = &[AgentDownload, HfXet, HfXetHighPerformance];
 const AGENTS: &[Tool] = &[AgentDownload, AgentWithoutXet];
 
-const CASES: [Case; 9] = [
+const CASES: [Case; 8] = [
     Case("xet-slow-near", Files::Bf16(1), path(1, 100), Hub::WithXet, WITH_XET),
     Case("xet-slow-distant", Files::Bf16(1), path(30, 100), Hub::WithXet, ALL),
-    Case("xet-medium-distant", Files::Bf16(8), path(30, 500), Hub::WithXet, WITH_XET),
     Case("xet-gigabit-near", Files::Bf16(8), path(1, 1000), Hub::WithXet, WITH_XET),
     Case("xet-gigabit-distant", Files::Bf16(8), path(30, 1000), Hub::WithXet, ALL),
     Case("xet-quantized", Files::Quantized, path(30, 100), Hub::WithXet, ALL),
@@ -71,7 +70,7 @@ const CASES: [Case; 9] = [
 ];
 
 const fn path(rtt_ms: u64, mbit: u32) -> Option<Shape> {
-    let (mtu, queue_ms) = if mbit > 100 { (32_000, 20) } else { (1500, 50) };
+    let (mtu, queue_ms) = if mbit >= 1000 { (32_000, 20) } else { (1500, 50) };
     Some(Shape { mtu, ..Shape::new(rtt_ms, mbit, queue_ms) })
 }
 
