@@ -195,7 +195,7 @@ impl<'a> Transfer<'a> {
                 source.accept_term();
             }
             let after = self.request(source, nic, is_new_connection || self.term.is_some()).await;
-            // The retries of one term do not count for the next one.
+            // A retried transfer ends with its term, because the retries of many terms would add up to a pause of Xet.
             let after = after.inspect_err(|_| self.term.iter_mut().for_each(|term| term.is_last = true))?;
             if after == AfterBlock::Break || self.position == self.end {
                 return Ok(after);

@@ -26,7 +26,7 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
 /// Longest wait for the first answers of the seeds at the start.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// The same while the first polls of a member are unanswered, as with busy processors or a full link.
+/// Longest wait at the start while the first polls of a member are unanswered, as with busy processors or a full link.
 const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);

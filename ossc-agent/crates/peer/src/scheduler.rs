@@ -147,8 +147,8 @@ impl PeerScheduler {
         }
     }
 
-    /// The same for a peer whose answer is late. It keeps its blocks for a while, because its processors may only be
-    /// busy.
+    /// Pauses requests for blocks to a peer whose answer to a poll is late. It keeps its blocks for a while, because
+    /// its processors may only be busy.
     pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
         if let Some(node) = self.find(name).filter(|node| !self.nodes[*node].is_silent) {
             (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, Some(now + BUSY_TIMEOUT));

@@ -153,10 +153,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
         }
         let (block, after) = after.split_at_checked((size & !IS_UNCOMPRESSED) as usize)?;
         let (earlier, room) = output.split_at_mut(filled);
-        filled += if size & IS_UNCOMPRESSED == 0 && earlier.is_empty() {
-            // Nearly every chunk is one block, for which this function is faster.
-            lz4_flex::block::decompress_into(block, room).ok()?
-        } else if size & IS_UNCOMPRESSED == 0 {
+        filled += if size & IS_UNCOMPRESSED == 0 {
             lz4_flex::block::decompress_into_with_dict(block, room, earlier).ok()?
         } else {
             room.get_mut(..block.len())?.copy_from_slice(block);
