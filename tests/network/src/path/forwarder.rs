@@ -13,6 +13,7 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 
 use super::bottleneck::{Bottleneck, Verdict};
 use super::{Counters, Shape};
+use crate::sys::OFFLOAD_HEADER_BYTES;
 
 /// Most packets that are read from a device before those that are due are delivered.
 const BATCH: usize = 256;
@@ -48,7 +49,7 @@ pub(super) fn run(shape: Shape, client: &File, server: &File, shared: &Shared) -
     let (mut to_client, mut to_server) = (InFlight::new(), InFlight::new());
     let (mut bottleneck, delay) = (Bottleneck::new(shape, Instant::now()), shape.rtt / 2);
     let (mut counters, mut open) = (Counters::default(), HashSet::new());
-    let mut buffer = vec![0; shape.mtu.into()];
+    let mut buffer = vec![0; OFFLOAD_HEADER_BYTES + usize::from(shape.mtu)];
     while !shared.is_stopped.load(Ordering::Relaxed) {
         receive(server, &mut buffer, |packet| {
             if let Some((source, destination, flags)) = tcp_header(packet)
@@ -57,7 +58,7 @@ pub(super) fn run(shape: Shape, client: &File, server: &File, shared: &Shared) -
                 open.remove(&(destination, source));
             }
             counters.packets += 1;
-            match bottleneck.enqueue(Instant::now(), packet.len()) {
+            match bottleneck.enqueue(Instant::now(), packet.len() - OFFLOAD_HEADER_BYTES) {
                 Verdict::Sent(at) => to_client.push_back((at + delay, packet.to_vec())),
                 Verdict::QueueFull => counters.queue_drops += 1,
                 Verdict::Lost => counters.losses += 1,
@@ -90,7 +91,7 @@ pub(super) fn run(shape: Shape, client: &File, server: &File, shared: &Shared) -
 fn receive(mut device: &File, buffer: &mut [u8], mut on_packet: impl FnMut(&[u8])) -> io::Result<()> {
     for _ in 0..BATCH {
         match device.read(buffer) {
-            Ok(length) if buffer[0] >> 4 == 4 => on_packet(&buffer[..length]),
+            Ok(length) if buffer[OFFLOAD_HEADER_BYTES] >> 4 == 4 => on_packet(&buffer[..length]),
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) => return Err(error),
@@ -110,6 +111,7 @@ fn deliver(packets: &mut InFlight, mut device: &File) -> io::Result<Duration> {
 
 /// Source port, destination port and flags of an IPv4 packet, if it is one of TCP (RFC 791, RFC 9293).
 fn tcp_header(packet: &[u8]) -> Option<(u16, u16, u8)> {
+    let packet = packet.get(OFFLOAD_HEADER_BYTES..)?;
     let header = packet.get(usize::from(packet.first()? & 0xf) * 4..)?.first_chunk::<14>()?;
     let port = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
     (*packet.get(9)? == TCP).then(|| (port(0), port(2), header[13]))
