@@ -12,8 +12,13 @@ use crate::server::Server;
 use crate::{build, cmd, setup, toolchain};
 
 /// The releases whose installations the tests can upgrade, and their commits. `OSSC_PREVIOUS_RELEASE` names one; the default is the first.
-const RELEASES: [(&str, &str); 4] =
-    [("0.1.0", "d038c667"), ("0.2.0", "5091a1dd"), ("0.3.0", "798d18f1"), ("0.4.0", "66ec6533")];
+const RELEASES: [(&str, &str); 5] = [
+    ("0.1.0", "d038c667"),
+    ("0.2.0", "5091a1dd"),
+    ("0.3.0", "798d18f1"),
+    ("0.4.0", "66ec6533"),
+    ("0.5.0", "3d6ce203"),
+];
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]

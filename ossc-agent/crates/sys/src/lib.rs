@@ -35,6 +35,7 @@ pub mod processors;
 pub mod procfs;
 pub mod seccomp;
 pub mod selinux;
+pub mod sha256;
 pub mod signals;
 pub mod small_file;
 pub mod socket;

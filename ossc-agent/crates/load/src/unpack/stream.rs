@@ -10,7 +10,6 @@ use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use ring::digest::{Context, SHA256};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::error::Result;
@@ -20,6 +19,7 @@ use ossc_fetch::{FetchError, Fetcher};
 use ossc_modeldir::{File, ModelFiles, StreamedBlock, UnpackedFiles};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
+use ossc_sys::sha256::Sha256;
 use ossc_telemetry::metrics::RequestMetrics;
 
 /// Most layers at a time. Their decoders together are faster than the blocks that fit into memory.
@@ -75,10 +75,9 @@ impl LayerStreams {
         layer.rewind();
         let (hasher, blocks) = sync_channel::<Arc<StreamedBlock>>(0);
         let hash = move || {
-            // Without SHA instructions, ring's SHA-256 is twice as fast as sha2's.
-            let mut context = Context::new(&SHA256);
-            blocks.into_iter().for_each(|block| context.update(&block));
-            context.finish()
+            let mut hash = Sha256::default();
+            blocks.into_iter().for_each(|block| hash.update(&block));
+            hash.finish()
         };
         let failed = || ossc_sys::Error::context("run the thread that hashes a layer");
         let hashing = thread::Builder::new().name("ossc-layer".into()).spawn(hash).map_err(failed())?;
@@ -102,8 +101,7 @@ impl LayerStreams {
         }
         drop(reader);
         let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
-        let has_digest =
-            layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found.as_ref());
+        let has_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
         Ok((has_digest, consumed))
     }
 

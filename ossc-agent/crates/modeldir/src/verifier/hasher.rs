@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
 use md5::Md5;
-use ring::digest::{Context, SHA256};
 use sha1::{Digest as _, Sha1};
 
 use ossc_base::{Algorithm, ByteRange, Digest};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::sha256::Sha256;
 
 /// Bytes of a segment of a CRC32. Combining two takes as long as hashing some megabytes.
 const CRC32_SEGMENT: u64 = 64 << 20;
@@ -43,7 +43,7 @@ enum State {
     Crc64(Crc64),
     Md5(Md5),
     Sha1(Sha1),
-    Sha256(Context),
+    Sha256(Sha256),
 }
 
 impl State {
@@ -54,7 +54,7 @@ impl State {
             Algorithm::Crc64(polynomial) => Self::Crc64(Crc64::new(polynomial)),
             Algorithm::Md5 => Self::Md5(Md5::new()),
             Algorithm::Sha1 | Algorithm::GitSha1 => Self::Sha1(Sha1::new()),
-            Algorithm::Sha256 => Self::Sha256(Context::new(&SHA256)),
+            Algorithm::Sha256 => Self::Sha256(Sha256::default()),
         }
     }
 
@@ -75,7 +75,7 @@ impl State {
             Self::Crc64(state) => state.value().to_be_bytes().to_vec(),
             Self::Md5(state) => state.finalize().to_vec(),
             Self::Sha1(state) => state.finalize().to_vec(),
-            Self::Sha256(state) => state.finish().as_ref().to_vec(),
+            Self::Sha256(state) => state.finish(),
         }
     }
 }

@@ -1,0 +1,198 @@
+//! SHA-256 with the rotations and the ternary logic of AVX-512.
+//!
+//! Names and section numbers are those of FIPS 180-4. The message schedules of eight blocks are computed side by side.
+//! A round computes the variables `e` and `a` in two lanes of one vector. No vector has 512 bits, which would lower the
+//! processor's clock.
+
+use std::arch::asm;
+use std::arch::x86_64::{
+    __m128i, __m256i, _mm_add_epi32, _mm_extract_epi32, _mm_mask_add_epi32, _mm_mask_blend_epi32,
+    _mm_mask_ternarylogic_epi32, _mm_rorv_epi32, _mm_set1_epi32, _mm_setr_epi32, _mm_shuffle_epi32,
+    _mm_sign_epi32, _mm_ternarylogic_epi32, _mm256_add_epi32, _mm256_ror_epi32, _mm256_set1_epi32,
+    _mm256_srli_epi32, _mm256_ternarylogic_epi32,
+};
+use std::array;
+use std::hint::black_box;
+use std::sync::LazyLock;
+
+const BLOCK_BYTES: usize = 64;
+const ROUNDS: usize = 64;
+/// Blocks whose message schedules are computed at a time.
+const BATCH: usize = 8;
+/// Masks of the two lanes.
+const LANE_E: u8 = 1;
+const LANE_A: u8 = 2;
+/// Truth tables for the functions of section 4.1.2.
+const CH: i32 = 0xCA;
+const MAJ: i32 = 0xE8;
+const XOR: i32 = 0x96;
+/// The shuffle that exchanges the two lanes.
+const SWAP: i32 = 0b1110_0001;
+
+/// The round constants (4.2.2).
+static K: LazyLock<[i32; ROUNDS]> = LazyLock::new(|| fractions_of_primes(f64::cbrt));
+
+type Block = [u8; BLOCK_BYTES];
+
+/// One word of the message schedule for each block of a batch.
+#[derive(Clone, Copy)]
+#[repr(C, align(32))]
+struct Words([i32; BATCH]);
+
+/// A running hash, which exists only on a processor with AVX-512VL.
+#[derive(Clone)]
+pub(super) struct Sha256 {
+    state: [i32; 8],
+    /// Bytes that do not fill a block yet.
+    pending: Vec<u8>,
+    length: u64,
+}
+
+impl Sha256 {
+    pub(super) fn new() -> Option<Self> {
+        let is_supported = is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512vl");
+        // The initial state is that of section 5.3.3.
+        is_supported.then(|| Self { state: fractions_of_primes(f64::sqrt), pending: Vec::new(), length: 0 })
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.length += bytes.len() as u64;
+        let missing = (BLOCK_BYTES - self.pending.len()) % BLOCK_BYTES;
+        let (head, rest) = bytes.split_at(missing.min(bytes.len()));
+        self.pending.extend(head);
+        if let Some(&block) = self.pending.first_chunk() {
+            self.pending.clear();
+            self.compress(&[block]);
+        }
+        let (blocks, tail) = rest.as_chunks();
+        self.compress(blocks);
+        self.pending.extend(tail);
+    }
+
+    /// Pads the message (5.1.1), and returns its digest.
+    pub(super) fn finish(mut self) -> Vec<u8> {
+        let (mut last, bits) = (std::mem::take(&mut self.pending), (self.length << 3).to_be_bytes());
+        last.push(0x80);
+        last.resize((last.len() + bits.len()).next_multiple_of(BLOCK_BYTES) - bits.len(), 0);
+        last.extend(bits);
+        self.compress(last.as_chunks().0);
+        self.state.map(i32::to_be_bytes).concat()
+    }
+
+    fn compress(&mut self, blocks: &[Block]) {
+        let mut words = [Words([0; BATCH]); ROUNDS];
+        // SAFETY: `new` has detected the features that this function needs.
+        unsafe { compress(&mut self.state, blocks, &mut words) }
+    }
+}
+
+/// The first 32 bits of the fractional parts of a root of the first primes.
+#[expect(clippy::cast_possible_truncation, reason = "only these bits are wanted")]
+fn fractions_of_primes<const N: usize>(root: fn(f64) -> f64) -> [i32; N] {
+    let mut primes = (2..u32::MAX).filter(|number| (2..*number).all(|divisor| number % divisor != 0));
+    array::from_fn(|_| primes.next().map_or(0, |prime| (root(prime.into()) * 2_f64.powi(32)) as i64 as i32))
+}
+
+/// The hash computation (6.2.2). `words` is scratch space, which this function would clear with vectors of 512 bits.
+#[target_feature(enable = "avx512f,avx512vl")]
+fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS]) {
+    let pair = |at: usize| _mm_setr_epi32(state[at + 4], state[at], 0, 0);
+    let mut pairs = [pair(0), pair(1), pair(2), pair(3)];
+    for batch in blocks.chunks(BATCH) {
+        read_words(batch, words);
+        schedule(words);
+        for block in 0..batch.len() {
+            pairs = rounds(pairs, words, block);
+        }
+    }
+    for (at, pair) in pairs.into_iter().enumerate() {
+        (state[at + 4], state[at]) = (_mm_extract_epi32::<0>(pair), _mm_extract_epi32::<1>(pair));
+    }
+}
+
+/// Reads the 16 words of each block. Inlined, the loop could get vectors of 512 bits.
+#[inline(never)]
+fn read_words(batch: &[Block], words: &mut [Words; ROUNDS]) {
+    for (block, bytes) in (0..BATCH).zip(batch) {
+        for (words, bytes) in words.iter_mut().zip(bytes.as_chunks().0) {
+            words.0[block] = i32::from_be_bytes(*bytes);
+        }
+    }
+}
+
+/// Turns the first 16 words into `W + K` of all rounds.
+#[target_feature(enable = "avx512f,avx512vl")]
+fn schedule(words: &mut [Words; ROUNDS]) {
+    // SAFETY: both types have the same size and alignment, and any bits are valid for them.
+    let w = unsafe { &mut *std::ptr::from_mut(words).cast::<[__m256i; ROUNDS]>() };
+    for t in 16..ROUNDS {
+        let sigmas =
+            _mm256_add_epi32(small_sigma::<7, 18, 3>(w[t - 15]), small_sigma::<17, 19, 10>(w[t - 2]));
+        w[t] = _mm256_add_epi32(_mm256_add_epi32(w[t - 16], w[t - 7]), sigmas);
+    }
+    for (word, constant) in w.iter_mut().zip(&*K) {
+        *word = _mm256_add_epi32(*word, _mm256_set1_epi32(*constant));
+    }
+}
+
+#[target_feature(enable = "avx512f,avx512vl")]
+fn small_sigma<const I: i32, const J: i32, const SHIFT: i32>(x: __m256i) -> __m256i {
+    _mm256_ternarylogic_epi32::<XOR>(
+        _mm256_ror_epi32::<I>(x),
+        _mm256_ror_epi32::<J>(x),
+        _mm256_srli_epi32::<SHIFT>(x),
+    )
+}
+
+/// Adds one block of a batch to the state `[(e, a), (f, b), (g, c), (h, d)]`.
+///
+/// The lane of `a` runs two rounds behind that of `e`, so that neither waits for the other. It therefore takes its first
+/// two values from the state, and needs two more rounds at the end.
+#[target_feature(enable = "avx512f,avx512vl")]
+fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128i; 4] {
+    // The compiler would replace each constant mask by a further instruction.
+    let lanes = black_box([LANE_E, LANE_A]);
+    let next = |latest, t: usize| round(latest, words[t].0[block], lanes);
+    let join = |e, a| _mm_mask_blend_epi32(LANE_A, e, a);
+    let mut latest = [join(state[0], state[2]), join(state[1], state[3]), state[2], state[3]];
+    for t in 0..2 {
+        latest = next(latest, t);
+        latest[0] = join(latest[0], state[1 - t]);
+    }
+    latest = next(next(latest, 2), 3);
+    // After four rounds each vector is in its register again.
+    for t in (4..ROUNDS).step_by(4) {
+        latest = next(next(next(next(latest, t), t + 1), t + 2), t + 3);
+    }
+    let of_a = round(round(latest, 0, lanes), 0, lanes);
+    let sum = |at: usize| _mm_add_epi32(state[at], join(latest[at], of_a[at]));
+    [sum(0), sum(1), sum(2), sum(3)]
+}
+
+/// One round on the last four vectors, newest first. `word` is `W + K`.
+///
+/// ```text
+/// new e = Σ1(e) + Ch(e, f, g)  + h + word + d
+/// new a = Σ0(a) + Maj(a, b, c) - d        + new e
+/// ```
+///
+/// Because of the lag, the last term of each line is in the other lane of the second vector.
+#[target_feature(enable = "avx512f,avx512vl")]
+#[inline]
+fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -> [__m128i; 4] {
+    let older = _mm_sign_epi32(hd, _mm_setr_epi32(1, -1, 0, 0));
+    let older = _mm_mask_add_epi32(older, lane_e, older, _mm_set1_epi32(word));
+    let older = optimization_barrier(_mm_add_epi32(older, _mm_shuffle_epi32::<SWAP>(fb)));
+    let rotated = |e, a| _mm_rorv_epi32(ea, _mm_setr_epi32(e, a, 0, 0));
+    let sigma = _mm_ternarylogic_epi32::<XOR>(rotated(6, 2), rotated(11, 13), rotated(25, 22));
+    let ch = _mm_mask_ternarylogic_epi32::<CH>(ea, lane_e, fb, gc);
+    let ch_maj = _mm_mask_ternarylogic_epi32::<MAJ>(ch, lane_a, fb, gc);
+    [_mm_add_epi32(optimization_barrier(_mm_add_epi32(older, ch_maj)), sigma), ea, fb, gc]
+}
+
+/// Keeps the order of a round's additions, which the compiler would make wait for each other.
+fn optimization_barrier(mut sum: __m128i) -> __m128i {
+    // SAFETY: the assembly is only a comment.
+    unsafe { asm!("/* {} */", inout(xmm_reg) sum, options(pure, nomem, nostack, preserves_flags)) };
+    sum
+}
