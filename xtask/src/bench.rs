@@ -24,7 +24,6 @@ mod first_token;
 mod large;
 mod layers;
 mod loads;
-mod machine;
 mod memory;
 mod mount;
 mod nics;
@@ -49,6 +48,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::bench_pages::{self, Conditions, DISKS, LARGE, SOURCES, STARTS};
 use crate::server::Server;
 use crate::{build, cmd, setup};
 use memory::MemoryReserve;
@@ -78,30 +78,30 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["nics", "warm", "reads"])]
     quick: bool,
     /// Instead, compare loads to a disk and into memory with a program that only receives and writes, and with these other builds
-    /// of the agent; without other builds, writes docs/bench/places.md
+    /// of the agent; without other builds, writes docs/bench/disks.md
     #[arg(long, visible_alias = "places", value_name = "AGENT", num_args = 0..)]
     loads: Option<Vec<PathBuf>>,
-    /// Instead, load over several links of 1 Gbit/s; writes docs/bench/nics.md
+    /// Instead, load over several links of 1 Gbit/s; writes docs/bench/sources.md
     #[arg(long, conflicts_with = "loads")]
     nics: bool,
     /// Instead, read a complete model from an emulated slow disk and from the disk of this machine, with the agent and
-    /// without it; installs the emulator; writes docs/bench/warm.md
+    /// without it; installs the emulator; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics"])]
     warm: bool,
-    /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/reads.md
+    /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/disks.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm"])]
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
-    /// loss-1-short; with all paths and tools, writes docs/bench/tcp.md
+    /// loss-1-short; with all tools, writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     tcp: bool,
-    /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
+    /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
-    /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes docs/bench/layers.md
+    /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
-    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disk.md and its bars in the READMEs,
+    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disks.md and its bars in the READMEs,
     /// or with --quick only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and nothing is written
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
@@ -110,22 +110,22 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
     /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order, vllm or users; writes
-    /// docs/bench/overlap.md
+    /// docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     overlap: bool,
-    /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes docs/bench/trace.md
+    /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
     trace: bool,
-    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared, own-8, late or nics; with all
-    /// cases, writes docs/bench/nodes.md
+    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared, own-8, late or nics;
+    /// writes docs/bench/cluster.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
     /// Instead, load in a scale model of 192 processors and 100 Gbit/s; a COLUMN is then a case, such as open, download or peers-2;
-    /// without --rounds, writes their rows of docs/bench/large.md
+    /// without --rounds, their rows become the table of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
-    /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow; without
-    /// --rounds and --tool, writes their rows of docs/bench/xet.md and their bars in the READMEs
+    /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow; with all
+    /// tools and at least 5 rounds, writes their rows of docs/bench/sources.md and their bars in the READMEs
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick"])]
     xet: bool,
     /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
@@ -141,6 +141,13 @@ pub(crate) struct Args {
     /// Directory on the file system to measure (default: target/bench)
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+}
+
+impl Args {
+    /// Whether the run has the release agent, all tools and the full models, as the pages need.
+    fn is_published(&self) -> bool {
+        self.tool.is_empty() && self.agent.is_empty() && !self.quick
+    }
 }
 
 /// Size of a load.
@@ -194,72 +201,63 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let directory = args.dir.clone().unwrap_or_else(|| cmd::root().join("target/bench"));
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let scratch = tempfile::Builder::new().prefix("run-").tempdir_in(&directory)?;
-    let load = machine::load_average()?;
-    let (rounds, machine) =
-        (args.rounds.unwrap_or(ROUNDS) as usize, machine::describe(scratch.path(), &load)?);
-    let is_whole = args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
+    let (rounds, conditions) = (args.rounds.unwrap_or(ROUNDS) as usize, Conditions::observe(scratch.path())?);
     let (page, report) = if let Some(others) = &args.loads {
-        let page = (is_whole && others.is_empty()).then_some("docs/bench/places.md");
-        (page, loads::report(args, others, &machine, scratch.path()))
+        let page = (args.is_published() && others.is_empty()).then_some(DISKS);
+        (page, loads::report(args, others, &conditions, scratch.path()))
     } else if args.nics {
-        (Some("docs/bench/nics.md"), nics::report(rounds, &machine, scratch.path()))
+        (Some(SOURCES), nics::report(rounds, &conditions, scratch.path()))
     } else if args.reads {
-        (Some("docs/bench/reads.md"), reads::report(rounds, &machine, scratch.path()))
+        (Some(DISKS), reads::report(rounds, &conditions, scratch.path()))
     } else if args.warm {
         setup::slow_disk()?;
-        (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
+        (Some(STARTS), warm::report(rounds, &conditions, scratch.path()))
     } else if args.share {
         setup::shares::bench()?;
         (
-            is_whole.then_some("docs/bench/share.md"),
-            share::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
+            args.is_published().then_some(SOURCES),
+            share::report(args.rounds.unwrap_or(5) as usize, agent, &conditions, scratch.path()),
         )
     } else if args.layers {
-        (
-            Some("docs/bench/layers.md"),
-            layers::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
-        )
+        (Some(SOURCES), layers::report(args.rounds.unwrap_or(5) as usize, agent, &conditions, scratch.path()))
     } else if args.disk {
         setup::slow_disk()?;
         (
-            (!args.quick && args.columns.is_empty()).then_some("docs/bench/disk.md"),
+            (!args.quick && args.columns.is_empty()).then_some(DISKS),
             disk::report(
                 args.rounds.unwrap_or(5) as usize,
                 args.quick,
                 &args.columns,
                 agent,
-                &load,
+                &conditions,
                 scratch.path(),
             ),
         )
     } else if args.starts {
         setup::slow_disk()?;
-        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine);
+        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &conditions);
         (None, report)
     } else if args.overlap {
         let rounds = args.rounds.unwrap_or(5) as usize;
-        (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
+        (None, overlap::report(&args.columns, rounds, agent, &conditions))
     } else if args.trace {
-        (None, overlap::trace_report(&args.columns, args.rounds.unwrap_or(5) as usize, agent, &machine))
+        (None, overlap::trace_report(&args.columns, args.rounds.unwrap_or(5) as usize, agent, &conditions))
     } else if args.xet {
-        (None, xet::report(args, &load, scratch.path()))
+        (None, xet::report(args, &conditions, scratch.path()))
     } else if args.large {
-        let page = (args.rounds.is_none() && !args.quick).then_some(large::PAGE);
-        (page, large::report(args, &machine, scratch.path()))
+        let page = (args.rounds.is_none() && !args.quick).then_some(LARGE);
+        (page, large::report(args, &conditions, scratch.path()))
     } else if args.tcp {
-        (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
+        (None, tcp::report(args, &conditions, scratch.path()))
     } else if args.nodes {
-        (is_whole.then_some("docs/bench/nodes.md"), nodes::report(args, &machine, scratch.path()))
+        (None, nodes::report(args, &conditions, scratch.path()))
     } else {
-        (None, comparison::report(args, &load, scratch.path()))
+        (None, comparison::report(args, &conditions, scratch.path()))
     };
     scratch.close().context("cannot remove the files of the bench")?;
     let report = report?;
     println!("{report}");
-    let Some(page) = page else { return Ok(()) };
-    fs::write(cmd::root().join(page), &report).with_context(|| format!("cannot write {page}"))?;
-    eprintln!("written to {page}");
-    Ok(())
+    page.map_or(Ok(()), |page| bench_pages::publish(page, &report, &conditions))
 }
 
 /// The items whose names begin with one of `prefixes`, or all.
@@ -274,16 +272,6 @@ fn select<'a, T>(items: &'a [T], name: fn(&T) -> &'static str, prefixes: &[Strin
     }
     let is_selected = |item: &&T| prefixes.is_empty() || prefixes.iter().any(|prefix| matches(item, prefix));
     Ok(items.iter().filter(is_selected).collect())
-}
-
-/// Writes a page with this table and its earlier other ones, in the order of their headings.
-fn replace_table(page: &str, head: &str, headings: &[&str], table: &str) -> Result<()> {
-    let earlier = fs::read_to_string(cmd::root().join(page)).unwrap_or_default();
-    let find = |heading| {
-        [table].into_iter().chain(earlier.split("\n\n")).find(|it| it.starts_with(&format!("| {heading} |")))
-    };
-    let tables: Vec<_> = headings.iter().filter_map(find).map(str::trim_end).collect();
-    Ok(fs::write(cmd::root().join(page), format!("{head}\n{}\n", tables.join("\n\n")))?)
 }
 
 /// The order of `count` contenders in a round. Each round starts with another one, so that none always runs first.

@@ -24,6 +24,7 @@ use anyhow::{Context, Result, ensure};
 use self::report::Report;
 use self::scenario::Scenario;
 use self::scenario_run::ScenarioRun;
+use crate::bench_pages::Conditions;
 use crate::{build, cmd};
 
 const MIB: u64 = 1 << 20;
@@ -63,7 +64,7 @@ pub(crate) struct Args {
     /// Scenario to run (repeatable), or `all`
     #[arg(long, default_value = "warm")]
     scenario: Vec<Scenario>,
-    /// Write docs/bench/cluster-N.md and its plots, and keep the results of earlier runs of the same cluster
+    /// Write the section of docs/bench/cluster.md for this number of nodes, and its plots
     #[arg(long)]
     write: bool,
     /// Instead, simulate clusters with the scheduling code of the agent, in simulated time
@@ -114,6 +115,7 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
         cmd::run(&mut cmd::cargo(&["build", "--profile", PROFILE, "-p", "ossc-agent", "-p", "oss-server"]))?;
     }
     let target = cmd::root().join("target");
+    let conditions = Conditions::observe(&target)?;
     let mut report = Report::new(args);
     let single = run_scenario(args, Scenario::Single, None, &target)?;
     let alone = single.seconds().first().copied().context("the single node did not complete")?;
@@ -129,10 +131,10 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
             }
         }
     }
-    println!("\n{}", report.table());
+    println!("\n{}\n{}", report.table(), report.counts());
     let failed = report.failed();
-    if args.write {
-        report.write()?;
+    if args.write && conditions.is_idle() {
+        report.write(&conditions)?;
     }
     ensure!(broken.is_empty(), "not completed: {}", broken.join(", "));
     ensure!(failed.is_empty(), "limits exceeded: {}", failed.join(", "));

@@ -5,6 +5,7 @@
 mod agent_log;
 mod arch;
 mod bench;
+mod bench_pages;
 mod build;
 mod cluster;
 mod cmd;

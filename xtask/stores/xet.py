@@ -15,6 +15,8 @@ import hf_xet
 from huggingface_hub import hf_hub_download
 
 MIB = 1 << 20
+# Further shards are hard links, so that the servers have all their bytes in the page cache.
+DISTINCT_SHARDS = 8
 
 
 def weights() -> bytes:
@@ -25,10 +27,12 @@ def shards(folder: Path, count: int) -> None:
     """Each copy has other last bits in its weights, so that the copies compress alike and share no chunks."""
     original = weights()
     start = 8 + int.from_bytes(original[:8], "little")
-    for number in range(count):
+    for number in range(min(count, DISTINCT_SHARDS)):
         shard = bytearray(original)
         shard[start::2] = original[start::2].translate(bytes(byte ^ number for byte in range(256)))
         (folder / f"model-{number}.safetensors").write_bytes(shard)
+    for number in range(DISTINCT_SHARDS, count):
+        (folder / f"model-{number}.safetensors").hardlink_to(folder / f"model-{number % DISTINCT_SHARDS}.safetensors")
 
 
 def mixed(folder: Path) -> None:
@@ -47,12 +51,14 @@ def mixed(folder: Path) -> None:
 
 
 def upload(folder: Path, url: str) -> None:
+    inodes = {path: path.stat().st_ino for path in sorted(folder.iterdir())}
     hashes = {}
     # One by one, so that later files find the chunks of earlier ones.
-    for path in sorted(folder.iterdir()):
-        [uploaded] = hf_xet.upload_files([str(path)], url, ("token", 1 << 40), None, None, "model")
-        hashes[path.name] = uploaded.hash
-    print(json.dumps(hashes))
+    for path, inode in inodes.items():
+        if inode not in hashes:
+            [uploaded] = hf_xet.upload_files([str(path)], url, ("token", 1 << 40), None, None, "model")
+            hashes[inode] = uploaded.hash
+    print(json.dumps({path.name: hashes[inode] for path, inode in inodes.items()}))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,8 @@ use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::{self, MIN_ROUNDS};
 use super::reader::{self, Reader};
 use super::results::{Cell, Measured, Results};
-use super::{Args, PREFIX, Workload, agent, compile, machine, page, select, turns};
+use super::{Args, PREFIX, Workload, agent, compile, page, select, turns};
+use crate::bench_pages::Conditions;
 use crate::server::{Dialect, Server, Settings};
 use crate::{cmd, setup};
 
@@ -54,8 +55,8 @@ pub(super) fn columns(names: &[String]) -> Result<Vec<&'static Column>> {
     select(&COLUMNS, |column| column.name, names)
 }
 
-/// Measures these columns and returns their tables. `load` is the load average before the command.
-pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> {
+/// Measures these columns and returns their tables.
+pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let packages = setup::contenders()?;
     compile("like_ossutil.go")?;
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
@@ -63,13 +64,10 @@ pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> 
     let mut measured = Results::default();
     for column in columns(&args.columns)? {
         let began = Instant::now();
-        let result = comparison.measure(column, load)?;
+        let result = comparison.measure(column, conditions)?;
         eprintln!("{} took {} s", column.name, began.elapsed().as_secs());
         if !args.quick && args.tool.is_empty() {
-            let mut all = Results::read(&cmd::root())?;
-            all.insert(result.clone());
-            quotes::publish(&cmd::root(), &all)?;
-            eprintln!("written to {}", page::PAGE);
+            quotes::publish_column(conditions, result.clone())?;
         }
         measured.insert(result);
     }
@@ -77,7 +75,7 @@ pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> 
 }
 
 impl Comparison<'_> {
-    fn measure(&self, column: &Column, load: &str) -> Result<Measured> {
+    fn measure(&self, column: &Column, conditions: &Conditions) -> Result<Measured> {
         let model = self.model(column.goal)?;
         let is_selected = |tool: &&Tool| self.args.tool.is_empty() || self.args.tool.contains(tool);
         let cell = |&tool| Cell { tool, seconds: Vec::new(), memory_mib: None };
@@ -133,9 +131,9 @@ impl Comparison<'_> {
             name: column.name.to_owned(),
             setting: format!("{}, {}", model.size, column.path.describe()),
             link_seconds: (link > 0).then(|| (model.bytes * 1000 / link) as f64 / 1e3),
-            machine: machine::hardware(self.disk)?,
-            date: machine::today(),
-            load: load.to_owned(),
+            machine: conditions.processor.clone(),
+            date: conditions.date.clone(),
+            load: conditions.load(),
             cells,
         })
     }

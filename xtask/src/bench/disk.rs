@@ -1,4 +1,4 @@
-//! Bench: starts llama.cpp on slow and small disks. The report is docs/bench/disk.md.
+//! Bench: starts llama.cpp on slow and small disks. The report is in docs/bench/disks.md.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
@@ -19,10 +19,11 @@ use super::contenders::Tool;
 use super::engines::{self, Engine};
 use super::memory::MemoryReserve;
 use super::mount::Mount;
-use super::results::{Cell, Measured, Results};
+use super::results::{Cell, Measured};
 use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
-use super::{PREFIX, agent, first_token, machine, quotes};
+use super::{PREFIX, agent, first_token, quotes};
+use crate::bench_pages::Conditions;
 use crate::cmd::{self, ChildGuard};
 use crate::server::{Dialect, REPOSITORY, Server, Settings};
 use crate::setup;
@@ -116,12 +117,11 @@ pub(super) fn report(
     only_quoted: bool,
     kinds: &[String],
     agent: Option<&Path>,
-    load: &str,
+    conditions: &Conditions,
     scratch: &Path,
 ) -> Result<String> {
     let kinds = kinds.iter().map(|name| Kind::from_str(name, true).map_err(anyhow::Error::msg));
     let kinds: Vec<Kind> = kinds.collect::<Result<_>>()?;
-    let machine = machine::describe(scratch, load)?;
     // An ordinary user may reach neither the target folder nor the project's cache folder.
     let public =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in("/var/tmp")?;
@@ -224,17 +224,18 @@ pub(super) fn report(
             seconds: samples[row][0].iter().map(|times| times[1]).collect(),
             memory_mib: None,
         };
-        let mut results = Results::read(&cmd::root())?;
-        results.insert(Measured {
-            name: quotes::SLOW_DISK.to_owned(),
-            setting: format!("{:.1} GB, {} MB/s", engine.bytes as f64 / 1e9, rate / 1_000_000),
-            link_seconds: Some(LINK_SECONDS as f64),
-            machine: machine::hardware(scratch)?,
-            date: machine::today(),
-            load: load.to_owned(),
-            cells: [(Tool::Agent, 0), (Tool::S5cmd, STARTS.len() - 1)].map(cell).into(),
-        });
-        quotes::publish(&cmd::root(), &results)?;
+        quotes::publish_column(
+            conditions,
+            Measured {
+                name: quotes::SLOW_DISK.to_owned(),
+                setting: format!("{:.1} GB, {} MB/s", engine.bytes as f64 / 1e9, rate / 1_000_000),
+                link_seconds: Some(LINK_SECONDS as f64),
+                machine: conditions.processor.clone(),
+                date: conditions.date.clone(),
+                load: conditions.load(),
+                cells: [(Tool::Agent, 0), (Tool::S5cmd, STARTS.len() - 1)].map(cell).into(),
+            },
+        )?;
     }
     let cell = |all: &Vec<[f64; 2]>| match [0, 1].map(|at| median(&sorted(all.iter().map(|times| times[at]))))
     {
@@ -245,7 +246,7 @@ pub(super) fn report(
         format!("| {title} | {} |\n", samples.each_ref().map(cell).join(" | "))
     };
     Ok(format!(
-        "# Slow and small disks\n\nWritten by `cargo xtask bench --disk`. Medians of {rounds} interleaved rounds.\n\n{machine}\n\
+        "## Slow and small disks\n\nWritten by `cargo xtask bench --disk`. Medians of {rounds} interleaved rounds.\n\n{conditions}\n\
          llama-server reads {:.1} GB of random weights in {} shards, for which the link needs {LINK_SECONDS} s. The model directory and the home are on an emulated disk \
          with ext4, and the dirty limit is {DIRTY_PERCENT} % of the model. The first figure is the time until the engine has mapped all shards, as a multiple of the link's time. \
          The time until its first token is in brackets.\n\n| the disk | {} |\n|---|---|---|---|\n{}\n\

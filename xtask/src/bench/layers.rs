@@ -1,4 +1,4 @@
-//! Bench: loads a modelcar with gzip layers from a distant registry. The report is docs/bench/layers.md.
+//! Bench: loads a modelcar with gzip layers from a distant registry. The report is in docs/bench/sources.md.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use test_network::path::{EmulatedPath, Shape};
 
 use super::memory::MemoryReserve;
 use super::table::{median, sorted};
+use crate::bench_pages::Conditions;
 use crate::cmd::{self, ChildGuard};
 use crate::setup;
 
@@ -56,7 +57,12 @@ struct Bench<'a> {
 }
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(
+    rounds: usize,
+    agent: Option<&Path>,
+    conditions: &Conditions,
+    scratch: &Path,
+) -> Result<String> {
     setup::registry()?;
     let agent =
         agent.map_or_else(|| Ok(cmd::root().join("target/release/ossc-agent")), std::path::absolute)?;
@@ -92,9 +98,9 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
     let bytes: u64 =
         fs::read_dir(scratch.join("models"))?.flatten().flat_map(|it| it.metadata()).map(|it| it.len()).sum();
     Ok(format!(
-        "# Compressed layers\n\n\
+        "## Compressed layers\n\n\
          Written by `cargo xtask bench --layers`. Medians of {rounds} interleaved rounds, in seconds; in brackets, ossc's share of that time.\n\n\
-         {machine}\n\
+         {conditions}\n\
          The model is the {} MB of distilgpt2's weights in four files, which `crane append` has compressed with gzip. Docker's registry sends them over an emulated path \
          with a round trip of {} ms and {} Mbit/s, or near with {} ms and {} Mbit/s. Memory is the largest resident set of a process in any round.\n\n{table}\n\
          Near, one decoder's thread is the limit: it writes {:.0} MB/s of files on this machine, which also runs the registry and the path.\n",

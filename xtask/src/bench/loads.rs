@@ -1,5 +1,5 @@
 //! Bench: compares loads to a disk and into memory with a baseline program. That program only receives and writes. The report
-//! is docs/bench/places.md.
+//! is in docs/bench/disks.md.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use super::baseline::{Baseline, Mode};
 use super::mount::{Mount, TMPFS_OPTIONS};
 use super::table::{self, Row, Sample};
 use super::{Args, ROUNDS, STALLS, Workload, agent, reset_page_cache, turns};
+use crate::bench_pages::Conditions;
 use crate::server::{Server, Settings};
 
 /// Numbers of the files of the models, which have the same size.
@@ -31,7 +32,12 @@ enum Loader<'a> {
 type Contender<'a> = (String, Loader<'a>, &'a Server);
 
 /// Runs the measurement and returns the report. `others` are further builds of the agent.
-pub(super) fn report(args: &Args, others: &[PathBuf], machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(
+    args: &Args,
+    others: &[PathBuf],
+    conditions: &Conditions,
+    scratch: &Path,
+) -> Result<String> {
     let (rounds, connections) = (args.rounds.unwrap_or(ROUNDS) as usize, args.connections);
     let gib: u64 = if args.quick { 1 } else { 4 };
     let baseline = Baseline::compile()?;
@@ -39,9 +45,9 @@ pub(super) fn report(args: &Args, others: &[PathBuf], machine: &str, scratch: &P
     let disk = scratch.join("disk");
     fs::create_dir_all(&disk)?;
     let mut text = format!(
-        "# A model on a disk and in memory\n\n\
+        "## A model on a disk and in memory\n\n\
          Written by `cargo xtask bench --loads`. Each figure is the median of {rounds} interleaved rounds after a \
-         warm-up, with the slowest and the fastest round in brackets.\n\n{machine}\n\
+         warm-up, with the slowest and the fastest round in brackets.\n\n{conditions}\n\
          {gib} GiB are loaded from the local test server with {connections} connections, over plain HTTP unless a row says otherwise. \
          The baseline program ([baseline.c](../../xtask/bench/baseline.c)) only receives and writes bytes, in pieces of \
          {DISK_BUFFER_KIB} KiB on the disk and {MEMORY_BUFFER_KIB} KiB in memory. In memory, it can also receive into mappings of the \
@@ -88,7 +94,7 @@ pub(super) fn report(args: &Args, others: &[PathBuf], machine: &str, scratch: &P
                 Loader::Baseline(mode) => baseline.run(server, workload, buffer_kib, directory, mode),
                 Loader::Agent(program) => agent::run(program, server, workload, directory),
             };
-            text += &format!("\n## {title}\n\n{}", measure(contenders, rounds, workload.bytes(), load)?);
+            text += &format!("\n### {title}\n\n{}", measure(contenders, rounds, workload.bytes(), load)?);
         }
     }
     Ok(text)

@@ -1,7 +1,7 @@
 //! Bench: throughput over rate-limited links, and failover when one of them fails. It measures the loss on one link,
 //! the combined speed of two, four and unequal links, and the delay when one of two links fails. Links are veth pairs
 //! between two network namespaces, with a token bucket each (`tests/network/src/links.rs`). The report is
-//! docs/bench/nics.md.
+//! docs/bench/sources.md.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use super::agent::Load;
 use super::baseline::{Baseline, Mode};
 use super::table::{median, sorted};
 use super::{STALLS, Workload, reset_page_cache};
+use crate::bench_pages::Conditions;
 use crate::server::{Server, Settings};
 
 /// Share of a link's capacity that remains for file data after the headers of TCP and IP.
@@ -88,7 +89,7 @@ const MAX_STALL_RATIO: f64 = 1.05;
 const MAX_FAILOVER_SECONDS: f64 = 2.0;
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(rounds: usize, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let baseline = Baseline::compile()?;
     let workload = Workload { files: 4, file_bytes: 512 << 20, connections: 8 };
     let mut seconds: [Vec<f64>; CASES.len()] = Default::default();
@@ -103,7 +104,7 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
         }
     }
     let medians = seconds.map(|seconds| median(&sorted(seconds.into_iter())));
-    Ok(text(workload, rounds, machine, medians))
+    Ok(text(workload, rounds, &conditions.to_string(), medians))
 }
 
 fn run_case(case: &Case, workload: Workload, baseline: &Baseline, scratch: &Path) -> Result<f64> {
@@ -131,7 +132,7 @@ fn run_case(case: &Case, workload: Workload, baseline: &Baseline, scratch: &Path
     Ok(load.finish(workload)?.seconds)
 }
 
-fn text(workload: Workload, rounds: usize, machine: &str, seconds: [f64; CASES.len()]) -> String {
+fn text(workload: Workload, rounds: usize, conditions: &str, seconds: [f64; CASES.len()]) -> String {
     let bytes = workload.bytes() as f64;
     let speed = |case: usize| bytes / seconds.get(case).unwrap_or(&f64::NAN);
     let failure = LINK_FAILURE_AFTER.as_secs_f64();
@@ -169,7 +170,7 @@ fn text(workload: Workload, rounds: usize, machine: &str, seconds: [f64; CASES.l
     let lines: String = lines.collect();
     let Workload { files, file_bytes, connections } = workload;
     format!(
-        "# Several NICs\n\nWritten by `cargo xtask bench --nics`.\n\n{machine}\n\
+        "## Several NICs\n\nWritten by `cargo xtask bench --nics`.\n\n{conditions}\n\
          {files} files of {} MiB are loaded over links that a token bucket limits to {RATE} Mbit/s each, with \
          {connections} connections. The time runs from the start of the process until the last byte is complete. \
          Medians of {rounds} rounds. The headers of TCP and IP leave {PAYLOAD} of the capacity for file data. A failed \

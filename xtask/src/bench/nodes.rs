@@ -17,6 +17,7 @@ use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::MIN_ROUNDS;
 use super::table::{median, sorted};
 use super::{Args, PREFIX, Workload, agent, page, select, turns};
+use crate::bench_pages::{self, CLUSTER, Conditions};
 use crate::cmd::{self, ChildGuard};
 use crate::server::{Server, Settings, parse_log};
 
@@ -62,19 +63,25 @@ pub(super) fn cases(names: &[String]) -> Result<Vec<&'static str>> {
 }
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
     let rounds = args.rounds.map_or(MIN_ROUNDS, |rounds| rounds as usize);
-    let mut text = format!(
-        "# Several nodes and one\n\nWritten by `cargo xtask bench --nodes`.\n\n{machine}\n\
-         Each node is an `ossc-agent download` with its defaults, which writes into memory. All start at the same time, and the time \
+    let mut report = String::new();
+    let mut add_section = |heading: &str, text: String| {
+        let section = format!("### {heading}\n\n{conditions}\n{text}\n");
+        report += &section;
+        let is_published = args.is_published() && rounds >= MIN_ROUNDS;
+        if is_published { bench_pages::publish(CLUSTER, &section, conditions) } else { Ok(()) }
+    };
+    let head = format!(
+        "Each node is an `ossc-agent download` with its defaults, which writes into memory. All start at the same time, and the time \
          runs until the last one exits. The store waits before each response, and limits each connection and each path. One node and \
          all nodes take turns; each figure is the median of {rounds} rounds. The ideal is the time of one node, divided by the number \
          of paths. The targets are 1.1 times the ideal with one path, 1.4 times with a path for each node, and 1.1 reads of the store.\n\n\
          | case | nodes | paths | store | model, MiB | one node, s | all nodes, s | of the ideal | reads of the store |\n\
          |---|---|---|---|---|---|---|---|---|\n"
     );
-    let chosen = cases(&args.columns)?;
+    let (chosen, mut rows) = (cases(&args.columns)?, String::new());
     for case in CASES.iter().filter(|case| chosen.contains(&case.name)) {
         let mut loads = [Vec::new(), Vec::new()];
         for round in 0..rounds {
@@ -85,7 +92,10 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
                 loads[turn].push(load);
             }
         }
-        text += &case.row(&loads[0], &loads[1]);
+        rows += &case.row(&loads[0], &loads[1]);
+    }
+    if !rows.is_empty() {
+        add_section("Several nodes and one", head + &rows)?;
     }
     let bench = links::Bench {
         agent: args.agent.first().cloned().unwrap_or_else(agent::release_build),
@@ -94,12 +104,12 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         rounds,
     };
     if chosen.contains(&"late") {
-        text += &bench.late_node()?;
+        add_section("A late node", bench.late_node()?)?;
     }
     if chosen.contains(&"nics") {
-        text += &bench.two_nics()?;
+        add_section("Two NICs", bench.two_nics()?)?;
     }
-    Ok(text)
+    Ok(report)
 }
 
 /// Runs these `download` commands at once, each into a folder in `work`. Returns the seconds until the last one has exited.

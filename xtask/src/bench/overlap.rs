@@ -1,10 +1,9 @@
 //! Bench: what a start during the download gains, and what the learned order gains.
 //!
-//! The report is docs/bench/overlap.md. The table of vLLM also goes into the picture of the READMEs. `host` starts the engines.
+//! The report is in docs/bench/starts.md. The table of vLLM also goes into the picture of the READMEs. `host` starts the engines.
 
 mod host;
 
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -13,33 +12,15 @@ pub(super) use self::host::traced::report as trace_report;
 use self::host::{Case, Engine, Host, Model, User, Way};
 use super::columns::NetworkPath;
 use super::contenders::Tool;
-use super::results::{Cell, Measured, Results};
+use super::results::{Cell, Measured};
 use super::table::{median, sorted};
-use super::{machine, page, quotes, select, turns};
-use crate::cmd;
+use super::{page, quotes, select, turns};
+use crate::bench_pages::{self, Conditions, STARTS};
 use crate::server::{Dialect, Server, Settings};
 
-const PAGE: &str = "docs/bench/overlap.md";
 const LATENCY_MS: u32 = 30;
 /// Bytes per second of the fastest link, that of the column `llama`. The test server shares the processors with the engine.
 const MAX_LINK_RATE: u64 = 250_000_000;
-
-const METHOD: &str = "\
-## Method
-
-- **One effect.** The engine's own files are in memory with their bytecode, its caches are those of an earlier start, and `run` has `--no-warm`.
-- **The model** is GPT-2 in one file, in the S3 dialect of the test server, which answers after 30 ms. Its `config.json` names no data type, so
-  [vLLM reads the header early](../reference/readers.md#programs-that-only-read).
-- **The link** needs as long for the weights as the engine did, in one start before the rounds, until it mapped them. That is where a start during the
-  download gains most. No link is faster than 250 MB/s, which limits that of llama.cpp: it maps its weights at once.
-- **The engines** run on the processor, with a context of 512 tokens, and as an ordinary user unless the row names another one.
-  [host.rs](../../xtask/src/bench/overlap/host.rs) has the commands, with the options that shorten vLLM's start.
-- **`run`** holds the readers of root in the kernel, and those of the others in its preloaded library; the script for transformers needs `--ld-preload on` for that.
-  The bench checks this in the log, and that all rows of a table answer with the same token.
-- **The learned order.** The bucket has the weights twice, as openai/whisper-large-v3 has: `model.fp32.safetensors`, and then `model.safetensors` with 16 bits,
-  which transformers reads. A first load fetches them in this order until the program asks. Before a second load the files are removed, and the state directory stays.
-  `--exclude` gains the same if you know which files the program reads. An order gains nothing for a program that opens its only file at once.
-";
 
 /// The name of a row, and its start.
 type Row = (&'static str, Case);
@@ -92,7 +73,7 @@ const TABLES: [Table; 5] = [
     },
     Table {
         name: "order",
-        heading: "the learned order, transformers",
+        heading: "The learned order",
         engine: Engine::Transformers,
         model: Model::TwoPrecisions,
         rows: ORDERS,
@@ -106,28 +87,23 @@ const TABLES: [Table; 5] = [
     },
     Table {
         name: "users",
-        heading: "other users of vLLM",
+        heading: "Other users of vLLM",
         engine: Engine::Vllm,
         model: Model::Safetensors,
         rows: &[GATE, USER_ON_OVERLAY, NO_CAPABILITIES],
     },
 ];
 
-/// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page after each round. Returns
-/// the page. `agent` is another build than the release, which then has the test server of the debug profile.
+/// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page. Returns
+/// them. `agent` is another build than the release, which then has the test server of the debug profile.
 pub(super) fn report(
     names: &[String],
     rounds: usize,
     agent: Option<&Path>,
-    description: &str,
-    load: &str,
+    conditions: &Conditions,
 ) -> Result<String> {
     let (tables, host) = (select(&TABLES, |table| table.name, names)?, Host::new(agent)?);
-    let head = format!(
-        "# Starting during the download\n\n\
-         Written by `cargo xtask bench --overlap`. Seconds until the first token: medians of rounds in which the rows take turns, with the \
-         fastest and the slowest one. Each ratio is to the first row of its table.\n\n{description}\n{METHOD}\n## Results\n"
-    );
+    let mut report = String::new();
     for table in tables {
         let (bucket, weight_bytes) = host.bucket(table.model)?;
         let (token, mapped) = host.rehearse(table.engine, table.model)?;
@@ -155,30 +131,32 @@ pub(super) fn report(
                 ensure!(answer == token, "{name}: the engine has answered {answer:?} instead of {token:?}");
                 samples[turn].push(seconds);
             }
-            let text = markdown(table, &samples) + &facts;
-            super::replace_table(PAGE, &head, &TABLES.map(|table| table.heading), &text)?;
-            if table.rows.contains(&STREAMER) && round >= quotes::MIN_ROUNDS {
-                let mut results = Results::read(&cmd::root())?;
-                results.insert(Measured {
+        }
+        let section =
+            format!("### {}\n\n{conditions}\n{}{facts}\n", table.heading, markdown(table, &samples));
+        bench_pages::publish(STARTS, &section, conditions)?;
+        report += &section;
+        if table.rows.contains(&STREAMER) && rounds >= quotes::MIN_ROUNDS {
+            quotes::publish_column(
+                conditions,
+                Measured {
                     name: quotes::OVERLAP.to_owned(),
                     setting: path.describe(),
                     link_seconds: Some(link_seconds),
-                    machine: machine::hardware(host.path())?,
-                    date: machine::today(),
-                    load: load.to_owned(),
+                    machine: conditions.processor.clone(),
+                    date: conditions.date.clone(),
+                    load: conditions.load(),
                     cells: quoted_cells(table, &samples),
-                });
-                quotes::publish(&cmd::root(), &results)?;
-            }
+                },
+            )?;
         }
     }
-    Ok(fs::read_to_string(cmd::root().join(PAGE))?)
+    Ok(report)
 }
 
 fn markdown(table: &Table, samples: &[Vec<f64>]) -> String {
     let median = |seconds: &Vec<f64>| median(&sorted(seconds.iter().copied()));
-    let mut text =
-        format!("| {} | {} rounds, seconds | ratio |\n|---|---|---|\n", table.heading, samples[0].len());
+    let mut text = format!("| | {} rounds, seconds | ratio |\n|---|---|---|\n", samples[0].len());
     for ((name, _), seconds) in table.rows.iter().zip(samples) {
         let ratio = median(seconds) / median(&samples[0]);
         text += &format!("| {name} | {} | {ratio:.2} |\n", page::seconds(seconds.iter().copied()));

@@ -9,9 +9,10 @@ use anyhow::{Context, Result};
 
 use super::bar_chart::{self, Group};
 use super::contenders::Tool;
-use super::page::{self, PAGE};
-use super::results::Results;
-use super::xet;
+use super::results::{Measured, Results};
+use super::{page, xet};
+use crate::bench_pages::{self, Conditions, OVERVIEW, SOURCES};
+use crate::cmd;
 
 /// Rounds that each figure of a README is the median of, at least.
 pub(super) const MIN_ROUNDS: usize = 5;
@@ -27,9 +28,9 @@ const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-C
 const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
     "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
-     [The start of vLLM](docs/bench/overlap.md) is the best case: GPT-2 on a CPU, over a link that needs as long as vLLM takes to initialize. \
-     [The hub](docs/bench/xet.md) has Xet's own test server. [The method](docs/bench/README.md) has all other settings.",
-    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。[模型平台](docs/bench/xet.md)使用 Xet 官方的测试服务器。其余设置见[测量方法](docs/bench/README.md)。",
+     [The start of vLLM](docs/bench/starts.md#starting-during-the-download) is the best case: GPT-2 on a CPU, over a link that needs as long as vLLM takes to initialize. \
+     [The hub](docs/bench/sources.md#a-hub-with-xet) has Xet's own test server. [The method](docs/bench/README.md) has all other settings.",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/starts.md#starting-during-the-download)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。[模型平台](docs/bench/sources.md#a-hub-with-xet)使用 Xet 官方的测试服务器。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
@@ -72,18 +73,18 @@ const QUOTES: [Quote; 6] = [
         DISKS,
     ),
     Quote(
-        "xet-slow-distant",
+        "xet-long-slow",
         [
-            "Until 269 MB of BF16 weights are loaded from a hub at 100 Mbit/s",
-            "以 100 Mbit/s 从模型平台加载完 269 MB 的 BF16 权重",
+            "Until 538 MB of BF16 weights are loaded from a hub at 100 Mbit/s",
+            "以 100 Mbit/s 从模型平台加载完 538 MB 的 BF16 权重",
         ],
         HUBS,
     ),
     Quote(
-        "xet-gigabit-distant",
+        "xet-long-gigabit",
         [
-            "Until 2.2 GB of BF16 weights are loaded from a hub at 1 Gbit/s",
-            "以 1 Gbit/s 从模型平台加载完 2.2 GB 的 BF16 权重",
+            "Until 6.5 GB of BF16 weights are loaded from a hub at 1 Gbit/s",
+            "以 1 Gbit/s 从模型平台加载完 6.5 GB 的 BF16 权重",
         ],
         HUBS,
     ),
@@ -109,7 +110,18 @@ pub(super) fn is_quoted(column: &str, tool: Tool) -> bool {
         .any(|Quote(name, _, tools)| *name == column && tools.iter().any(|(quoted, _)| *quoted == tool))
 }
 
-/// Writes the results, the page, the figures of the READMEs and their pictures.
+/// Adds a column to the results and publishes them, unless the machine was busy.
+pub(super) fn publish_column(conditions: &Conditions, column: Measured) -> Result<()> {
+    if !conditions.is_idle() {
+        return Ok(());
+    }
+    let mut results = Results::read(&cmd::root())?;
+    results.insert(column);
+    bench_pages::list_machine(conditions)?;
+    publish(&cmd::root(), &results)
+}
+
+/// Writes the results, their tables, the figures of the READMEs and their pictures.
 pub(super) fn publish(root: &Path, results: &Results) -> Result<()> {
     results.write(root)?;
     for (file, text) in documents(root, results)? {
@@ -125,9 +137,14 @@ pub(super) fn publish(root: &Path, results: &Results) -> Result<()> {
 
 /// Each file that follows from the results, and its text. `None` is a picture that has nothing to show.
 fn documents(root: &Path, results: &Results) -> Result<Vec<(&'static str, Option<String>)>> {
-    let mut documents = vec![(PAGE, Some(page::text(results))), (xet::PAGE, Some(xet::text(results)))];
+    let read =
+        |file: &str| fs::read_to_string(root.join(file)).with_context(|| format!("cannot read {file}"));
+    let mut documents = Vec::new();
+    for (page, section) in [(OVERVIEW, page::text(results)), (SOURCES, xet::text(results))] {
+        documents.push((page, Some(bench_pages::with_section(&read(page)?, &section))));
+    }
     for (language, (readme, picture)) in READMES.into_iter().zip(PICTURES).enumerate() {
-        let text = fs::read_to_string(root.join(readme)).with_context(|| format!("cannot read {readme}"))?;
+        let text = read(readme)?;
         let around =
             text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
         let (before, after) = around.with_context(|| format!("{readme} has no place for figures"))?;
@@ -165,7 +182,6 @@ fn image(groups: &[Group], language: usize) -> String {
 mod tests {
     use super::*;
     use crate::bench::results::tests::measured;
-    use crate::cmd;
 
     #[test]
     fn the_page_and_the_readmes_have_the_figures_of_the_results() {

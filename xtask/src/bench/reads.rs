@@ -17,6 +17,7 @@ use super::columns::{NetworkPath, distant};
 use super::mount::Mount;
 use super::table::{median, sorted};
 use super::{PREFIX, reset_page_cache};
+use crate::bench_pages::Conditions;
 use crate::cmd;
 use crate::server::{Server, Settings};
 
@@ -46,9 +47,9 @@ struct Wait {
 }
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(rounds: usize, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let mut text = format!(
-        "# A short read during a load\n\nWritten by `cargo xtask bench --reads`.\n\n{machine}\n\
+        "## A short read during a load\n\nWritten by `cargo xtask bench --reads`.\n\n{conditions}\n\
          The agent loads an object of 100 GB with its defaults, to ext4 on a sparse image. From {} s on, a program reads 4 KiB at a \
          time for {} s: in turn anywhere in the object, and among the blocks in flight. The table has all reads of {rounds} \
          loads. The target is 4 latencies and the time of 1 MiB on one connection. A probe writes a byte to another file every {} ms. \

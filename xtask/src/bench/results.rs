@@ -29,10 +29,10 @@ pub(super) struct Measured {
     pub(super) setting: String,
     /// Time that the link needs for the model, if it has a limit.
     pub(super) link_seconds: Option<f64>,
-    /// Markdown list that describes the machine. Only figures of one column are compared.
+    /// The processor of the machine. Only figures of one column are compared.
     pub(super) machine: String,
     pub(super) date: String,
-    /// Load average of the machine when the command began.
+    /// Other work of the machine when the command began.
     pub(super) load: String,
     pub(super) cells: Vec<Cell>,
 }
@@ -70,6 +70,10 @@ impl Results {
 }
 
 impl Measured {
+    pub(super) fn conditions(&self) -> String {
+        format!("{}, {}, {}", self.machine, self.date, self.load)
+    }
+
     pub(super) fn cell(&self, tool: Tool) -> Option<&Cell> {
         self.cells.iter().find(|cell| cell.tool == tool)
     }
@@ -97,9 +101,9 @@ pub(super) mod tests {
             name: name.to_owned(),
             setting: "1 x 1 MiB".to_owned(),
             link_seconds: Some(1.0),
-            machine: "- processor: one\n".to_owned(),
+            machine: "Z80".to_owned(),
             date: "2026-01-02".to_owned(),
-            load: "0.01".to_owned(),
+            load: "1 % busy".to_owned(),
             cells: cells.iter().map(cell).collect(),
         }
     }

@@ -1,4 +1,4 @@
-//! Bench: loads a model from an emulated shared file system. The report is docs/bench/share.md.
+//! Bench: loads a model from an emulated shared file system. The report is in docs/bench/sources.md.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -12,6 +12,7 @@ use super::reader::{self, Reader};
 use super::slow_disk::wait_for;
 use super::table::{median, sorted};
 use super::{Workload, reset_page_cache};
+use crate::bench_pages::Conditions;
 use crate::cmd::{self, ChildGuard};
 
 const WORKLOAD: Workload = Workload { files: 4, file_bytes: 192 << 20, connections: 0 };
@@ -36,7 +37,12 @@ const CONTENDERS: [(Contender, &str); 5] = [
 ];
 
 /// Runs the measurement and returns the report. Another build of the `agent` is measured without the other tools.
-pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(
+    rounds: usize,
+    agent: Option<&Path>,
+    conditions: &Conditions,
+    scratch: &Path,
+) -> Result<String> {
     let mut contenders = CONTENDERS.to_vec();
     contenders.retain(|(contender, _)| agent.is_none() || matches!(contender, Contender::Agents(_)));
     let agent = agent.map_or_else(|| cmd::root().join("target/release/ossc-agent"), Path::to_owned);
@@ -85,9 +91,9 @@ pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch
         table += &format!("| {name} | {seconds:.2} | {:.2} | {read:.2} |\n", floor / seconds);
     }
     Ok(format!(
-        "# A shared file system\n\n\
+        "## A shared file system\n\n\
          Written by `cargo xtask bench --share`. Medians of {rounds} interleaved rounds.\n\n\
-         {machine}\n\
+         {conditions}\n\
          The share is a FUSE file system that answers after 1 ms. It gives an open file {} MB/s, and all together {} MB/s. \
          The model has {} files of {} MiB, for which the share needs {floor:.2} s. The four nodes are processes of this machine.\n\n\
          | | seconds | of the share's speed | times the share is read |\n|---|---|---|---|\n{table}",

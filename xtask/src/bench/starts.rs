@@ -1,6 +1,6 @@
 //! Bench: cold and warm starts of real engines from a slow disk.
 //!
-//! The report is docs/bench/starts.md.
+//! The report is in docs/bench/starts.md.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::fs::{self, Permissions};
@@ -18,6 +18,7 @@ use super::mount::Mount;
 use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
 use super::{PREFIX, agent, engines, first_token, page, select, turns};
+use crate::bench_pages::{self, Conditions, STARTS};
 use crate::cmd;
 use crate::server::{Dialect, Server, Settings};
 
@@ -57,7 +58,6 @@ const UNRECORDED: &[Case] = &[
 const FROM_HUB: &[Case] =
     &[(true, Start::WithoutOssc, "cold, without ossc"), (true, Start::Recorded, "cold, with the record")];
 
-const PAGE: &str = "docs/bench/starts.md";
 /// The name of a table on the command line, its heading and its cases.
 const TABLES: [(&str, &str, &[Case]); 5] = [
     ("transformers-recorded", "transformers with a record", RECORDED),
@@ -79,8 +79,8 @@ struct Machine {
 /// Seconds until the first token. Processor seconds and MiB from disks of the process that reads ahead.
 type Sample = [f64; 3];
 
-/// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page. Returns the page.
-pub(super) fn report(names: &[String], rounds: usize, description: &str) -> Result<String> {
+/// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page. Returns them.
+pub(super) fn report(names: &[String], rounds: usize, conditions: &Conditions) -> Result<String> {
     let (tables, (installed, bucket)) = (select(&TABLES, |table| table.0, names)?, engines::install_vllm()?);
     // An ordinary user may not reach the target folder.
     let scratch =
@@ -100,18 +100,7 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str) -> Resu
         Server::start(&Settings { directory, repository, dialect: Dialect::HuggingFace, ..HUB.settings() })?;
     let machine =
         Machine { environment, home: disk.path().join("home"), model: memory.path().to_owned(), hub };
-    let head = format!(
-        "# Cold starts of engines\n\n\
-         Written by `cargo xtask bench --starts`. Seconds until the first token: medians of interleaved rounds, with the fastest and the \
-         slowest one.\n\n{description}\n\
-         The engines belong to root, and run as an ordinary user on the processor, vLLM with `--enforce-eager`. They and the home folder are on an \
-         emulated disk of 1 ms and 125 MB/s. Cold means that the page cache, directories and inodes were dropped. The model is GPT-2, in memory unless it is on the hub. The hub is the \
-         test server, which answers after {} ms over a link that needs 20 s for the model. The record is that of one cold start. A stale one \
-         names only files that the engine does not read. Each ratio is to the first row of its table. The last two columns are of the \
-         process that reads ahead.\n",
-        HUB.latency_ms
-    );
-    let mut records = HashMap::new();
+    let (mut records, mut report) = (HashMap::new(), String::new());
     for (name, heading, cases) in tables {
         let is_vllm = !name.starts_with("transformers");
         if let Entry::Vacant(record) = records.entry(is_vllm) {
@@ -128,10 +117,11 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str) -> Resu
         }
         let columns =
             format!("{rounds} rounds, seconds | ratio | processor, s | read, MiB |\n|---|---|---|---|---|");
-        let table = format!("| {heading} | {columns}\n{}", rows(cases, &samples));
-        super::replace_table(PAGE, &head, &TABLES.map(|table| table.1), &table)?;
+        let section = format!("### {heading}\n\n{conditions}\n| | {columns}\n{}\n", rows(cases, &samples));
+        bench_pages::publish(STARTS, &section, conditions)?;
+        report += &section;
     }
-    Ok(fs::read_to_string(cmd::root().join(PAGE))?)
+    Ok(report)
 }
 
 fn rows(cases: &[Case], samples: &[Vec<Sample>]) -> String {

@@ -22,6 +22,7 @@ use super::quotes::MIN_ROUNDS;
 use super::reader::{self, Reader};
 use super::table::{median, sorted};
 use super::{Args, Workload, agent, page, select, turns};
+use crate::bench_pages::{self, Conditions, SOURCES};
 use crate::server::{Dialect, Server, Settings};
 use crate::setup;
 
@@ -127,7 +128,7 @@ pub(super) fn cases(names: &[String]) -> Result<Vec<&'static Case>> {
 }
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let cases = cases(&args.columns)?;
     let is_measured = |tool: &Tool| cases.iter().any(|case| case.store.tools.contains(tool));
     if let Some(tool) = args.tool.iter().find(|tool| !is_measured(tool)) {
@@ -140,13 +141,7 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         server_build: (!args.agent.is_empty()).then_some("debug"),
     };
     let rounds = args.rounds.map_or(if args.quick { 1 } else { MIN_ROUNDS }, |rounds| rounds as usize);
-    let mut text = format!(
-        "# Downloads over TCP with delay, a queue and loss\n\nMeasured by `cargo xtask bench --tcp`.\n\n{machine}\n\
-         Each tool has its defaults, and downloads into memory over a new emulated path. The \
-         tools take turns. Rounds: {rounds}; each figure is their median. The share of the link is the time that the bottleneck \
-         needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random. \
-         A tool is stopped when it has taken {MAX_SLOWDOWN} times as long as the agent.\n"
-    );
+    let mut text = String::new();
     for case in cases {
         let contenders = contenders(args, case.store);
         let file_bytes = (case.file_mib << 20) / if args.quick { QUICK_DIVISOR } else { 1 };
@@ -180,7 +175,11 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
             }
         }
         let rows = contenders.iter().map(|contender| contender.name.as_str()).zip(&results);
-        text += &table(case, workload, rows);
+        let section = format!("### {}\n\n{conditions}\n{}\n", case.name, table(case, workload, rows));
+        if args.is_published() && rounds >= MIN_ROUNDS {
+            bench_pages::publish(SOURCES, &section, conditions)?;
+        }
+        text += &section;
     }
     Ok(text)
 }
@@ -257,7 +256,7 @@ impl Bench {
     }
 }
 
-/// The section of a case.
+/// The path and the table of a case.
 fn table<'a>(
     case: &Case,
     workload: Workload,
@@ -285,11 +284,10 @@ fn table<'a>(
         )
     };
     format!(
-        "\n## {}\n\n{} over {mbit} Mbit/s, with a round trip of {rtt:?}, a queue of {queue:?}, {:.1} % loss, {} and an MTU of \
+        "{} over {mbit} Mbit/s, with a round trip of {rtt:?}, a queue of {queue:?}, {:.1} % loss, {} and an MTU of \
          {mtu}. The link alone needs {link_seconds:.1} s.\n\n\
          | tool | seconds | share of the link | dropped packets, % | peak connections | connections after {SETTLED_AFTER:?} | peak memory, MiB |\n\
          |---|---|---|---|---|---|---|\n{}",
-        case.name,
         describe_files(workload.files, workload.file_bytes),
         loss * 100.0,
         sender.name().to_uppercase(),

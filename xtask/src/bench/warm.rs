@@ -1,5 +1,5 @@
 //! Bench: reads a model that is complete on a disk but not in memory. Programs read it with the agent and without it.
-//! The report is docs/bench/warm.md.
+//! The report is in docs/bench/starts.md.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -17,6 +17,7 @@ use super::reader::{self, Reader};
 use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
 use super::{PREFIX, reset_page_cache};
+use crate::bench_pages::Conditions;
 use crate::cmd;
 use crate::server::{Server, Settings};
 
@@ -46,7 +47,7 @@ struct Round {
 }
 
 /// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(rounds: usize, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let reader = Reader::compile()?;
     let bucket = scratch.join("bucket");
     let model = Engine::llama(bucket.clone())?;
@@ -66,9 +67,9 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
         sections += &section(name, model.bytes, &results);
     }
     Ok(format!(
-        "# Warm starts\n\n\
+        "## Warm starts\n\n\
          Written by `cargo xtask bench --warm`. Medians of {rounds} interleaved rounds after a warm-up.\n\n\
-         {machine}\n\
+         {conditions}\n\
          {:.2} GB in {} files are complete on the disk, but not in memory. The maximum speed of the disk is \
          measured with {PARALLEL} threads that only read 1 MiB at a time. With the agent, the time runs from the start \
          of its process to the end of the reader. llama.cpp also needs time of its own. Targets: {} of the maximum speed, and {} times the speed \
@@ -157,7 +158,7 @@ fn section(name: &str, bytes: u64, results: &[Round]) -> String {
     let speed = |seconds: f64| bytes as f64 / 1e9 / seconds;
     let maximum_speed = of(&|round| round.maximum_speed);
     let mut text = format!(
-        "\n## {name}\n\n\
+        "\n### {name}\n\n\
          | reader | without the agent, GB/s | with the agent, GB/s | speedup | of the maximum |\n\
          |---|---|---|---|---|\n| maximum speed: {PARALLEL} parallel reads | {:.2} | - | - | 1.00 |\n",
         speed(maximum_speed)

@@ -1,8 +1,7 @@
 //! Bench: downloads from a hub with Xet's own server, beside Hugging Face's client.
 //!
-//! Each case is a column of `results`, from which [`text`] makes docs/bench/xet.md.
+//! Each case is a column of `results`, from which [`text`] makes a table of docs/bench/sources.md.
 
-use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::path::Path;
 use std::{fs, thread};
@@ -17,32 +16,14 @@ use super::memory::MemoryReserve;
 use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::{self, MIN_ROUNDS};
 use super::results::{Cell, Measured, Results};
-use super::{Args, agent, machine, page, select, turns};
+use super::{Args, agent, page, select, turns};
+use crate::bench_pages::Conditions;
 use crate::server::{Server, Settings};
+use crate::setup;
 use crate::xet::{Files, Storage};
-use crate::{cmd, setup};
 
-pub(super) const PAGE: &str = "docs/bench/xet.md";
 /// Bytes of the headers of IP and TCP in a packet.
 const HEADER_BYTES: u16 = 52;
-
-const METHOD: &str = "\
-## Method
-
-`cargo xtask bench --xet [CASE...]` measures the cases whose names begin so. The tools take turns and download into memory. A time is
-the median of 5 rounds, from the start of the command, with the fastest and the slowest round in brackets.
-
-- **The servers** share the processors with the tools. Xet's is `local_cas_server` of the crate xet-client 1.8.2, compiled without optimization and
-  filled by hf_xet 1.8.2. It answers the queries. The [test server](../../tests/oss-server) is the hub, and sends the plain files and the xorbs that Xet's server has stored,
-  because that server stalls for seconds at 1 Gbit/s. Neither uses TLS. The real service was not reached.
-- **The link** is an [emulated path](tcp.md) with this round trip. Its time is that of the plain files with the headers of IP and TCP.
-  At 100 Mbit/s, packets have 1,500 bytes and the queue 50 ms; at 1 Gbit/s, 32,000 bytes and 20 ms. Such packets stand for the offloads of a NIC,
-  without which the emulation takes a third of the processors.
-- **BF16** is SmolLM2-135M-Instruct, which Xet packs to 0.87 of its size. A larger model consists of copies that differ in the last bits of each weight. **Q8_0** is GPT-2.
-- **hf_xet** is `hf download`, by default and with `HF_XET_HIGH_PERFORMANCE=1`. ossc also compares each file with its SHA-256.
-- **At 1 Gbit/s** two processors without SHA instructions are over 90 % busy with that hash, the unpacking and the emulated link.
-- **Without Xet** is ossc with `HF_HUB_DISABLE_XET=1`. In `xet-mirror` the hub sends the files itself, and in `xet-blocked` Xet's server never answers.
-";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hub {
@@ -58,11 +39,13 @@ const ALL: &[Tool] = &[AgentDownload, AgentWithoutXet, HfXet, HfXetHighPerforman
 const WITH_XET: &[Tool] = &[AgentDownload, HfXet, HfXetHighPerformance];
 const AGENTS: &[Tool] = &[AgentDownload, AgentWithoutXet];
 
-const CASES: [Case; 8] = [
+const CASES: [Case; 10] = [
     Case("xet-slow-near", Files::Bf16(1), path(1, 100), Hub::WithXet, WITH_XET),
     Case("xet-slow-distant", Files::Bf16(1), path(30, 100), Hub::WithXet, ALL),
     Case("xet-gigabit-near", Files::Bf16(8), path(1, 1000), Hub::WithXet, WITH_XET),
     Case("xet-gigabit-distant", Files::Bf16(8), path(30, 1000), Hub::WithXet, ALL),
+    Case("xet-long-slow", Files::Bf16(2), path(30, 100), Hub::WithXet, WITH_XET),
+    Case("xet-long-gigabit", Files::Bf16(24), path(30, 1000), Hub::WithXet, WITH_XET),
     Case("xet-quantized", Files::Quantized, path(30, 100), Hub::WithXet, ALL),
     Case("xet-mirror", Files::Quantized, path(30, 100), Hub::Mirror, AGENTS),
     Case("xet-blocked", Files::Quantized, path(30, 100), Hub::Blocked, AGENTS),
@@ -75,7 +58,7 @@ const fn path(rtt_ms: u64, mbit: u32) -> Option<Shape> {
 }
 
 /// Measures the selected cases and returns their table. Those with all tools and rounds are published.
-pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
     let mut measured = Results::default();
     for case @ &Case(name, files, shape, ..) in select(&CASES, |case| case.0, &args.columns)? {
@@ -94,15 +77,13 @@ pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> 
             name: name.to_owned(),
             setting: format!("{} MB {format}, {link}", bytes / 1_000_000),
             link_seconds: shape.map(|it| link_time(it).as_millis() as f64 / 1e3),
-            machine: machine::hardware(scratch)?,
-            date: machine::today(),
-            load: load.to_owned(),
+            machine: conditions.processor.clone(),
+            date: conditions.date.clone(),
+            load: conditions.load(),
             cells: cells.map_err(|_| anyhow!("{name} panicked"))??,
         };
-        if args.tool.is_empty() && args.rounds.is_none() {
-            let mut all = Results::read(&cmd::root())?;
-            all.insert(column.clone());
-            quotes::publish(&cmd::root(), &all)?;
+        if args.tool.is_empty() && args.rounds.is_none_or(|rounds| rounds as usize >= MIN_ROUNDS) {
+            quotes::publish_column(conditions, column.clone())?;
         }
         measured.insert(column);
     }
@@ -156,21 +137,19 @@ fn measure(args: &Args, case: &Case, storage: &Storage, bytes: u64, memory: &Pat
     Ok(cells)
 }
 
-/// The whole page.
+/// The section of the page.
 pub(super) fn text(results: &Results) -> String {
-    let columns = CASES.iter().filter_map(|case| results.column(case.0));
-    let machines = BTreeSet::from_iter(columns.map(|it| format!("\nOn {}:\n\n{}", it.date, it.machine)));
-    format!("# Downloads from a hub with Xet\n\n{}\n{METHOD}{}", table(results), String::from_iter(machines))
+    format!("### Beside hf_xet\n\n{}", table(results))
 }
 
 fn table(results: &Results) -> String {
     let mut text =
         "| case | tool | seconds | of the link's time | peak memory, MiB |\n|---|---|---|---|---|\n"
             .to_owned();
-    for Measured { name, setting, link_seconds, load, cells, .. } in
+    for column @ Measured { name, setting, link_seconds, cells, .. } in
         CASES.iter().filter_map(|case| results.column(case.0))
     {
-        let mut case = format!("`{name}`: {setting}; load average {load}");
+        let mut case = format!("`{name}`: {setting}; {}", column.conditions());
         for cell in cells {
             text += &format!(
                 "| {} | {} | {} | {} | {} |\n",

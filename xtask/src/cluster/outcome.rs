@@ -1,16 +1,7 @@
-//! Results of cluster runs, stored in `target/cluster-N.json`. The file keeps the results of earlier runs, so that the
-//! scenarios of a report can be measured in several calls.
+//! The result of one scenario of a cluster, and whether it keeps its limits.
 
-use std::fs;
-use std::path::PathBuf;
-
-use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
-
-use super::Args;
 use super::reader::ReaderTimes;
 use super::scenario::{PassLimits, Scenario};
-use crate::cmd;
 
 /// Limits for sequential readers: time for all bytes and for the first 1 %, relative to the load time of their node.
 const MAX_READER_END: f64 = 1.03;
@@ -19,12 +10,11 @@ const MAX_READER_FIRST: f64 = 0.02;
 const MAX_SPREAD: f64 = 1.1;
 
 /// Result of a scenario.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) scenario: Scenario,
-    /// Load time of a single node in the same session, in seconds.
+    /// Load time of a single node in the same run, in seconds.
     pub(crate) alone: f64,
-    pub(crate) date: String,
     /// Load time of each complete node in seconds, and whether it counts for the limits.
     pub(crate) took: Vec<(f64, bool)>,
     /// Bytes that the server sent.
@@ -110,40 +100,4 @@ impl Outcome {
             counts.join(", "),
         )
     }
-}
-
-/// Contents of the file with the results of a cluster.
-#[derive(Debug, Serialize, Deserialize)]
-struct ResultFile {
-    /// Command line of the runs.
-    command: String,
-    outcomes: Vec<Outcome>,
-}
-
-/// Replaces the stored results of the same scenarios with the new ones. Returns all results, in the order of the
-/// report.
-pub(crate) fn merge(args: &Args, new: Vec<Outcome>) -> Result<Vec<Outcome>> {
-    let (path, command) = (path(args), args.command());
-    let mut outcomes = earlier(args)?;
-    outcomes.retain(|old| new.iter().all(|new| new.scenario != old.scenario));
-    outcomes.extend(new);
-    let order = [&[Scenario::Single][..], &Scenario::expand(&[Scenario::All])[..]].concat();
-    outcomes.sort_by_key(|outcome| order.iter().position(|scenario| *scenario == outcome.scenario));
-    let kept = ResultFile { command, outcomes };
-    fs::write(&path, serde_json::to_vec(&kept)?)
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(kept.outcomes)
-}
-
-/// Stored results of runs with the same command line.
-fn earlier(args: &Args) -> Result<Vec<Outcome>> {
-    let path = path(args);
-    let Ok(text) = fs::read(&path) else { return Ok(Vec::new()) };
-    let kept: ResultFile = serde_json::from_slice(&text)
-        .with_context(|| format!("cannot parse {}; remove it and try again", path.display()))?;
-    Ok(if kept.command == args.command() { kept.outcomes } else { Vec::new() })
-}
-
-fn path(args: &Args) -> PathBuf {
-    cmd::root().join(format!("target/cluster-{}.json", args.nodes))
 }

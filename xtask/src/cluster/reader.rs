@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
 use crc_fast::{CrcAlgorithm, Digest};
-use serde::{Deserialize, Serialize};
 
 /// Bytes per read.
 const PIECE: usize = 128 << 10;
@@ -19,7 +18,7 @@ const PIECE: usize = 128 << 10;
 pub(crate) struct Reader(JoinHandle<Result<ReaderTimes>>);
 
 /// Result of a reader.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct ReaderTimes {
     /// Seconds from the start of the load until 1 % of the bytes was read.
     pub(crate) first: f64,

@@ -1,15 +1,16 @@
-//! Report of cluster runs: the table, and docs/bench/cluster-N.md with its plots.
+//! Report of cluster runs: tables, and a section of docs/bench/cluster.md with its plots.
 
 use std::fs;
 
 use anyhow::{Context, Result};
 
 use super::Args;
-use super::outcome::{Outcome, merge};
+use super::outcome::Outcome;
+use crate::bench_pages::{self, CLUSTER, Conditions};
 use crate::cmd;
 use crate::plot::{Chart, Mark, Series};
 
-/// Directory of the reports and their plots.
+/// Directory of the plots.
 const DIRECTORY: &str = "docs/bench";
 
 /// Counters of the agents in bytes, and their names in the report.
@@ -56,11 +57,6 @@ impl<'a> Report<'a> {
         failed.map(|outcome| outcome.scenario.to_string()).collect()
     }
 
-    /// Size of the model in most rows of the table.
-    fn model(&self) -> u64 {
-        self.outcomes.first().map_or_else(|| self.args.model_bytes(), |outcome| outcome.model)
-    }
-
     /// Formats the results as a Markdown table, which is also printed to the terminal.
     pub(crate) fn table(&self) -> String {
         let mut table =
@@ -82,13 +78,8 @@ impl<'a> Report<'a> {
                 Some(true) => "passed",
                 Some(false) => "failed",
             };
-            let model = if outcome.model == self.model() {
-                String::new()
-            } else {
-                format!(", {} MiB", outcome.model >> 20)
-            };
             table += &format!(
-                "| {}{model} | {:.3} ({:.2} s) | {:.3} | {:.3} | {readers} | {limits} | {verdict} |\n",
+                "| {} | {:.3} ({:.2} s) | {:.3} | {:.3} | {readers} | {limits} | {verdict} |\n",
                 outcome.scenario,
                 outcome.mean() / outcome.alone,
                 outcome.mean(),
@@ -100,7 +91,7 @@ impl<'a> Report<'a> {
     }
 
     /// Table of the agents' counters. Bytes are relative to the size of the model.
-    fn counts(&self) -> String {
+    pub(crate) fn counts(&self) -> String {
         let mut table = format!(
             "| load | {} | {} |\n|{}\n",
             BYTE_COUNTERS.map(|(_, column)| column).join(" | "),
@@ -121,13 +112,8 @@ impl<'a> Report<'a> {
         table
     }
 
-    /// Writes the report and its plots, including the stored results of earlier runs.
-    pub(crate) fn write(self) -> Result<()> {
-        let all = Self { args: self.args, outcomes: merge(self.args, self.outcomes)? };
-        all.write_all()
-    }
-
-    fn write_all(&self) -> Result<()> {
+    /// Writes the section and its plots.
+    pub(crate) fn write(&self, conditions: &Conditions) -> Result<()> {
         let directory = cmd::root().join(DIRECTORY);
         let name = format!("cluster-{}", self.args.nodes);
         let (completion, origin_plot) = (format!("{name}-completion.svg"), format!("{name}-origin.svg"));
@@ -135,50 +121,20 @@ impl<'a> Report<'a> {
             fs::write(directory.join(name), text).with_context(|| format!("cannot write {name}"))
         };
         let Args { nodes, link, origin, sink, block, connections, .. } = self.args;
-        let model = self.model() >> 20;
-        let dates = || self.outcomes.iter().map(|outcome| outcome.date.as_str());
-        let dates = match (dates().min().unwrap_or_default(), dates().max().unwrap_or_default()) {
-            (first, last) if first == last => format!("on {first}"),
-            (first, last) => format!("between {first} and {last}"),
-        };
-        let alone = self.outcomes.first().map_or(0.0, |outcome| outcome.alone);
-        write(
-            &format!("{name}.md"),
-            format!(
-                "# {nodes} nodes\n\n\
-                 Written by `{} --model {model} --write` with the scenarios of the table, {dates}. Each of the {nodes} \
-                 agents is in a network namespace behind a link of {link} Mbit/s in both directions, with a token \
-                 bucket (tbf) at both ends. An agent has at most {connections} connections and receives at most {sink} \
-                 Mbit/s. The OSS test server is behind a link of {origin} Mbit/s. The model has {model} MiB in blocks \
-                 of {block} KiB, unless a row gives another size.\n\n\
-                 A single node without peers took {:.2} s, and all times are relative to this. They run from the start \
-                 of a node's load to its last verified byte. Nodes that are killed, stopped, unplugged or slow do not \
-                 count. For sequential readers, the table gives the times for all bytes and for the first 1 %, \
-                 relative to the load time of their node. Their limits are 1.03 and 0.02. `cargo xtask cluster --help` \
-                 describes the scenarios.\n\n\
-                 {}\n\
-                 ![Load time of each node]({completion})\n\n\
-                 ![Bytes from OSS over time]({origin_plot})\n\n\
-                 ## Sources of the bytes\n\n\
-                 The table contains the sums of all nodes. The first six columns are relative to the size of the \
-                 model:\n\n\
-                 - owner: read from OSS by the owner of the block\n\
-                 - backup: read from OSS by another node in place of the owner\n\
-                 - fallback: read from OSS because no peer sent the block in time\n\
-                 - no peers: read from OSS by a node without peers\n\
-                 - refetched: read from OSS because a peer had sent a corrupt block\n\
-                 - from peers: received from other nodes\n\n\
-                 The other columns count requests and responses.\n\n{}",
-                self.args.command(),
-                alone,
-                self.table(),
-                self.counts(),
-            ),
-        )?;
+        let model = self.args.model_bytes() >> 20;
+        let section = format!(
+            "### {nodes} nodes\n\n{conditions}\n\
+             Written by `{} --model {model} --write` with the scenarios of the table. Each node has a link of {link} \
+             Mbit/s and at most {connections} connections, and receives at most {sink} Mbit/s. The store has a link of \
+             {origin} Mbit/s. The model has {model} MiB in blocks of {block} KiB.\n\n{}\n\
+             ![Load time of each node]({completion})\n\n![Bytes from OSS over time]({origin_plot})\n\n{}",
+            self.args.command(),
+            self.table(),
+            self.counts(),
+        );
         write(&completion, self.completion())?;
         write(&origin_plot, self.origin())?;
-        eprintln!("written to {DIRECTORY}/{name}.md");
-        Ok(())
+        bench_pages::publish(CLUSTER, &section, conditions)
     }
 
     fn completion(&self) -> String {

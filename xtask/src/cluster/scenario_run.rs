@@ -156,7 +156,6 @@ impl ScenarioRun<'_> {
         Ok(Outcome {
             scenario: *scenario,
             alone: self.alone.or(times.first().map(|(seconds, _)| *seconds)).unwrap_or_default(),
-            date: jiff::Timestamp::now().strftime("%Y-%m-%d").to_string(),
             took: times,
             sent,
             model: size * FILES,

@@ -2,16 +2,13 @@
 //! example program (`tests/simulation/main.rs`) that uses the agent's own placement and scheduling. This module
 //! defines the simulated clusters and writes the table.
 
-use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
+use crate::bench_pages::{self, CLUSTER};
 use crate::cmd;
-
-/// File with the table.
-const REPORT: &str = "docs/bench/cluster-simulated.md";
 
 /// A simulated cluster. Speeds are in Mbit/s.
 struct Case {
@@ -98,7 +95,6 @@ struct SimulationResult {
 /// Builds the simulation, runs it for all clusters, and prints the table. With `write`, also writes the report.
 pub(super) fn simulate(write: bool) -> Result<()> {
     cmd::run(&mut cmd::cargo(&["build", "--release", "-p", "ossc-peer", "--example", "simulate"]))?;
-    let mut ran = Vec::new();
     let mut table = "| cluster | nodes | blocks per node | one node | mean | slowest | OSS bytes / model \
                      | sequential reader | first 1 % | most connections |\n\
                      |---|---|---|---|---|---|---|---|---|---|\n"
@@ -120,16 +116,9 @@ pub(super) fn simulate(write: bool) -> Result<()> {
         );
         println!("{row}  ({:.0} s)", result.seconds);
         table += &format!("{row}\n");
-        ran.push((case.nodes, result.seconds));
     }
     if write {
-        let most = ran.iter().max_by_key(|(nodes, _)| *nodes);
-        let most = most.map_or(String::new(), |(nodes, seconds)| {
-            format!("The simulation of the largest cluster, with {nodes} nodes, took {seconds:.0} s.\n\n")
-        });
-        let text = format!("{HEAD}\n{table}\n{most}{TAIL}");
-        fs::write(cmd::root().join(REPORT), text).with_context(|| format!("cannot write {REPORT}"))?;
-        eprintln!("written to {REPORT}");
+        bench_pages::write(CLUSTER, &format!("### Simulated loads\n\n{table}"))?;
     }
     Ok(())
 }
@@ -157,30 +146,3 @@ fn run(case: &Case) -> Result<SimulationResult> {
     let line = cmd::output(&mut command)?;
     serde_json::from_str(&line).with_context(|| format!("the simulation printed {line:?}"))
 }
-
-const HEAD: &str = "# Simulated clusters\n\n\
-     Computed by `cargo xtask cluster --simulate`, which writes this file with `--write`. The simulation uses the \
-     agent's own placement, scheduling and connection controller (`peer` and `flow`, without sockets) on simulated links and clocks. \
-     All nodes are running and know each other, and start to load at the same time. Times are relative to the \
-     simulation of a single node. \"Sequential reader\" is the time in which a program on each node reads the model \
-     from the first byte to the last. It reads as fast as its node receives data, and its requests have no priority. \
-     \"First 1 %\" is the time in which it has read 1 %.\n";
-
-const TAIL: &str = "\"664 GB\": blocks of 16 MiB, and 100 Gbit/s for each node and for OSS. A node receives at most \
-     65.6 Gbit/s (8.2 GB/s). OSS answers after 50 ms and sends 150 MB/s per connection. \
-     A hub answers after 100 ms and sends 9 MB/s per connection, over one path of 25 Gbit/s or over 1 Gbit/s to each node. \
-     \"As the testbed\": the set-up \
-     of [the testbed](cluster.md), with blocks of 128 KiB. 8 nodes have links of 100 Mbit/s and receive at most 66 \
-     Mbit/s, and 50 nodes have links of 20 Mbit/s and receive at most 13 Mbit/s, twice what the machine allows the testbed. \"Owners only\": nodes request blocks \
-     only from their owners.\n\n\
-     ## Limits\n\n\
-     - The link of a node is an unlimited first-in, first-out queue. The link of OSS is shared evenly by all \
-     responses. TCP, switches that drop packets, processors and disks are not simulated.\n\
-     - The requests of readers have no priority. A node that fails does so at once.\n\
-     - Each node polls eight nodes four times a second, as the agent does, but the answers arrive without delay.\n\
-     - The start has a greater weight in short loads, so the number of blocks per node matters.\n\
-     - Each node keeps a table of the blocks that all others have. With the blocks of 664 GB, it has 2.5 MB for 500 \
-     nodes and 25 MB for 5000. The tables of 5000 nodes together have 125 GB, so 5000 nodes are not simulated. \
-     Each of them would need 156 s to poll all others once, which is longer than the load, so it would only find \
-     blocks through owners and redirects. Divide such a cluster into groups of 500 nodes, and give each group its own \
-     `--peers-cluster`. OSS is then read once per group.\n";

@@ -22,7 +22,7 @@ use ossc_origin::Xet;
 
 /// Size of a full term (huggingface.co/docs/xet/xorb).
 const TERM_BYTES: u64 = 64 << 20;
-/// Share of the bytes of BF16 weights that Xet saves (docs/bench/xet.md).
+/// Share of the bytes of BF16 weights that Xet saves (docs/bench/sources.md).
 const SAVING: f64 = 0.13;
 /// Bytes per second of SHA-256 on a processor that has no instructions for it.
 const HASH_RATE: f64 = 400e6;

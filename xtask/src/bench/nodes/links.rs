@@ -76,7 +76,7 @@ impl Bench<'_> {
             testbed.load([testbed.command(0, "download", seeds[case])])
         })?;
         Ok(format!(
-            "\n## A late node\n\nOne node downloads {} MiB beside nodes that have the model and are `run` with a key. Each node and \
+            "One node downloads {} MiB beside nodes that have the model and are `run` with a key. Each node and \
              the store have a link of {LINK} Mbit/s, and the nodes have `{BLOCK_SIZE}`. Capped nodes together send at half of that \
              speed, by `--peers-serve-rate`. The links of slow nodes together have a fifth of it. Behind a wrong MTU, full packets \
              are lost. The targets are 1.1 times the time alone, and 0.05 reads of the store beside fast nodes.\n\n{table}",
@@ -99,7 +99,7 @@ impl Bench<'_> {
         };
         let names = [&format!("1 of {LINK} Mbit/s")[..], &format!("2 of {} Mbit/s", LINK / 2)];
         Ok(format!(
-            "\n## Two NICs\n\n{NODES_WITH_NICS} nodes download {} MiB together. Half of them give their NICs in `HTTP_SOURCE_IP` by \
+            "{NODES_WITH_NICS} nodes download {} MiB together. Half of them give their NICs in `HTTP_SOURCE_IP` by \
              name, and half by address. The target is 1.1 times the time with one NIC.\n\n{}",
             WORKLOAD.bytes() >> 20,
             self.table("NICs of each node", &names, load)?

@@ -1,6 +1,6 @@
 //! Bench: what `ossc-agent trace` costs a start, and how much of it the rows explain.
 //!
-//! The report is docs/bench/trace.md.
+//! The report is in docs/bench/starts.md.
 
 use std::fs;
 use std::path::Path;
@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use super::{Case, Engine, Host, LLAMA, Model, POLL, User, VLLM, Way, stop};
 use crate::bench::table::{median, sorted};
-use crate::bench::{first_token, page, replace_table, select, turns};
-use crate::cmd::{self, ChildGuard};
+use crate::bench::{first_token, page, select, turns};
+use crate::bench_pages::{self, Conditions, STARTS};
+use crate::cmd::ChildGuard;
 
-const PAGE: &str = "docs/bench/trace.md";
 /// The engines have a network of their own.
 const PORT: u16 = 8000;
 const CASE: Case = Case { way: Way::Present, user: User::Root, is_on_overlay: false };
@@ -31,21 +31,20 @@ const ENGINES: [(&str, &str, Engine, Model, &str); 3] = [
 /// Seconds: from the engine's first instruction to its first token, before that instruction, and of all rows of the trace.
 type Sample = [f64; 3];
 
-/// Measures the engines whose names begin with one of `names`, or all, and replaces their tables. Returns the page.
-pub(crate) fn report(names: &[String], rounds: usize, agent: Option<&Path>, machine: &str) -> Result<String> {
+/// Measures the engines whose names begin with one of `names`, or all, and replaces their tables. Returns them.
+pub(crate) fn report(
+    names: &[String],
+    rounds: usize,
+    agent: Option<&Path>,
+    conditions: &Conditions,
+) -> Result<String> {
     let (engines, host) = (select(&ENGINES, |engine| engine.0, names)?, Host::new(agent)?);
     // The end of the interpreter would count in the trace, but not in the time until the token.
     fs::write(
         host.path().join("answer.py"),
         format!("{}\nimport os; os._exit(0)", first_token::TRANSFORMERS),
     )?;
-    let head = format!(
-        "# The cost of a trace\n\n\
-         Written by `cargo xtask bench --trace`. Seconds from the engine's first instruction to its first token: medians of rounds in which the \
-         rows take turns, with the fastest and the slowest one. `trace` attaches its probes before that instruction. Its rows end when the \
-         engine is [ready](../reference/trace.md#when-a-program-is-ready), or when the script for transformers ends.\n\n{machine}\n\
-         The engines run on the processor, as in [the other starts](overlap.md#method), with GPT-2 in the page cache.\n"
-    );
+    let mut report = String::new();
     for &(_, heading, engine, model, line) in engines {
         host.bucket(model)?;
         // This start fills the engine's caches.
@@ -60,13 +59,15 @@ pub(crate) fn report(names: &[String], rounds: usize, agent: Option<&Path>, mach
         let of = |turn: usize, value: fn(&Sample) -> f64| median(&sorted(samples[turn].iter().map(value)));
         let ratio = of(1, |it| it[0]) / of(0, |it| it[0]);
         let (attaching, explained) = (of(1, |it| it[1]), of(1, |it| 100.0 * it[2] / it[0]));
-        let table = format!(
-            "| {heading} | {rounds} rounds, seconds | ratio | attaching, s | sum of the rows |\n|---|---|---|---|---|\n\
-             | alone | {alone} | | | |\n| traced | {traced} | {ratio:.3} | {attaching:.2} | {explained:.1} % |\n"
+        let section = format!(
+            "### Tracing {heading}\n\n{conditions}\n\
+             | | {rounds} rounds, seconds | ratio | attaching, s | sum of the rows |\n|---|---|---|---|---|\n\
+             | alone | {alone} | | | |\n| traced | {traced} | {ratio:.3} | {attaching:.2} | {explained:.1} % |\n\n"
         );
-        replace_table(PAGE, &head, &ENGINES.map(|engine| engine.1), &table)?;
+        bench_pages::publish(STARTS, &section, conditions)?;
+        report += &section;
     }
-    Ok(fs::read_to_string(cmd::root().join(PAGE))?)
+    Ok(report)
 }
 
 impl Host {
