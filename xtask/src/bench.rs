@@ -144,8 +144,8 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Whether the run has the release agent, all tools and the full models, as the pages need.
-    fn is_published(&self) -> bool {
+    /// Whether the run has the release agent, all tools and the full models.
+    fn is_standard(&self) -> bool {
         self.tool.is_empty() && self.agent.is_empty() && !self.quick
     }
 }
@@ -203,7 +203,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let scratch = tempfile::Builder::new().prefix("run-").tempdir_in(&directory)?;
     let (rounds, conditions) = (args.rounds.unwrap_or(ROUNDS) as usize, Conditions::observe(scratch.path())?);
     let (page, report) = if let Some(others) = &args.loads {
-        let page = (args.is_published() && others.is_empty()).then_some(DISKS);
+        let page = (args.is_standard() && others.is_empty()).then_some(DISKS);
         (page, loads::report(args, others, &conditions, scratch.path()))
     } else if args.nics {
         (Some(SOURCES), nics::report(rounds, &conditions, scratch.path()))
@@ -215,7 +215,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.share {
         setup::shares::bench()?;
         (
-            args.is_published().then_some(SOURCES),
+            args.is_standard().then_some(SOURCES),
             share::report(args.rounds.unwrap_or(5) as usize, agent, &conditions, scratch.path()),
         )
     } else if args.layers {

@@ -70,7 +70,7 @@ pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Re
     let mut add_section = |heading: &str, text: String| {
         let section = format!("### {heading}\n\n{conditions}\n{text}\n");
         report += &section;
-        let is_published = args.is_published() && rounds >= MIN_ROUNDS;
+        let is_published = args.is_standard() && rounds >= MIN_ROUNDS;
         if is_published { bench_pages::publish(CLUSTER, &section, conditions) } else { Ok(()) }
     };
     let head = format!(

@@ -29,8 +29,8 @@ const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
     "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
      [The start of vLLM](docs/bench/starts.md#starting-during-the-download) is the best case: GPT-2 on a CPU, over a link that needs as long as vLLM takes to initialize. \
-     [The hub](docs/bench/sources.md#a-hub-with-xet) has Xet's own test server. [The method](docs/bench/README.md) has all other settings.",
-    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/starts.md#starting-during-the-download)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。[模型平台](docs/bench/sources.md#a-hub-with-xet)使用 Xet 官方的测试服务器。其余设置见[测量方法](docs/bench/README.md)。",
+     [The hub](docs/bench/sources.md#a-hub-with-xet) has Xet's own test server; shorter loads from it gain less or nothing. [The method](docs/bench/README.md) has all other settings.",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/starts.md#starting-during-the-download)是最理想的情况：在 CPU 上运行 GPT-2，并限制带宽，使下载时间与 vLLM 的初始化时间相当。[模型平台](docs/bench/sources.md#a-hub-with-xet)使用 Xet 官方的测试服务器；加载时间更短时，优势会缩小甚至消失。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
