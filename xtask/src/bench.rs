@@ -98,11 +98,13 @@ pub(crate) struct Args {
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
-    /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes docs/bench/sources.md
+    /// Instead, load a modelcar with gzip layers from a distant registry, beside crane and skopeo; writes
+    /// docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
-    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disks.md and its bars in the READMEs,
-    /// or with --quick only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and nothing is written
+    /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disks.md and
+    /// its bars in the READMEs, or with --quick only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and
+    /// nothing is written
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
@@ -113,19 +115,20 @@ pub(crate) struct Args {
     /// docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     overlap: bool,
-    /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes docs/bench/starts.md
+    /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes
+    /// docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
     trace: bool,
-    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared, own-8, late or nics;
-    /// writes docs/bench/cluster.md
+    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared, own-8,
+    /// late or nics; writes docs/bench/cluster.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
     /// Instead, load in a scale model of 192 processors and 100 Gbit/s; a COLUMN is then a case, such as open, download or peers-2;
     /// without --rounds, their rows become the table of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
-    /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow; with all
-    /// tools and at least 5 rounds, writes their rows of docs/bench/sources.md and their bars in the READMEs
+    /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow;
+    /// with all tools and at least 5 rounds, writes their rows of docs/bench/sources.md and their bars in the READMEs
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick"])]
     xet: bool,
     /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and

@@ -1,7 +1,8 @@
 //! Writes measurements into the pages of docs/bench.
 //!
-//! One run on an idle machine writes a whole section, which names its [`Conditions`]. The other sections of a page stay as
-//! they are, so a method that has no parameters is edited in the page itself. `bench` and `cluster` call this module.
+//! One run on an idle machine writes a whole section, which names its [`Conditions`]. The other sections of a page stay
+//! as they are, so a method that has no parameters is edited in the page itself. `bench` and `cluster` call this
+//! module.
 
 mod conditions;
 

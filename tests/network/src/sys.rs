@@ -8,14 +8,16 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::errno::Errno;
 
-/// Size of the `virtio_net_hdr` in front of each packet (`linux/virtio_net.h`). It tells the receiver to skip the checksum.
+/// Size of the `virtio_net_hdr` in front of each packet (`linux/virtio_net.h`). It tells the receiver to skip the
+/// checksum.
 pub(crate) const OFFLOAD_HEADER_BYTES: usize = 10;
 
 /// Creates a TUN device in the namespace of the calling thread. Each read and write of the non-blocking file is one IP
 /// packet behind its offload header. The kernel removes the device when the file is closed
 /// (Documentation/networking/tuntap.rst).
 ///
-/// The device has checksum offload, as a NIC does. Without it, the kernel would copy each packet once more and sum it twice.
+/// The device has checksum offload, as a NIC does. Without it, the kernel would copy each packet once more and sum it
+/// twice.
 pub(crate) fn create_tun(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
     // SAFETY: `ifreq` consists of integers and a raw pointer, for which zero bytes are valid.

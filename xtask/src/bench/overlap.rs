@@ -1,6 +1,7 @@
 //! Bench: what a start during the download gains, and what the learned order gains.
 //!
-//! The report is in docs/bench/starts.md. The table of vLLM also goes into the picture of the READMEs. `host` starts the engines.
+//! The report is in docs/bench/starts.md. The table of vLLM also goes into the picture of the READMEs. `host` starts
+//! the engines.
 
 mod host;
 

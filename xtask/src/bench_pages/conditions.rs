@@ -78,7 +78,8 @@ fn processor() -> Result<String> {
     Ok(model.unwrap_or("unknown").trim().replace("(R)", "").replace(" Processor", ""))
 }
 
-/// The CPU utilization between two readings of /proc/stat, whose fourth of eight times is the idle one (`proc_stat(5)`).
+/// The CPU utilization between two readings of /proc/stat, whose fourth of eight times is the idle one
+/// (`proc_stat(5)`).
 fn busy_percent(before: &str, after: &str) -> Option<u64> {
     let times = |text: &str| -> Option<Vec<u64>> {
         text.split_whitespace().skip(1).take(8).map(|ticks| ticks.parse().ok()).collect()

@@ -146,8 +146,8 @@ fn small_sigma<const I: i32, const J: i32, const SHIFT: i32>(x: __m256i) -> __m2
 
 /// Adds one block of a batch to the state `[(e, a), (f, b), (g, c), (h, d)]`.
 ///
-/// The lane of `a` runs two rounds behind that of `e`, so that neither waits for the other. It therefore takes its first
-/// two values from the state, and needs two more rounds at the end.
+/// The lane of `a` runs two rounds behind that of `e`, so that neither waits for the other. It therefore takes its
+/// first two values from the state, and needs two more rounds at the end.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128i; 4] {
     // The compiler would replace each constant mask by a further instruction.
