@@ -14,8 +14,8 @@ use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket};
 use crate::MIB;
 
-/// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the download. Three
-/// processes stay: the one that reads ahead, and a parent for it and for the downloader.
+/// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the
+/// download. Five processes stay: the timer, the one that reads ahead, and a parent for each and for the downloader.
 const INIT: &str = "
 import glob, os, sys, time
 while not os.path.exists(sys.argv[1]): time.sleep(0.01)
