@@ -75,6 +75,8 @@ fn what_earlier_releases_have_loaded_opens_without_a_fetch() -> anyhow::Result<(
     for earlier in std::env::split_paths(&agents) {
         let help = String::from_utf8(Command::new(&earlier).arg("--help").output()?.stdout)?;
         let has_download = help.contains("\n  download ");
+        // A line break can fall between any two words.
+        let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
         // Each source with the words by which a release names it.
         for (store, words) in [
             (Some(Dialect::Oss), ""),
