@@ -385,15 +385,17 @@ fn replaced_weights_are_logged_with_the_errno_of_their_reader_and_with_fitting_a
         .server()
         .faults()
         .add(Rule::new(replace).operation(Operation::Get).key("*2-of*").times(1));
-    let running = serve_directory(&machine, machine.run()).env("LC_ALL", "C").spawn()?;
+    // The engine outlives its error, because a load that no program needs ends without advice.
+    machine.install("vllm", &format!("#!/bin/sh\ncat \"$2\"/{}\n{WAIT_IN_SHELL}\n", SHARDS[1]))?;
+    let go = machine.home().join("go");
+    let running = serve_directory(&machine, machine.run()).env("LC_ALL", "C").env("WAIT_FOR", &go).spawn()?;
     let failed = running.wait_for("file_failed")?;
     ensure!(failed.str_field("errno").starts_with("EIO"), "{}", failed.line());
+    running.log().wait_for("the advice", TIMEOUT, |line| line.line().contains("start again"))?;
+    fs::write(go, "")?;
     let ended = running.wait()?;
     machine.wait_until_idle()?;
     let log = ended.log_text();
-    ensure!(
-        log.contains("Input/output error") && log.contains("start again") && !log.contains("--exclude"),
-        "{log}"
-    );
+    ensure!(log.contains("Input/output error") && !log.contains("--exclude"), "{log}");
     Ok(())
 }
