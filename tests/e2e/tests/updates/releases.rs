@@ -1,6 +1,7 @@
 //! Tests that what earlier releases have loaded opens without a fetch.
 //!
-//! `OSSC_EARLIER_AGENTS` has the paths of their agents, separated by colons. Any user must be able to run them.
+//! `OSSC_EARLIER_AGENTS` has the paths of their agents, separated by colons. Each path ends with the commit of its
+//! release. Any user must be able to run them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +18,23 @@ use super::versions::snapshot;
 use super::{Site, checkpoint, expect_in, shard, with};
 use crate::recovery::keeper::wait_keeper_exit_of;
 
-/// Loads a model with the `earlier` agent, and then in each way with this one. `None` stands for a share.
+/// In the order in which releases have added them. `None` stands for a share.
+const SOURCES: [Option<Dialect>; 5] =
+    [Some(Dialect::Oss), Some(Dialect::S3), Some(Dialect::HuggingFace), Some(Dialect::ModelScope), None];
+
+/// The sources of the agent at this path, and whether it has `download`. An unknown release gets all cases.
+fn features_of(agent: &str) -> (&'static [Option<Dialect>], bool) {
+    let is_one_of = |commits: [&str; 2]| commits.iter().any(|commit| agent.ends_with(commit));
+    if is_one_of(["64d91d7", "3f5bf58"]) {
+        (&SOURCES[..1], false)
+    } else if is_one_of(["d038c667", "5091a1dd"]) {
+        (&SOURCES[..4], true)
+    } else {
+        (&SOURCES, true)
+    }
+}
+
+/// Loads a model with the `earlier` agent, and then in each way with this one.
 fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) -> anyhow::Result<()> {
     let mut site = store.map_or_else(Site::with_share, Site::new)?;
     let files = with(&checkpoint("v1", 2), &shard(1, 2), &"several blocks".repeat(200_000));
@@ -73,21 +90,9 @@ fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) ->
 fn what_earlier_releases_have_loaded_opens_without_a_fetch() -> anyhow::Result<()> {
     let agents = std::env::var_os("OSSC_EARLIER_AGENTS").context("set OSSC_EARLIER_AGENTS")?;
     for earlier in std::env::split_paths(&agents) {
-        let help = String::from_utf8(Command::new(&earlier).arg("--help").output()?.stdout)?;
-        let has_download = help.contains("\n  download ");
-        // A line break can fall between any two words.
-        let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-        // Each source with the words by which a release names it.
-        for (store, words) in [
-            (Some(Dialect::Oss), ""),
-            (Some(Dialect::S3), "s3://"),
-            (Some(Dialect::HuggingFace), "hf://"),
-            (Some(Dialect::ModelScope), "ms://"),
-            (None, "path of a directory"),
-        ] {
-            for is_download in
-                [false, true].into_iter().filter(|it| help.contains(words) && (has_download || !it))
-            {
+        let (sources, has_download) = features_of(&earlier.to_string_lossy());
+        for &store in sources {
+            for is_download in [false, true].into_iter().filter(|it| has_download || !it) {
                 let case = format!("{}, {store:?}, download: {is_download}", earlier.display());
                 expect_no_fetch(&earlier, store, is_download).context(case.clone())?;
                 println!("opened: {case}");
