@@ -37,7 +37,7 @@ struct Case {
     file_mib: u64,
 }
 
-/// A path needs at least 20 s for each model. No case moves more than 400 MB/s, which two processors can bear.
+/// A path needs at least 20 s for each model. `own-8` moves 640 MB/s, which can saturate two processors.
 const CASES: [Case; 6] = [
     Case { name: "shared-2", nodes: 2, latency_ms: 100, connection: 2, path: 100, file_mib: 480 },
     Case { name: "shared-4", nodes: 4, latency_ms: 100, connection: 9, path: 80, file_mib: 384 },
