@@ -87,6 +87,17 @@ fn expect_named(machine: &Machine, commit: &str, weights: &[String]) -> anyhow::
     Ok(())
 }
 
+/// The bytes that `run` may move for the weights of a start `alone`. hf_xet gets whole files in compressed chunks, and ossc
+/// may fetch the same files uncompressed.
+fn needed_bytes(machine: &Machine, client: Client, commit: &str, alone: &Start) -> u64 {
+    if !matches!(client, Client::OldWithXet | Client::NewestWithXet) {
+        return alone.bytes;
+    }
+    let snapshot = machine.model().join("snapshots").join(commit);
+    let files = alone.weights.iter().flat_map(|name| fs::metadata(snapshot.join(name)));
+    alone.bytes.max(files.map(|file| file.len()).sum())
+}
+
 /// Waits until the program only waits for `go`, or until it is clear that it starts after the download.
 fn wait_until_ready(running: &Agent, go: &Path) -> anyhow::Result<()> {
     eventually(|| {
@@ -161,6 +172,7 @@ fn compare(case: Case) -> anyhow::Result<u64> {
     let (made, is_stopped) = (attributes(&machine, &names)?, matches!(case.course, Course::Stopped(_)));
     let branch = || fs::read_to_string(machine.model().join("refs/main"));
     let commit = branch()?;
+    let needed = needed_bytes(&machine, case.client, &commit, &alone);
     if is_stopped {
         restore_cache(&machine)?;
     }
@@ -187,7 +199,7 @@ fn compare(case: Case) -> anyhow::Result<u64> {
                 !is_twice && with.weights.len() as u64 <= alone.weights.len() as u64 + allowed,
                 "{with:?} instead of {alone:?}\n{log}"
             );
-            excess = with.bytes.saturating_sub(alone.bytes + allowed * WEIGHT_BYTES);
+            excess = with.bytes.saturating_sub(needed + allowed * WEIGHT_BYTES);
         }
         // Only a whole model gets all of its names.
         if ended.log.iter().any(|line| line.name() == ALL_COMPLETE) {
