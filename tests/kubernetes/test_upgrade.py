@@ -58,7 +58,9 @@ class Upgrade(ClusterTest):
     def test_during_a_load_readers_wait(self) -> None:
         model = Model(96, shards=8)
         installed = self.install_previous(entry(model))
-        server = self.serve(model, rate=4 * MIB)
+        # The store withholds the last byte, so the load cannot end while the pods start.
+        last_byte = f"key={model.name}/model-7.bin,range={len(model.files['model-7.bin']) - 1}-{model.size}"
+        server = self.serve(model, rate=4 * MIB, options=[f"--fault=error=500:InternalError,op=get,{last_byte}"])
         installed.install()
         installed.wait()
         pods = [reader.start(claim(model), node) for node in USED]
