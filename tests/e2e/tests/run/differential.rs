@@ -87,8 +87,8 @@ fn expect_named(machine: &Machine, commit: &str, weights: &[String]) -> anyhow::
     Ok(())
 }
 
-/// The bytes that `run` may move for the weights of a start `alone`. hf_xet gets whole files in compressed chunks, and ossc
-/// may fetch the same files uncompressed.
+/// The bytes that `run` may move for the weights of a start `alone`. hf_xet gets whole files in compressed chunks, and
+/// ossc may fetch the same files uncompressed.
 fn needed_bytes(machine: &Machine, client: Client, commit: &str, alone: &Start) -> u64 {
     if !matches!(client, Client::OldWithXet | Client::NewestWithXet) {
         return alone.bytes;
