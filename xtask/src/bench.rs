@@ -52,15 +52,13 @@ use crate::bench_pages::{self, Conditions, DISKS, LARGE, SOURCES, STARTS};
 use crate::server::Server;
 use crate::{build, cmd, setup};
 use memory::MemoryReserve;
+use quotes::MIN_ROUNDS;
 
 /// Key prefix of the synthetic objects.
 const PREFIX: &str = "synthetic/";
 /// Fault rule for a slow tail: 1 % of the requests take 10 s. Usually a request takes about 0.1 s
 /// (`fetch::request_size`).
 const STALLS: &str = "stall=10000,op=get,probability=0.01,seed=7";
-
-/// Rounds of the measurements that no README quotes.
-const ROUNDS: u32 = 3;
 
 /// Options of `cargo xtask bench`.
 #[derive(Debug, clap::Args)]
@@ -92,7 +90,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm"])]
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
-    /// loss-1-short; with all tools, writes docs/bench/sources.md
+    /// loss-1-short; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     tcp: bool,
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/sources.md
@@ -103,7 +101,7 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
     /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disks.md and
-    /// its bars in the READMEs, or with --quick only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and
+    /// its bars in the READMEs; --quick measures only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and
     /// nothing is written
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
@@ -124,21 +122,21 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
     /// Instead, load in a scale model of 192 processors and 100 Gbit/s; a COLUMN is then a case, such as open, download or peers-2;
-    /// without --rounds, their rows become the table of docs/bench/large.md
+    /// their rows become the table of docs/bench/large.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     large: bool,
     /// Instead, download from a hub with Xet's own server, beside hf_xet; a COLUMN is then a case, such as xet-slow;
-    /// with all tools and at least 5 rounds, writes their rows of docs/bench/sources.md and their bars in the READMEs
+    /// writes their rows of docs/bench/sources.md and their bars in the READMEs
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick"])]
     xet: bool,
-    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
-    /// --overlap also reads `OSSC_AGENT`
+    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the
+    /// agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --large, --tcp, --nodes, --share, --starts, --trace and --overlap, 21 with a near store, else 3]
+    /// Rounds after the warm-up; with fewer than 5, only print the report [default: 5, and 21 with a near store]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -147,9 +145,15 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Whether the run has the release agent, all tools and the full models.
+    /// Whether the run has only the release agent, all tools, the full models and enough rounds. Only such a run writes
+    /// a page.
     fn is_standard(&self) -> bool {
-        self.tool.is_empty() && self.agent.is_empty() && !self.quick
+        let is_release = self.agent.is_empty() && self.loads.as_ref().is_none_or(Vec::is_empty);
+        is_release && self.tool.is_empty() && !self.quick && self.rounds() >= MIN_ROUNDS
+    }
+
+    fn rounds(&self) -> usize {
+        self.rounds.map_or(MIN_ROUNDS, |rounds| rounds as usize)
     }
 }
 
@@ -204,10 +208,10 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let directory = args.dir.clone().unwrap_or_else(|| cmd::root().join("target/bench"));
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let scratch = tempfile::Builder::new().prefix("run-").tempdir_in(&directory)?;
-    let (rounds, conditions) = (args.rounds.unwrap_or(ROUNDS) as usize, Conditions::observe(scratch.path())?);
+    let conditions = Conditions::observe(scratch.path(), args.is_standard() && named.is_none())?;
+    let rounds = args.rounds();
     let (page, report) = if let Some(others) = &args.loads {
-        let page = (args.is_standard() && others.is_empty()).then_some(DISKS);
-        (page, loads::report(args, others, &conditions, scratch.path()))
+        (Some(DISKS), loads::report(args, others, &conditions, scratch.path()))
     } else if args.nics {
         (Some(SOURCES), nics::report(rounds, &conditions, scratch.path()))
     } else if args.reads {
@@ -217,39 +221,27 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (Some(STARTS), warm::report(rounds, &conditions, scratch.path()))
     } else if args.share {
         setup::shares::bench()?;
-        (
-            args.is_standard().then_some(SOURCES),
-            share::report(args.rounds.unwrap_or(5) as usize, agent, &conditions, scratch.path()),
-        )
+        (Some(SOURCES), share::report(rounds, agent, &conditions, scratch.path()))
     } else if args.layers {
-        (Some(SOURCES), layers::report(args.rounds.unwrap_or(5) as usize, agent, &conditions, scratch.path()))
+        (Some(SOURCES), layers::report(rounds, agent, &conditions, scratch.path()))
     } else if args.disk {
         setup::slow_disk()?;
         (
-            (!args.quick && args.columns.is_empty()).then_some(DISKS),
-            disk::report(
-                args.rounds.unwrap_or(5) as usize,
-                args.quick,
-                &args.columns,
-                agent,
-                &conditions,
-                scratch.path(),
-            ),
+            args.columns.is_empty().then_some(DISKS),
+            disk::report(rounds, args.quick, &args.columns, agent, &conditions, scratch.path()),
         )
     } else if args.starts {
         setup::slow_disk()?;
-        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &conditions);
+        let report = starts::report(&args.columns, rounds, &conditions);
         (None, report)
     } else if args.overlap {
-        let rounds = args.rounds.unwrap_or(5) as usize;
         (None, overlap::report(&args.columns, rounds, agent, &conditions))
     } else if args.trace {
-        (None, overlap::trace_report(&args.columns, args.rounds.unwrap_or(5) as usize, agent, &conditions))
+        (None, overlap::trace_report(&args.columns, rounds, agent, &conditions))
     } else if args.xet {
         (None, xet::report(args, &conditions, scratch.path()))
     } else if args.large {
-        let page = (args.rounds.is_none() && !args.quick).then_some(LARGE);
-        (page, large::report(args, &conditions, scratch.path()))
+        (Some(LARGE), large::report(args, &conditions, scratch.path()))
     } else if args.tcp {
         (None, tcp::report(args, &conditions, scratch.path()))
     } else if args.nodes {
@@ -310,4 +302,33 @@ fn reset_page_cache(bytes: u64) -> Result<MemoryReserve> {
     // Reads the agent's program back into the page cache, because the time to read it should not be measured.
     drop(fs::read(agent::release_build()));
     MemoryReserve::fill(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn other_builds_fewer_rounds_and_single_tools_are_not_standard() {
+        for (line, expected) in [
+            ("bench", true),
+            ("bench --loads", true),
+            ("bench --trace --rounds=5 llama", true),
+            ("bench --nics --rounds=4", false),
+            ("bench --layers --agent=old", false),
+            ("bench --loads old", false),
+            ("bench --disk --quick", false),
+            ("bench --tool=s5cmd", false),
+        ] {
+            assert_eq!(CommandLine::parse_from(line.split(' ')).args.is_standard(), expected, "{line}");
+        }
+    }
 }

@@ -24,9 +24,9 @@ pub(crate) const LARGE: &str = "docs/bench/large.md";
 
 const MACHINES: &str = "## Machines";
 
-/// Writes a measured section into a page, unless the machine was busy.
+/// Writes a measured section into a page, if the run [is published](Conditions::is_published).
 pub(crate) fn publish(page: &str, section: &str, conditions: &Conditions) -> Result<()> {
-    if conditions.is_idle() {
+    if conditions.is_published() {
         list_machine(conditions)?;
         write(page, section)?;
     }

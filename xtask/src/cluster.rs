@@ -115,7 +115,7 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
         cmd::run(&mut cmd::cargo(&["build", "--profile", PROFILE, "-p", "ossc-agent", "-p", "oss-server"]))?;
     }
     let target = cmd::root().join("target");
-    let conditions = Conditions::observe(&target)?;
+    let conditions = Conditions::observe(&target, args.write)?;
     let mut report = Report::new(args);
     let single = run_scenario(args, Scenario::Single, None, &target)?;
     let alone = single.seconds().first().copied().context("the single node did not complete")?;
@@ -133,7 +133,7 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
     }
     println!("\n{}\n{}", report.table(), report.counts());
     let failed = report.failed();
-    if args.write && conditions.is_idle() {
+    if conditions.is_published() {
         report.write(&conditions)?;
     }
     ensure!(broken.is_empty(), "not completed: {}", broken.join(", "));

@@ -66,9 +66,7 @@ pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Re
         let began = Instant::now();
         let result = comparison.measure(column, conditions)?;
         eprintln!("{} took {} s", column.name, began.elapsed().as_secs());
-        if !args.quick && args.tool.is_empty() {
-            quotes::publish_column(conditions, result.clone())?;
-        }
+        quotes::publish_column(conditions, result.clone())?;
         measured.insert(result);
     }
     Ok(page::tables(&measured))

@@ -218,7 +218,7 @@ pub(super) fn report(
             }
         }
     }
-    if rounds >= quotes::MIN_ROUNDS && (only_quoted || kinds.is_empty()) {
+    if kinds.is_empty() {
         let cell = |(tool, row): (_, usize)| Cell {
             tool,
             seconds: samples[row][0].iter().map(|times| times[1]).collect(),

@@ -9,7 +9,7 @@ use anyhow::Result;
 use super::baseline::{Baseline, Mode};
 use super::mount::{Mount, TMPFS_OPTIONS};
 use super::table::{self, Row, Sample};
-use super::{Args, ROUNDS, STALLS, Workload, agent, reset_page_cache, turns};
+use super::{Args, STALLS, Workload, agent, reset_page_cache, turns};
 use crate::bench_pages::Conditions;
 use crate::server::{Server, Settings};
 
@@ -38,7 +38,7 @@ pub(super) fn report(
     conditions: &Conditions,
     scratch: &Path,
 ) -> Result<String> {
-    let (rounds, connections) = (args.rounds.unwrap_or(ROUNDS) as usize, args.connections);
+    let (rounds, connections) = (args.rounds(), args.connections);
     let gib: u64 = if args.quick { 1 } else { 4 };
     let baseline = Baseline::compile()?;
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;

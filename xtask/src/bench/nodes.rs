@@ -14,7 +14,6 @@ use anyhow::{Context, Result};
 
 use super::memory::MemoryReserve;
 use super::mount::{Mount, TMPFS_OPTIONS};
-use super::quotes::MIN_ROUNDS;
 use super::table::{median, sorted};
 use super::{Args, PREFIX, Workload, agent, page, select, turns};
 use crate::bench_pages::{self, CLUSTER, Conditions};
@@ -65,13 +64,12 @@ pub(super) fn cases(names: &[String]) -> Result<Vec<&'static str>> {
 /// Runs the measurement and returns the report.
 pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
-    let rounds = args.rounds.map_or(MIN_ROUNDS, |rounds| rounds as usize);
+    let rounds = args.rounds();
     let mut report = String::new();
     let mut add_section = |heading: &str, text: String| {
         let section = format!("### {heading}\n\n{conditions}\n{text}\n");
         report += &section;
-        let is_published = args.is_standard() && rounds >= MIN_ROUNDS;
-        if is_published { bench_pages::publish(CLUSTER, &section, conditions) } else { Ok(()) }
+        bench_pages::publish(CLUSTER, &section, conditions)
     };
     let head = format!(
         "Each node is an `ossc-agent download` with its defaults, which writes into memory. All start at the same time, and the time \

@@ -137,7 +137,7 @@ pub(super) fn report(
             format!("### {}\n\n{conditions}\n{}{facts}\n", table.heading, markdown(table, &samples));
         bench_pages::publish(STARTS, &section, conditions)?;
         report += &section;
-        if table.rows.contains(&STREAMER) && rounds >= quotes::MIN_ROUNDS {
+        if table.rows.contains(&STREAMER) {
             quotes::publish_column(
                 conditions,
                 Measured {

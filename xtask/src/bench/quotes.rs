@@ -14,7 +14,7 @@ use super::{page, xet};
 use crate::bench_pages::{self, Conditions, OVERVIEW, SOURCES};
 use crate::cmd;
 
-/// Rounds that each figure of a README is the median of, at least.
+/// Rounds of a run by default. With fewer, the run writes no page, and the READMEs do not quote a tool.
 pub(super) const MIN_ROUNDS: usize = 5;
 
 const BEGIN: &str = "<!-- figures: cargo xtask bench -->\n";
@@ -110,9 +110,9 @@ pub(super) fn is_quoted(column: &str, tool: Tool) -> bool {
         .any(|Quote(name, _, tools)| *name == column && tools.iter().any(|(quoted, _)| *quoted == tool))
 }
 
-/// Adds a column to the results and publishes them, unless the machine was busy.
+/// Adds a column to the results and writes their pages, if the run [is published](Conditions::is_published).
 pub(super) fn publish_column(conditions: &Conditions, column: Measured) -> Result<()> {
-    if !conditions.is_idle() {
+    if !conditions.is_published() {
         return Ok(());
     }
     let mut results = Results::read(&cmd::root())?;

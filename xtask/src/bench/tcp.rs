@@ -176,9 +176,7 @@ pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Re
         }
         let rows = contenders.iter().map(|contender| contender.name.as_str()).zip(&results);
         let section = format!("### {}\n\n{conditions}\n{}\n", case.name, table(case, workload, rows));
-        if args.is_standard() && rounds >= MIN_ROUNDS {
-            bench_pages::publish(SOURCES, &section, conditions)?;
-        }
+        bench_pages::publish(SOURCES, &section, conditions)?;
         text += &section;
     }
     Ok(text)

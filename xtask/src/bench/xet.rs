@@ -14,9 +14,8 @@ use super::contenders::Tool::{self, AgentDownload, AgentWithoutXet, HfXet, HfXet
 use super::contenders::{Run, Timing};
 use super::memory::MemoryReserve;
 use super::mount::{Mount, TMPFS_OPTIONS};
-use super::quotes::{self, MIN_ROUNDS};
 use super::results::{Cell, Measured, Results};
-use super::{Args, agent, page, select, turns};
+use super::{Args, agent, page, quotes, select, turns};
 use crate::bench_pages::Conditions;
 use crate::server::{Server, Settings};
 use crate::setup;
@@ -57,7 +56,7 @@ const fn path(rtt_ms: u64, mbit: u32) -> Option<Shape> {
     Some(Shape { mtu, ..Shape::new(rtt_ms, mbit, queue_ms) })
 }
 
-/// Measures the selected cases and returns their table. Those with all tools and rounds are published.
+/// Measures the selected cases, replaces their rows in the page, and returns their table.
 pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
     let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
     let mut measured = Results::default();
@@ -82,9 +81,7 @@ pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Re
             load: conditions.load(),
             cells: cells.map_err(|_| anyhow!("{name} panicked"))??,
         };
-        if args.tool.is_empty() && args.rounds.is_none_or(|rounds| rounds as usize >= MIN_ROUNDS) {
-            quotes::publish_column(conditions, column.clone())?;
-        }
+        quotes::publish_column(conditions, column.clone())?;
         measured.insert(column);
     }
     Ok(table(&measured))
@@ -120,7 +117,7 @@ fn measure(args: &Args, case: &Case, storage: &Storage, bytes: u64, memory: &Pat
         Vec::from_iter(tools.iter().map(|&tool| Cell { tool, seconds: Vec::new(), memory_mib: None }));
     let (agent, packages) =
         (&args.agent.first().cloned().unwrap_or_else(agent::release_build), &setup::hf_xet());
-    for round in 0..args.rounds.map_or(MIN_ROUNDS, |rounds| rounds as usize) {
+    for round in 0..args.rounds() {
         for turn in turns(round, cells.len()) {
             let (cell, work) = (&mut cells[turn], tempfile::tempdir_in(memory)?);
             let _reserve = MemoryReserve::fill(bytes)?;

@@ -25,11 +25,14 @@ pub(crate) struct Conditions {
     details: String,
     pub(crate) date: String,
     busy_percent: u64,
+    /// Whether the run measures what the pages describe, such as the release agent.
+    is_standard: bool,
 }
 
 impl Conditions {
-    /// Observes the machine, and warns if it is busy. `directory` is where the measurement writes its files.
-    pub(crate) fn observe(directory: &Path) -> Result<Self> {
+    /// Observes the machine, and warns if a standard run finds it busy. `directory` is where the measurement writes its
+    /// files.
+    pub(crate) fn observe(directory: &Path, is_standard: bool) -> Result<Self> {
         let threads = thread::available_parallelism().context("cannot count processors")?;
         let gib = nix::sys::sysinfo::sysinfo()?.ram_total().div_ceil(1 << 30);
         let kernel = read("/proc/sys/kernel/osrelease")?;
@@ -41,15 +44,17 @@ impl Conditions {
             processor: processor()?,
             details: format!("{threads} | {gib} GiB | {} | {}", kernel.trim(), file_system.trim()),
             date: Timestamp::now().strftime("%Y-%m-%d").to_string(),
+            is_standard,
         };
-        if !conditions.is_idle() {
+        if is_standard && !conditions.is_published() {
             eprintln!("xtask: the machine is {}, so the figures will only be printed", conditions.load());
         }
         Ok(conditions)
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.busy_percent <= MAX_IDLE_PERCENT
+    /// Whether the figures of the run go into the pages.
+    pub(crate) fn is_published(&self) -> bool {
+        self.is_standard && self.busy_percent <= MAX_IDLE_PERCENT
     }
 
     /// The machine's other work, in words.
@@ -93,6 +98,16 @@ fn busy_percent(before: &str, after: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_standard_run_on_an_idle_machine_is_published() {
+        for (is_standard, busy_percent, expected) in [(true, 10, true), (true, 11, false), (false, 0, false)]
+        {
+            let (processor, details, date) = Default::default();
+            let conditions = Conditions { processor, details, date, busy_percent, is_standard };
+            assert_eq!(conditions.is_published(), expected, "{conditions:?}");
+        }
+    }
 
     #[test]
     fn only_the_time_between_the_readings_counts() {
