@@ -19,7 +19,7 @@ use super::table::{median, sorted};
 use super::{PREFIX, reset_page_cache};
 use crate::bench_pages::Conditions;
 use crate::cmd;
-use crate::server::{Server, Settings};
+use crate::server::{BUCKET, Server, Settings};
 
 const CONNECTIONS: u32 = 8;
 /// Number and size of the parallel reads that measure the maximum speed of a disk.
@@ -118,7 +118,7 @@ fn run_round(reader: &Reader, model: &Engine, directory: &Path) -> Result<Round>
         }
         let _memory = reset_page_cache(model.bytes)?;
         let mut agent = cmd::die_with_parent(cmd::root().join("target/release/ossc-agent"));
-        agent.args(["--offline", "--oss-path", &format!("oss://test-bucket/{PREFIX}")]);
+        agent.args(["--offline", "--oss-path", &format!("oss://{BUCKET}/{PREFIX}")]);
         agent.args(["--oss-endpoint", "http://127.0.0.1:9", "--log-level", "error", "--model-dir"]);
         agent.arg(&models).arg("--state-dir").arg(directory.join("state"));
         let program = program();
