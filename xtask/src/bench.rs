@@ -105,12 +105,12 @@ pub(crate) struct Args {
     /// nothing is written
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
-    /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
-    /// transformers-recorded or first-command; writes docs/bench/starts.md
+    /// Instead, start vLLM and transformers from an emulated slow disk (40 minutes); a COLUMN is then a table:
+    /// transformers-recorded, transformers-unrecorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
-    /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order, vllm or users; writes
-    /// docs/bench/starts.md
+    /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order or
+    /// vllm; writes docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     overlap: bool,
     /// Instead, start engines alone and under `ossc-agent trace`; a COLUMN is then llama, transformers or vllm; writes

@@ -63,7 +63,7 @@ struct Table {
     rows: &'static [Row],
 }
 
-const TABLES: [Table; 5] = [
+const TABLES: [Table; 4] = [
     Table { name: "llama", heading: "llama.cpp", engine: Engine::Llama, model: Model::Gguf, rows: ALL_USERS },
     Table {
         name: "transformers",
@@ -85,13 +85,6 @@ const TABLES: [Table; 5] = [
         engine: Engine::Vllm,
         model: Model::Safetensors,
         rows: &[GATE, USER, CONTAINER, PRESENT, S5CMD, STREAMER],
-    },
-    Table {
-        name: "users",
-        heading: "Other users of vLLM",
-        engine: Engine::Vllm,
-        model: Model::Safetensors,
-        rows: &[GATE, USER_ON_OVERLAY, NO_CAPABILITIES],
     },
 ];
 

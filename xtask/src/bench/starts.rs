@@ -26,7 +26,7 @@ use crate::server::{Dialect, Server, Settings};
 const HUB: NetworkPath = distant(100, 60, 27);
 const REPOSITORY: &str = "openai-community/gpt2";
 const NOBODY: u32 = 65534;
-/// The table whose model is on the hub.
+/// The table of vLLM, whose model is on the hub. The other tables start the script for transformers.
 const FIRST_COMMAND: &str = "first-command";
 
 /// The record that a start finds.
@@ -59,11 +59,9 @@ const FROM_HUB: &[Case] =
     &[(true, Start::WithoutOssc, "cold, without ossc"), (true, Start::Recorded, "cold, with the record")];
 
 /// The name of a table on the command line, its heading and its cases.
-const TABLES: [(&str, &str, &[Case]); 5] = [
+const TABLES: [(&str, &str, &[Case]); 3] = [
     ("transformers-recorded", "transformers with a record", RECORDED),
     ("transformers-unrecorded", "transformers without a useful record", UNRECORDED),
-    ("vllm-recorded", "`vllm serve` with a record", RECORDED),
-    ("vllm-unrecorded", "`vllm serve` without a useful record", UNRECORDED),
     (FIRST_COMMAND, "`vllm serve` with the model on a distant hub", FROM_HUB),
 ];
 
@@ -102,7 +100,7 @@ pub(super) fn report(names: &[String], rounds: usize, conditions: &Conditions) -
         Machine { environment, home: disk.path().join("home"), model: memory.path().to_owned(), hub };
     let (mut records, mut report) = (HashMap::new(), String::new());
     for (name, heading, cases) in tables {
-        let is_vllm = !name.starts_with("transformers");
+        let is_vllm = *name == FIRST_COMMAND;
         if let Entry::Vacant(record) = records.entry(is_vllm) {
             machine.measure(name, (true, Start::First, ""), None)?;
             record.insert(machine.saved_record()?);
@@ -177,8 +175,8 @@ impl Machine {
         record: Option<&(PathBuf, Value)>,
     ) -> Result<Sample> {
         let (user, port) = (self.prepare_home(start, record)?, first_token::free_port()?);
-        let model = if table == FIRST_COMMAND { REPOSITORY.into() } else { self.model.to_string_lossy() };
-        let is_script = table.starts_with("transformers");
+        let is_script = table != FIRST_COMMAND;
+        let model = if is_script { self.model.to_string_lossy() } else { REPOSITORY.into() };
         let program = if is_script {
             format!("python3 {}/answer.py {model}", self.environment.display())
         } else {
