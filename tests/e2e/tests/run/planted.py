@@ -75,10 +75,16 @@ def serve():
     sys.stdin.read()
 
 
+def steal_time():
+    """Nanoseconds of all processors that a thread's clock may lack: irq, softirq and steal of proc_stat(5)."""
+    with open("/proc/stat") as file:
+        return sum(map(int, file.readline().split()[6:9])) * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
 def clocks():
-    """Nanoseconds of the monotonic clock, of running, and of waiting for a processor."""
+    """Nanoseconds of the monotonic clock, of running, of waiting for a processor, and of steal time."""
     with open("/proc/thread-self/schedstat") as file:
-        return time.monotonic_ns(), time.thread_time_ns(), int(file.read().split()[1])
+        return time.monotonic_ns(), time.thread_time_ns(), int(file.read().split()[1]), steal_time()
 
 
 costs = {}
@@ -86,8 +92,11 @@ for step in os.environ["STEPS"].split():
     before = clocks()
     globals()[step]()
     after = clocks()
-    wall, running, runnable = (end - begin for begin, end in zip(before, after, strict=True))
-    costs[step] = {"running": running, "asleep": wall - running - runnable, "ended": after[0], "run": after[1]}
+    wall, running, runnable, steal = (end - begin for begin, end in zip(before, after, strict=True))
+    asleep = wall - running - runnable
+    # In a step that never sleeps, steal time looks like sleep. The machine's steal time is the most that it can be.
+    stolen = min(asleep, steal) if step in ("busy", "module") else 0
+    costs[step] = {"running": running, "asleep": asleep, "stolen": stolen, "ended": after[0], "run": after[1]}
 print(json.dumps(costs), flush=True)
 # The interpreter's own end would take time that no step has measured.
 os._exit(0)

@@ -66,13 +66,19 @@ impl Traced {
         self.cost(step, "ended") - began
     }
 
+    /// The steal time of the steps that compute. It is computing in the trace, but the program's clock lacks it.
+    fn stolen(&self) -> f64 {
+        self.costs.as_object().into_iter().flatten().map(|(_, cost)| number(&cost["stolen"])).sum()
+    }
+
     fn advises(&self, cause: &str) -> bool {
         self.record("start")["advice"].as_array().is_some_and(|all| all.iter().any(|it| it["cause"] == cause))
     }
 
     fn expect(&self, what: &str, traced: f64, measured: f64) -> anyhow::Result<()> {
         let (rows, costs) = (&self.record("start")["rows_ns"], &self.costs);
-        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= measured / 10.0 + SLACK_NS;
+        let allowed = measured / 10.0 + SLACK_NS + self.stolen();
+        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= allowed;
         ensure!(
             is_near,
             "{what}: {traced} ns in the trace, but {measured} ns in the program\n{rows}\n{costs}"
