@@ -26,8 +26,15 @@ use crate::server::{Dialect, Server, Settings};
 const HUB: NetworkPath = distant(100, 60, 27);
 const REPOSITORY: &str = "openai-community/gpt2";
 const NOBODY: u32 = 65534;
-/// The table of vLLM, whose model is on the hub. The other tables start the script for transformers.
-const FIRST_COMMAND: &str = "first-command";
+
+/// The program that a table starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Engine {
+    /// A script, whose model is in memory.
+    Transformers,
+    /// `vllm serve`, whose model is on the hub.
+    Vllm,
+}
 
 /// The record that a start finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,11 +65,11 @@ const UNRECORDED: &[Case] = &[
 const FROM_HUB: &[Case] =
     &[(true, Start::WithoutOssc, "cold, without ossc"), (true, Start::Recorded, "cold, with the record")];
 
-/// The name of a table on the command line, its heading and its cases.
-const TABLES: [(&str, &str, &[Case]); 3] = [
-    ("transformers-recorded", "transformers with a record", RECORDED),
-    ("transformers-unrecorded", "transformers without a useful record", UNRECORDED),
-    (FIRST_COMMAND, "`vllm serve` with the model on a distant hub", FROM_HUB),
+/// The name of a table on the command line, its heading, its engine and its cases.
+const TABLES: [(&str, &str, Engine, &[Case]); 3] = [
+    ("transformers-recorded", "transformers with a record", Engine::Transformers, RECORDED),
+    ("transformers-unrecorded", "transformers without a useful record", Engine::Transformers, UNRECORDED),
+    ("first-command", "`vllm serve` with the model on a distant hub", Engine::Vllm, FROM_HUB),
 ];
 
 /// The files of all starts.
@@ -99,17 +106,16 @@ pub(super) fn report(names: &[String], rounds: usize, conditions: &Conditions) -
     let machine =
         Machine { environment, home: disk.path().join("home"), model: memory.path().to_owned(), hub };
     let (mut records, mut report) = (HashMap::new(), String::new());
-    for (name, heading, cases) in tables {
-        let is_vllm = *name == FIRST_COMMAND;
-        if let Entry::Vacant(record) = records.entry(is_vllm) {
-            machine.measure(name, (true, Start::First, ""), None)?;
+    for (name, heading, engine, cases) in tables {
+        if let Entry::Vacant(record) = records.entry(*engine) {
+            machine.measure(*engine, (true, Start::First, ""), None)?;
             record.insert(machine.saved_record()?);
         }
         let mut samples = vec![Vec::new(); cases.len()];
         for (round, turn) in
             (0..rounds).flat_map(|round| turns(round, cases.len()).map(move |turn| (round, turn)))
         {
-            let sample = machine.measure(name, cases[turn], records.get(&is_vllm))?;
+            let sample = machine.measure(*engine, cases[turn], records.get(engine))?;
             eprintln!("{name}, round {round}, {}: {sample:.2?}", cases[turn].2);
             samples[turn].push(sample);
         }
@@ -170,12 +176,12 @@ impl Machine {
 
     fn measure(
         &self,
-        table: &str,
+        engine: Engine,
         (is_cold, start, _): Case,
         record: Option<&(PathBuf, Value)>,
     ) -> Result<Sample> {
         let (user, port) = (self.prepare_home(start, record)?, first_token::free_port()?);
-        let is_script = table != FIRST_COMMAND;
+        let is_script = engine == Engine::Transformers;
         let model = if is_script { self.model.to_string_lossy() } else { REPOSITORY.into() };
         let program = if is_script {
             format!("python3 {}/answer.py {model}", self.environment.display())
@@ -204,12 +210,12 @@ impl Machine {
         if is_cold {
             fs::write("/proc/sys/vm/drop_caches", "3")?;
         }
-        let (began, mut engine) = (Instant::now(), command.spawn()?);
-        let answered = first_token::wait(&mut engine, port, &model).map(|_| began.elapsed().as_secs_f64());
+        let (began, mut child) = (Instant::now(), command.spawn()?);
+        let answered = first_token::wait(&mut child, port, &model).map(|_| began.elapsed().as_secs_f64());
         let [processor, read] =
             self.readahead_process().and_then(|process| usage(&process)).unwrap_or_default();
-        cmd::run_quietly(Command::new("kill").args(["-KILL", "--", &format!("-{}", engine.id())])).ok();
-        engine.wait()?;
+        cmd::run_quietly(Command::new("kill").args(["-KILL", "--", &format!("-{}", child.id())])).ok();
+        child.wait()?;
         while self.readahead_process().is_some() {
             std::thread::sleep(Duration::from_millis(20));
         }
