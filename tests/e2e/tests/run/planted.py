@@ -95,7 +95,7 @@ for step in os.environ["STEPS"].split():
     wall, running, runnable, steal = (end - begin for begin, end in zip(before, after, strict=True))
     asleep = wall - running - runnable
     # In a step that never sleeps, steal time looks like sleep. The machine's steal time is the most that it can be.
-    stolen = min(asleep, steal) if step in ("busy", "module") else 0
+    stolen = min(asleep, steal)
     costs[step] = {"running": running, "asleep": asleep, "stolen": stolen, "ended": after[0], "run": after[1]}
 print(json.dumps(costs), flush=True)
 # The interpreter's own end would take time that no step has measured.

@@ -60,15 +60,15 @@ impl Traced {
         number(&self.costs[step][clock])
     }
 
+    /// A clock of a step that never sleeps, with the step's steal time, which is computing in the trace.
+    fn computing(&self, step: &str, clock: &str) -> f64 {
+        self.cost(step, clock) + self.cost(step, "stolen")
+    }
+
     /// The time from the beginning of the start to the end of a step.
     fn until(&self, step: &str) -> f64 {
         let began = number(&self.record("trace")["monotonic_ns"]) + number(&self.record("start")["begin_ns"]);
         self.cost(step, "ended") - began
-    }
-
-    /// The steal time of the steps that compute. It is computing in the trace, but the program's clock lacks it.
-    fn stolen(&self) -> f64 {
-        self.costs.as_object().into_iter().flatten().map(|(_, cost)| number(&cost["stolen"])).sum()
     }
 
     fn advises(&self, cause: &str) -> bool {
@@ -77,8 +77,7 @@ impl Traced {
 
     fn expect(&self, what: &str, traced: f64, measured: f64) -> anyhow::Result<()> {
         let (rows, costs) = (&self.record("start")["rows_ns"], &self.costs);
-        let allowed = measured / 10.0 + SLACK_NS + self.stolen();
-        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= allowed;
+        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= measured / 10.0 + SLACK_NS;
         ensure!(
             is_near,
             "{what}: {traced} ns in the trace, but {measured} ns in the program\n{rows}\n{costs}"
@@ -180,14 +179,14 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     fs::write(disk.path("large.py"), (0..400).map(function).collect::<String>())?;
     // The trace also has the interpreter's start and end, which a busy machine prolongs. Long steps outweigh them.
     let traced = disk.trace(&["env", "STEP_FACTOR=4"], "module sleep touch busy")?;
-    traced.expect("before the weights", traced.row("before_weights"), traced.cost("sleep", "run"))?;
-    traced.expect("afterwards", traced.row("afterwards"), traced.cost("busy", "running"))?;
+    traced.expect("before the weights", traced.row("before_weights"), traced.computing("module", "run"))?;
+    traced.expect("afterwards", traced.row("afterwards"), traced.computing("busy", "running"))?;
     traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
     let start = traced.record("start");
     traced.expect(
         "compiling",
         number(&start["python"][0]["compiling_ns"]),
-        traced.cost("module", "running"),
+        traced.computing("module", "running"),
     )?;
     traced.expect("all", number(&start["duration_ns"]), traced.until("busy"))?;
     ensure!(start["end"] == "exited" && traced.row("model") == 0.0, "{}", start["rows_ns"]);
@@ -204,7 +203,7 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
 fn a_quota_is_time_waiting_for_a_processor_slow() -> anyhow::Result<()> {
     let quota = Cgroup::with_quota()?;
     let traced = Disk::new()?.trace(&["sh", "-c", &quota.enter()], "busy")?;
-    let running = traced.cost("busy", "run");
+    let running = traced.computing("busy", "run");
     traced.expect("processor", traced.row("processor"), traced.until("busy") - running)?;
     traced.expect("computing", traced.row("before_weights"), running)?;
     ensure!(traced.record("start")["advice"][0]["cause"] == "processor");
