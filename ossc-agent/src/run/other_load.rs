@@ -193,8 +193,11 @@ async fn check_served_version(config: &Config) -> Result<(), LoadError> {
 fn compare_served_files(config: &Config, objects: &[Object], excluded: &[Object]) -> Result<(), LoadError> {
     let model_dir = &config.files.model_dir;
     let mut files = objects.iter().filter(|object| !object.name.ends_with('/'));
-    let recorded =
-        ossc_modeldir::recorded_objects(model_dir).ok().filter(|_| !is_loaded_by_other_user(model_dir));
+    // The directory may also have other models, which do not count.
+    let recorded = ossc_load::recorded::objects(config, model_dir, None)
+        .ok()
+        .or_else(|| ossc_modeldir::recorded_objects(model_dir).ok())
+        .filter(|_| !is_loaded_by_other_user(model_dir));
     let (replaced, added): (Vec<_>, _) = match &recorded {
         Some(recorded) => {
             let listed: HashMap<_, _> =

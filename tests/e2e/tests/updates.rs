@@ -4,6 +4,7 @@ mod directories;
 mod failures;
 mod mirror;
 mod nfs;
+mod other_models;
 mod releases;
 mod reuse;
 mod rollback;

@@ -17,13 +17,13 @@ use crate::medium::Medium;
 use crate::pending_files::PendingFiles;
 use crate::placement::Placement;
 use crate::runtime::{TICK, on_thread};
-use crate::shards::ShardCheck;
+use crate::shards::{self, ShardCheck};
 use crate::trace::LoadTrace;
 use crate::{bottlenecks, disk_copy, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, OpenReport, StartOptions};
+use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, OpenReport, OtherFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_spec::LoadSpec;
 
@@ -65,6 +65,8 @@ pub(crate) async fn lay_out(
         let mixed = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download).mixed;
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
+    // Objects that are downloaded one by one belong together.
+    let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
     let keep_edited = start.keep_edited || is_recorded;
@@ -97,6 +99,9 @@ pub(crate) async fn lay_out(
         model.require_sync();
     }
     log_report(model.report(), started);
+    if !names_objects {
+        log_other_models(&model.report().of_other_urls);
+    }
     Ok(Layout {
         stand_in: in_memory.then(|| model.stand_in(cold_files)).transpose()?.flatten(),
         model: Arc::new(model),
@@ -307,20 +312,30 @@ fn log_report(report: &OpenReport, started: Instant) {
             tracing::info!(event, file, "file is outdated");
         }
     }
-    // Objects that are downloaded one by one belong together.
-    let is_model = report.new.files + report.resumed.files + report.complete.files > 1;
-    for name in report.of_other_urls.iter().filter(|name| is_model && ossc_modeldir::is_weights(name, 0)) {
-        tracing::warn!(
-            event = "other_file_kept",
-            file = %name,
-            "file was not loaded from this URL, and stays; if it belongs to another model or version, remove it, or engines may read it"
-        );
-    }
     for name in &report.edited {
         tracing::warn!(
             event = "edited_file_kept",
             file = %name,
             "file was edited since it was loaded; it stays as it is"
+        );
+    }
+}
+
+/// Logs one line for each other URL whose weights stay in the directory. `files` are sorted by their URLs.
+fn log_other_models(files: &[OtherFile]) {
+    for model in files.chunk_by(|a, b| a.url == b.url) {
+        let names = model.iter().map(|file| file.name.clone());
+        let weights: Vec<_> = names.filter(|name| ossc_modeldir::is_weights(name, 0)).collect();
+        if weights.is_empty() {
+            continue;
+        }
+
+        let url = model.first().and_then(|file| file.url.as_deref());
+        tracing::warn!(
+            event = "other_file_kept",
+            file = ossc_origin::summarize_names(&weights, weights.len()),
+            "the directory also has the model of {}, which stays; if that is an earlier version, remove its files, or engines may read them",
+            url.unwrap_or("another URL")
         );
     }
 }

@@ -35,7 +35,7 @@ const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum Loader {
     /// Keeps the files of other URLs.
     Download,
-    /// Removes all loaded files that it does not list.
+    /// Removes all loaded files that it does not list, except those of other models.
     Agent,
     /// An agent that continues an unfinished load, which has only its previous version to lose.
     Takeover,
@@ -233,11 +233,11 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
         .unwrap_or_default();
     loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
-    for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
+    for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
         let successor = listed.get(&object.name);
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|it| it.key == object.key);
-        let is_of_other_url = loader == Loader::Download && !is_in_scope;
+        let is_of_other_url = is_other_model || loader == Loader::Download && !is_in_scope;
         if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
             update.kept.insert(name(&object));
         }

@@ -45,6 +45,7 @@ mod recover;
 mod rename;
 mod reuse;
 mod rollback;
+mod scope;
 mod staging;
 mod start_options;
 mod start_plan;
@@ -73,7 +74,7 @@ pub use loaded::{
     recorded_objects,
 };
 pub use model_dir::check_mount;
-pub use model_files::{FileCount, MIN_ANONYMOUS_BYTES, ModelFiles, OpenReport};
+pub use model_files::{FileCount, MIN_ANONYMOUS_BYTES, ModelFiles, OpenReport, OtherFile};
 pub use needed_checksums::objects_needing_checksum;
 pub use object_path::STATE_DIR;
 pub use open::{Config, check_unlocked, hide_incomplete, hide_incomplete_with};

@@ -1,19 +1,17 @@
 //! Tells which files a model directory shows, and where they were loaded from.
 //!
-//! A download shares its directory with files of other URLs, so it removes only those of its own URL and of an earlier version of its
-//! model ([`scope`]).
+//! A directory may have the files of several URLs. `scope` decides which of them a load may remove.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::path::Path;
 
 use super::error::{Error, Result};
-use super::file_role::{FileRole, is_weights, split_folder, unsharded_name};
 use super::model_dir::ModelDir;
-use super::object_path::ObjectPath;
 use super::previous_version;
 use super::ready_file::{Identity, LoadedFrom, ReadyRecord};
 use super::recover::{Validity, is_same_version, validate};
-use super::state_dir::{self, Records};
+use super::scope::Relations;
+use super::state_dir;
 use super::verifier::{self, digest_of};
 use ossc_base::{Object, SourceId};
 
@@ -40,7 +38,7 @@ impl Location {
 
     /// Whether a load from here, at any revision, has made the file of a record. If the record names no bucket, a folder's name is proof
     /// enough, but the top of a bucket is not: all repositories of a hub have that.
-    fn has_made(&self, record: &ReadyRecord) -> bool {
+    pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
         let bucket = record.loaded_from.bucket.as_ref();
         self.contains(record) && bucket.map_or(!self.prefix.is_empty(), |bucket| *bucket == self.bucket)
     }
@@ -54,66 +52,6 @@ impl Location {
             _ => self.contains(record) || record.object.key == self.prefix,
         }
     }
-}
-
-/// What a folder is. Folders of different kinds may share a directory, as a tokenizer, an adapter and its base model do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum FolderKind {
-    WithoutWeights,
-    Adapter,
-    Model,
-}
-
-impl FolderKind {
-    fn of<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
-        let weights = objects.filter(|object| is_weights(&object.name, object.size));
-        // PEFT saves `adapter_model.safetensors`.
-        let is_adapter = |object: &Object| split_folder(&object.name).1.starts_with("adapter");
-        let kinds = weights.map(|object| if is_adapter(object) { Self::Adapter } else { Self::Model });
-        kinds.max().unwrap_or(Self::WithoutWeights)
-    }
-}
-
-/// The names that a download of these objects removes unless it lists them. After an unfinished update a name has two versions, and
-/// either counts, so that the check before a load and the load itself agree.
-pub(super) fn scope<'a>(
-    records: &Records,
-    locations: &[Location],
-    objects: impl Iterator<Item = &'a Object> + Clone,
-) -> HashSet<ObjectPath> {
-    let listed: HashSet<_> = objects.clone().map(|object| &object.name).collect();
-    let unsharded: HashSet<_> = listed.iter().map(|name| unsharded_name(name)).collect();
-    // A single object is no version of a model.
-    let is_folder = objects.clone().any(|object| locations.iter().all(|it| it.prefix != object.key));
-    let kind = FolderKind::of(objects);
-    let (mut scope, mut folders) = (HashSet::new(), HashMap::<_, Vec<_>>::new());
-    for record in records.by_hash.values().chain(records.earlier.values().filter(|it| !it.is_unlisted)) {
-        let Object { key, name, .. } = &record.object;
-        // Engines would prefer an old index and its shards to a new single file.
-        if locations.iter().any(|it| it.has_made(record)) || listed.contains(&unsharded_name(name)) {
-            scope.insert(record.name.clone());
-        }
-        if is_folder && let Some(folder) = key.strip_suffix(name) {
-            folders.entry((&record.loaded_from.bucket, folder)).or_default().push(record);
-        }
-    }
-    let is_replaced = |record: &&ReadyRecord| {
-        let Object { name, size, .. } = &record.object;
-        (is_weights(name, *size) || FileRole::of(name) == FileRole::Configuration)
-            && unsharded.contains(&unsharded_name(name))
-    };
-    let is_of_folder_in_bucket = |record: &&ReadyRecord| {
-        let LoadedFrom { bucket: Some(bucket), url: Some(url) } = &record.loaded_from else { return false };
-        !url.ends_with(&record.object.key) && locations.iter().any(|it| it.bucket == *bucket)
-    };
-    for files in folders.values() {
-        let is_of_same_kind = FolderKind::of(files.iter().map(|record| &record.object)) == kind;
-        // The folder has another version of the model, which goes as a whole.
-        if files.iter().any(is_replaced) || is_of_same_kind && files.iter().any(is_of_folder_in_bucket) {
-            scope.extend(files.iter().map(|record| record.name.clone()));
-        }
-    }
-    scope
 }
 
 /// The objects that the ready files of a model directory describe, in name order, without those that the last listing
@@ -158,7 +96,9 @@ pub struct LoadedFile {
     pub is_intact: bool,
     /// A download removes the file unless it lists it.
     pub is_in_scope: bool,
-    /// The file is in that scope, and belongs to the version of another URL.
+    /// The file belongs to another model, so an agent keeps it, too.
+    pub is_other_model: bool,
+    /// The file is in the scope of a download, and belongs to the version of another URL.
     pub is_superseded: bool,
     /// An unfinished update would return to this file, which may be hidden.
     pub is_previous: bool,
@@ -169,7 +109,7 @@ pub struct LoadedFile {
 pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
-    let scope = scope(&records, locations, objects.iter());
+    let Relations { same_model, other_models } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
@@ -188,8 +128,9 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
             object: record.object.clone(),
             is_intact: !record.is_wrong
                 && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
-            is_in_scope: scope.contains(name),
-            is_superseded: scope.contains(name) && !locations.iter().any(|it| it.is_url_of(record)),
+            is_in_scope: same_model.contains(name),
+            is_other_model: other_models.contains(name),
+            is_superseded: same_model.contains(name) && !locations.iter().any(|it| it.is_url_of(record)),
             is_previous: !previous.is_empty(),
         })
     };

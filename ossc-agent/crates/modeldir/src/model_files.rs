@@ -464,10 +464,19 @@ pub struct OpenReport {
     pub unlisted: Vec<String>,
     /// Names of files that earlier loads have made and that patterns leave out of this one; they stay as they are.
     pub excluded: Vec<String>,
-    /// Names of visible files that were loaded from another URL, or from an unknown one; a download leaves them as they are.
-    pub of_other_urls: Vec<String>,
+    /// Visible files that stay although they were loaded from another URL, or from an unknown one. Sorted.
+    pub of_other_urls: Vec<OtherFile>,
     /// Names of edited files that stay as they are.
     pub edited: Vec<String>,
+}
+
+/// A file that an earlier load of another URL has made.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OtherFile {
+    /// That URL. Releases before 0.5.0 do not record it.
+    pub url: Option<String>,
+    /// The path below the model directory.
+    pub name: String,
 }
 
 /// A number of files and of bytes.

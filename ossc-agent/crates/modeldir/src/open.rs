@@ -27,6 +27,7 @@ use super::recover::{self, InheritedFds, VersionRecords};
 use super::rename::Directories;
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
+use super::scope::Scope;
 use super::start_options::{DirectoryRole, Gating, StartOptions};
 use super::state_dir::{self, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
@@ -103,10 +104,26 @@ pub(super) fn open(
     let local_files = start.local_files(&records);
     let has_earlier = records.earlier.values().any(|record| !record.is_unlisted);
 
-    let mut plan = start.scan_and_plan(tree.files, records, scope)?;
-    plan.stale_records.extend(damaged);
-    let folders = tree.directories.into_iter().map(|(_, name)| name).collect();
-    let model_files = start.apply(plan, folders, &mut rollback)?;
+    let folders: Vec<_> = tree.directories.into_iter().map(|(_, name)| name).collect();
+    let mut lay_out = |start: &mut Start, files, records, scope| {
+        let mut plan = start.scan_and_plan(files, records, scope)?;
+        plan.stale_records.extend(damaged.iter().cloned());
+        start.apply(plan, folders.clone(), &mut rollback)
+    };
+
+    let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
+    let model_files = if spares_other_models {
+        match lay_out(&mut start, tree.files.clone(), records, scope) {
+            // An agent whose URL is changed takes over its directory, also on a disk that has room for only one model.
+            Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {
+                let records = start.directories.state.read_records(&start.directories.model)?;
+                lay_out(&mut start, tree.files, records, Scope::all())?
+            }
+            result => result?,
+        }
+    } else {
+        lay_out(&mut start, tree.files, records, scope)?
+    };
 
     // Engines obey a further file of a loaded model, such as a chat template, so it must not have zeros after a power
     // loss.
@@ -183,9 +200,14 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<()> {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
+        let scope = self.options.scope(records, tree);
+        let is_removed = |record: &ReadyRecord| {
+            let is_excluded = self.excluded_keys.contains_key(record.name.as_str());
+            !record.is_unlisted && !is_excluded && scope.contains(&record.name)
+        };
         let changes = |record: &ReadyRecord| match objects.get(&record.name) {
             Some(object) => !recover::is_same_version(record, object),
-            None => !record.is_unlisted && !self.excluded_keys.contains_key(record.name.as_str()),
+            None => is_removed(record),
         };
         let directories = &self.directories;
         let is_ungated = self.options.gating == Gating::Ungated;

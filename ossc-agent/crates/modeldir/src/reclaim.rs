@@ -22,7 +22,7 @@ use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
 use super::rename::{Directories, VisibleFile};
 use super::rollback::Rollback;
-use super::start_options::Scope;
+use super::scope::Scope;
 use super::start_plan::{PlannedFile, StartPlan};
 use super::state_dir::{self, Records, earlier_name};
 use ossc_base::ByteSize;

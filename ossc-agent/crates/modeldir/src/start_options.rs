@@ -7,15 +7,17 @@ use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
-use super::loaded::{self, Location};
-use super::object_path::{FileTree, ObjectPath};
+use super::loaded::Location;
+use super::object_path::FileTree;
+use super::scope::{Relations, Scope};
 use super::state_dir::{Owner, Records};
 use ossc_base::Object;
 
 /// Whether incomplete files become visible.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Gating {
-    /// Files are published at once, and a gate holds their readers. The directory shows only this model.
+    /// Files are published at once, and a gate holds their readers. Of the files that other URLs have left, only
+    /// complete models stay, and only while the directory has room for them.
     #[default]
     Gated,
     /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files
@@ -80,22 +82,6 @@ pub struct StartOptions {
     pub in_memory: bool,
 }
 
-/// The files of earlier loads that a start removes unless it lists them.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Scope {
-    All,
-    Only(HashSet<ObjectPath>),
-}
-
-impl Scope {
-    pub(super) fn contains(&self, name: &ObjectPath) -> bool {
-        match self {
-            Self::All => true,
-            Self::Only(names) => names.contains(name),
-        }
-    }
-}
-
 impl StartOptions {
     /// Whether the start can be an update, which protects the previous version until the new one is on the disk.
     pub(super) fn may_update(&self) -> bool {
@@ -104,10 +90,15 @@ impl StartOptions {
 
     /// The scope of a start of `tree` in a directory with these ready files.
     pub(super) fn scope(&self, records: &Records, tree: &FileTree) -> Scope {
+        let relations = || Relations::find(records, &self.locations, tree.objects());
+
         match (self.objects_from, self.gating, self.role) {
-            (ObjectsFrom::Listing, Gating::Gated, _) => Scope::All,
+            (ObjectsFrom::Listing, Gating::Gated, DirectoryRole::Model) => {
+                Scope::AllExcept(relations().other_models)
+            }
+            (ObjectsFrom::Listing, Gating::Gated, DirectoryRole::Staging) => Scope::all(),
             (ObjectsFrom::Listing, Gating::Ungated, DirectoryRole::Model) => {
-                Scope::Only(loaded::scope(records, &self.locations, tree.objects()))
+                Scope::Only(relations().same_model)
             }
             _ => Scope::Only(HashSet::new()),
         }

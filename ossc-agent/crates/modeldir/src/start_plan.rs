@@ -10,12 +10,13 @@ use std::collections::HashSet;
 
 use super::compare::{CompareOutcome, UnidentifiedFile};
 use super::model_dir::Entry;
-use super::model_files::UnlistedFile;
+use super::model_files::{OtherFile, UnlistedFile};
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, VersionRecords, has_same_checksum, is_same_version};
 use super::rename::VisibleFile;
-use super::start_options::{Gating, Scope};
+use super::scope::Scope;
+use super::start_options::Gating;
 use super::state_dir::hash_of;
 use ossc_base::{BlockSize, Object, natural_order};
 
@@ -71,7 +72,7 @@ pub(super) struct StartPlan {
     /// Hashes of names whose ready files describe no existing file.
     pub(super) stale_records: Vec<String>,
     /// Visible files that stay because they were not loaded from the same place.
-    pub(super) of_other_urls: Vec<String>,
+    pub(super) of_other_urls: Vec<OtherFile>,
     /// Hashes of names that stay, and whose visible file is the earlier version.
     pub(super) kept_earlier: HashSet<String>,
 }
@@ -124,19 +125,20 @@ impl Planner<'_> {
         let plan = &mut self.plan;
         if stays_excluded || !self.scope.contains(&name) {
             let visible = visible.map(|entry| entry.identity());
-            if known.earlier.is_some_and(|earlier| Some(earlier.identity) == visible) {
+            if known.earlier.as_ref().is_some_and(|earlier| Some(earlier.identity) == visible) {
                 plan.kept_earlier.insert(hash);
             }
             if stays_excluded {
                 plan.excluded.push(name);
             } else if visible.is_some() {
-                plan.of_other_urls.push(name.as_str().to_owned());
+                let url = known.current.and_then(|record| record.loaded_from.url);
+                plan.of_other_urls.push(OtherFile { url, name: name.as_str().to_owned() });
             }
             return None;
         }
         // A copy of the directory has other inodes, and so has each mount of exFAT.
         let may_be_loaded = |Entry { stat, .. }: &Entry| {
-            self.scope != Scope::All
+            matches!(self.scope, Scope::Only(_))
                 && stat.is_file
                 && known.complete_records(stat).any(|record| record.object.size == stat.size)
         };

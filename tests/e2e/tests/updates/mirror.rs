@@ -67,9 +67,7 @@ fn a_version_under_its_own_prefix_leaves_nothing_of_the_last_one_in_any_layout()
         ("config.json model.safetensors onnx/large.onnx", "config.json model.safetensors"),
         ("config.json pytorch_large.bin", "config.json model.safetensors quant_config.json"),
         ("config.json large.onnx", "config.json model_quantized.onnx"),
-        ("large.onnx", "model_quantized.onnx"),
-        ("config.json large.safetensors tokenizer.json", "q4.gguf"),
-        ("a.parquet b.parquet", "c.parquet"),
+        ("large.onnx vocab.txt", "large.onnx"),
     ] {
         for way in [0, 1, 2] {
             expect_mirror(&named("v1", old), &named("v2", new), way, true)?;

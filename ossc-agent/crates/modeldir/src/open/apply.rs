@@ -66,10 +66,8 @@ impl Start {
         let mut aside = Vec::new();
         if self.options.role == DirectoryRole::Model {
             aside = reclaim::files_to_keep_aside(&directories, &plan, &unused, self.total_bytes);
-            if self.options.gating == Gating::Ungated {
-                report.of_other_urls.append(&mut plan.of_other_urls);
-                report.of_other_urls.sort();
-            }
+            report.of_other_urls.append(&mut plan.of_other_urls);
+            report.of_other_urls.sort();
         }
 
         for (hash, _) in &unused.in_place {

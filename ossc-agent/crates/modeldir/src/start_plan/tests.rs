@@ -152,8 +152,8 @@ fn the_mode_decides_which_unlisted_files_may_go() {
         needs_url: false,
     };
     for (objects_from, gating, role, scope, may_update) in [
-        (ObjectsFrom::Listing, Gated, Model, Scope::All, true),
-        (ObjectsFrom::Listing, Gated, Staging, Scope::All, false),
+        (ObjectsFrom::Listing, Gated, Model, Scope::all(), true),
+        (ObjectsFrom::Listing, Gated, Staging, Scope::all(), false),
         (ObjectsFrom::Listing, Ungated, Model, only(&["old"]), true),
         (ObjectsFrom::Listing, Ungated, Staging, only(&[]), false),
         (ObjectsFrom::Records, Gated, Model, only(&[]), false),
@@ -181,12 +181,12 @@ fn an_unlisted_file_goes_only_if_it_is_in_scope_and_as_it_was_loaded() {
         ..unlisted(visible)
     };
     for (scope, found, expected) in [
-        (Scope::All, unlisted(Some(loaded())), "remove"),
-        (Scope::All, unlisted(Some(touched())), "compare"),
-        (Scope::All, unlisted(Some(foreign(SIZE))), "drop record"),
-        (Scope::All, unlisted(None), "drop record"),
-        (Scope::All, excluded(Some(loaded())), "leave excluded"),
-        (Scope::All, excluded(None), "leave excluded"),
+        (Scope::all(), unlisted(Some(loaded())), "remove"),
+        (Scope::all(), unlisted(Some(touched())), "compare"),
+        (Scope::all(), unlisted(Some(foreign(SIZE))), "drop record"),
+        (Scope::all(), unlisted(None), "drop record"),
+        (Scope::all(), excluded(Some(loaded())), "leave excluded"),
+        (Scope::all(), excluded(None), "leave excluded"),
         (only(&["a"]), unlisted(Some(loaded())), "remove"),
         (only(&["a"]), unlisted(Some(foreign(SIZE))), "compare"),
         (only(&["a"]), unlisted(Some(foreign(SIZE + 1))), "drop record"),
@@ -226,7 +226,7 @@ fn a_listed_file_is_replaced_only_if_it_is_known_to_be_another_version() {
         (other_kind, known(), intact(), "compare"),
     ] {
         let case = format!("{object:?}, {known:?}, {found:?}");
-        let mut planner = planner(Scope::All);
+        let mut planner = planner(Scope::all());
         let unidentified = planner.add_listed(path("a"), object, known, found);
         assert_eq!(outcome(&planner, unidentified.as_ref()), expected, "{case}");
     }
@@ -270,7 +270,7 @@ fn a_compared_file_is_lost_only_if_a_load_has_made_it_and_nobody_has_edited_it()
         (None, foreign(SIZE), Foreign("obstacle"), With::DamagedRecord, "obstacle"),
     ] {
         let case = format!("{object:?}, {entry:?}, {compared:?}, {with:?}");
-        let mut planner = Planner { keep_edited: with == With::KeepEdited, ..planner(Scope::All) };
+        let mut planner = Planner { keep_edited: with == With::KeepEdited, ..planner(Scope::all()) };
         if with == With::DamagedRecord {
             planner.damaged.insert(path("a").hash());
         }
@@ -283,7 +283,7 @@ fn a_compared_file_is_lost_only_if_a_load_has_made_it_and_nobody_has_edited_it()
 
 #[test]
 fn an_ungated_load_leaves_the_hidden_files_of_other_models() {
-    let mut planner = planner(Scope::All);
+    let mut planner = planner(Scope::all());
     planner.add_unlisted(unlisted(Some(loaded())));
     let mut plan = planner.finish();
     plan.add(path("listed"), object("listed"), FilePlan::KeepEdited);
@@ -302,7 +302,7 @@ fn an_ungated_load_leaves_the_hidden_files_of_other_models() {
 #[test]
 fn files_are_planned_in_any_order_and_opened_in_that_of_the_listing() {
     let names = ["m10", "m02", "m2", "m1"];
-    let mut planner = planner(Scope::All);
+    let mut planner = planner(Scope::all());
     for name in names {
         planner.add_listed(path(name), object(name), VersionRecords::default(), Found::Nothing);
     }

@@ -1,0 +1,116 @@
+//! Tests that a load keeps the files of other models in its directory.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentOutput, exit};
+use oss_server::Dialect;
+
+use super::versions::named;
+use super::{Files, Site, with};
+use crate::recovery::keeper::wait_keeper_exit;
+
+/// More than half of a site's disk.
+const LARGE_BYTES: usize = 30 << 20;
+
+fn both(first: &Files, second: &Files) -> Files {
+    first.clone().into_iter().chain(second.clone()).collect()
+}
+
+/// Loads a URL in one of the four [`Site::ways`], and expects a success.
+fn load(site: &Site, url: &str, way: usize) -> anyhow::Result<AgentOutput> {
+    let ended = site.ways(url)[way].run()?;
+    ended.expect_status(exit::OK)?;
+    wait_keeper_exit(&site.node)?;
+    Ok(ended)
+}
+
+#[test]
+fn each_entrance_keeps_another_model_of_the_same_bucket_and_names_it_once() -> anyhow::Result<()> {
+    let llm = named("llm", "qwen-00001-of-00002.gguf qwen-00002-of-00002.gguf");
+    let embedding = named("embed", "bge.gguf");
+
+    for way in 0..4 {
+        let site = Site::new(Dialect::Oss)?;
+        let llm_url = site.upload_to("llm", &llm);
+        load(&site, &llm_url, way)?;
+
+        let second = load(&site, &site.upload_to("embed", &embedding), way)?;
+        site.expect(&both(&llm, &embedding)).with_context(|| format!("way {way}"))?;
+        second.expect_event("other_file_kept", &[llm_url.trim_end_matches('/')])?;
+        let log = second.log_text();
+        ensure!(log.matches("also has the model of").count() == 1, "{log}");
+
+        // The first model is still whole for a start of its own.
+        site.idle_log().clear();
+        load(&site, &llm_url, way)?;
+        ensure!(site.fetched().is_empty(), "way {way} has fetched {:?}", site.fetched());
+        site.expect(&both(&llm, &embedding))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_download_keeps_any_folder_that_shares_no_name_of_weights_or_configuration() -> anyhow::Result<()> {
+    for (first, second) in [
+        ("config.json large.safetensors tokenizer.json", "q4.gguf"),
+        ("large.onnx", "model_quantized.onnx"),
+        ("a/adapter_model.safetensors", "b/adapter_model.safetensors"),
+        ("tokenizer.json", "chat_template.jinja"),
+    ] {
+        let first = named("first", first);
+        let second = named("second", second);
+
+        let site = Site::with_download(&first)?;
+        load(&site, &site.upload_to("second", &second), 0)?;
+        site.expect(&both(&first, &second))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn two_tags_of_a_repository_may_be_two_models() -> anyhow::Result<()> {
+    let llm = named("llm", "qwen.gguf");
+    let embedding = named("embed", "bge.gguf");
+
+    for way in [0, 2] {
+        let mut site = Site { prefix: "", ..Site::new(Dialect::Registry)? };
+        site.upload(&llm);
+        load(&site, &site.url(), way)?;
+
+        site.upload(&embedding);
+        load(&site, &site.url().replace("latest", "v2"), way)?;
+        site.expect(&both(&llm, &embedding))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_update_of_one_model_leaves_the_other_alone() -> anyhow::Result<()> {
+    let embedding = named("embed", "bge.gguf");
+    let renamed = named("v2", "qwen-v2.gguf");
+
+    for way in [0, 2] {
+        let mut site = Site::with_download(&named("v1", "qwen-v1.gguf"))?;
+        load(&site, &site.upload_to("embed", &embedding), 0)?;
+
+        site.upload(&renamed);
+        load(&site, &site.url(), way)?;
+        site.expect(&both(&renamed, &embedding))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn without_room_for_both_a_download_fails_and_an_agent_takes_over_its_directory() -> anyhow::Result<()> {
+    let first = with(&Files::new(), "first.bin", &"1".repeat(LARGE_BYTES));
+    let second = with(&Files::new(), "second.bin", &"2".repeat(LARGE_BYTES));
+    let site = Site::with_download(&first)?;
+    let url = site.upload_to("second", &second);
+
+    site.download_from(&url).run()?.expect_status(exit::LOCAL)?;
+    ensure!(fs::read_to_string(site.node.model_dir().join("first.bin"))? == first["first.bin"]);
+
+    load(&site, &url, 2)?.expect_event("update_started", &["first.bin"])?;
+    site.expect(&second)
+}
