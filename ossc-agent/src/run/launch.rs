@@ -95,6 +95,7 @@ impl Launch<'_> {
             Next::Execute(mut variables) => {
                 seeder::start(self.config);
                 ready::start_timer();
+                program::mark_version_in_use(self.config);
                 variables.extend(self.config.run.variables.iter().cloned());
                 variables
                     .extend((self.config.peers.is_some() || self.config.run.is_ray_node).then(program::mark));

@@ -10,6 +10,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::role::{self, Role, spawn_beside};
+use ossc_config::Config;
+use ossc_modeldir::VersionLock;
 use ossc_preload::protocol::PROGRAM_VARIABLE;
 use ossc_sys::{procfs, standard_error};
 
@@ -29,6 +31,19 @@ pub(super) fn keep_for_program(end: impl AsFd) -> io::Result<()> {
         fcntl(end, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
     }
     Ok(())
+}
+
+/// Lets the program inherit the lock that keeps a later start from hiding the files of its model directory.
+pub(super) fn mark_version_in_use(config: &Config) {
+    // The caches of hubs and of URLs have a folder for each version.
+    if config.hub_cache.is_some() || config.version.is_some() {
+        return;
+    }
+
+    if let Some(lock) = VersionLock::mark_in_use(&config.files.model_dir) {
+        // Without the lock, a later start still notices the files that the program has open.
+        fcntl(lock, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).ok();
+    }
 }
 
 /// The variable by which [`is_alive`] knows the program's processes.

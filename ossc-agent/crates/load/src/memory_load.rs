@@ -4,18 +4,21 @@
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::Path;
 
-use crate::disk_copy;
 use crate::error::Result;
-use crate::medium::{Medium, MemoryFacts};
+use crate::medium::{Medium, MemoryFacts, space_needed};
 use crate::other_users::is_writable;
 use crate::plan::Plan;
 use crate::update::{self, Comparison, Loader};
+use crate::{disk_copy, recorded};
 use ossc_base::{ByteRange, Object};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders, is_weights};
+use ossc_modeldir::{MIN_ANONYMOUS_BYTES, VersionLock, all_files, has_placeholders, is_weights};
 use ossc_spec::{Hub, LoadSpec};
+use ossc_sys::file::FreeSpace;
+use ossc_sys::lease;
 use ossc_sys::page_cache::cached_bytes;
 
 impl Plan<'_> {
@@ -42,12 +45,31 @@ impl Plan<'_> {
         let cold_bytes =
             ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
         // The cache of a hub keeps its earlier commits.
-        let replaced = self.listing.hub.is_none().then(|| self.comparison().replaced_bytes());
+        let replaced_bytes = if self.listing.hub.is_none() { self.comparison().replaced_bytes() } else { 0 };
+        if replaced_bytes > 0 && self.must_keep_old_version_visible() {
+            return Ok(Medium::Disk { suggests_memory: false });
+        }
+
         let whole = ossc_base::total_size(self.listing.all_objects());
         MemoryFacts::of_objects(self.spec(), &self.listing.objects)
             .with_cold_bytes(cold_bytes, whole)
-            .with_replaced_bytes(replaced.unwrap_or(0))
+            .with_replaced_bytes(replaced_bytes)
             .choose()
+    }
+
+    /// Whether a running program reads the version that this update replaces, and the disk has room for both.
+    ///
+    /// An update into memory puts placeholders at the names of the old files, which are errors for that program.
+    fn must_keep_old_version_visible(&self) -> bool {
+        let model_dir = self.destination.model_dir();
+        // The old version is hidden already, and the running programs read the new one.
+        if has_placeholders(model_dir) {
+            return false;
+        }
+
+        let missing = recorded::missing_files(model_dir, self.listing.objects.clone()).unwrap_or_default();
+        let has_room = FreeSpace::has_room(model_dir, space_needed(missing.iter().map(|object| object.size)));
+        has_room && (VersionLock::is_in_use(model_dir) || has_open_weights(model_dir))
     }
 
     /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.
@@ -108,6 +130,21 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
     let is_for_disk = |bytes| matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { .. }));
     let stays_on_disk = spec.hub_cache.as_ref().and_then(cached_bytes).is_some_and(is_for_disk);
     !spec.on_disk && (!stays_on_disk || has_placeholders(&spec.files.model_dir))
+}
+
+/// Whether a program has weights of this directory open or mapped. This finds programs that ossc has not started.
+fn has_open_weights(model_dir: &Path) -> bool {
+    // Opening an incomplete file could wait for an agent.
+    if ossc_modeldir::UsageLock::is_held(model_dir) {
+        return false;
+    }
+
+    let is_open = |name: &String| {
+        let path = model_dir.join(name);
+        let is_file = path.symlink_metadata().is_ok_and(|file| file.is_file());
+        is_file && File::open(path).and_then(|file| lease::is_open_elsewhere(file.as_fd())).unwrap_or(false)
+    };
+    all_files(model_dir).any(|name| is_weights(&name, 0) && is_open(&name))
 }
 
 /// Files of compressed layers are unpacked onto the disk.

@@ -54,6 +54,7 @@ mod state_dir;
 mod tests;
 mod unpacked;
 mod verifier;
+mod version_lock;
 
 use std::sync::atomic;
 
@@ -87,3 +88,4 @@ pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};
 pub use unpacked::{UnpackedFile, UnpackedFiles, layer_index, listed_version, read_unpacked};
 pub use verifier::{Hasher, digest_of};
+pub use version_lock::VersionLock;

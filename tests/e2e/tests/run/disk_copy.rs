@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, FILE_COMPLETE, TIMEOUT, exit};
 use e2e::io_cgroup::IoCgroup;
 use e2e::origin::{PREFIX, REPOSITORY, from_store};
 use e2e::page_cache::drop_cache;
@@ -338,6 +338,35 @@ fn an_update_starts_at_once_and_the_old_version_returns_if_it_stops() -> anyhow:
     stall.remove();
     site.expect(&site.finish(running)?, "v2", "")?;
     site.expect_stored("v2")
+}
+
+#[test]
+fn an_update_keeps_the_old_files_whole_while_a_program_runs_on_them() -> anyhow::Result<()> {
+    for has_ossc in [true, false] {
+        let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+        site.run(&site.start())?;
+
+        // The server of `run` has no file open yet, and the other one has no `run`.
+        let mut server = None;
+        let mut open_shard = None;
+        if has_ossc {
+            let idle = site.machine.run().arg("--no-warm").command(["sh", "-c", "echo idle; exec sleep 600"]);
+            wait_for_line(server.insert(idle.env_remove("OSSC_INCLUDE").spawn()?), "idle")?;
+        } else {
+            open_shard = Some(fs::File::open(site.machine.site.model_dir().join(SHARDS[0]))?);
+        }
+
+        site.publish("v2")?;
+        let stall = site.machine.site.origin().server().faults().add(Machine::stall("*1-of*"));
+        let replica = site.start().spawn()?;
+        replica.log().wait_for(FILE_COMPLETE, TIMEOUT, |line| line.name() == FILE_COMPLETE)?;
+        site.expect_stored("v1")?;
+
+        stall.remove();
+        site.expect(&replica.wait()?, "v2", "disk")?;
+        drop((server, open_shard));
+    }
+    Ok(())
 }
 
 #[test]
