@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use super::exit::{self, Exit};
+use super::logging;
 use crate::run::preload::connector::{self, LIBRARY_PATH, is_own_library};
 use crate::run::preload::coordinator::coordinate;
 use crate::run::preload::library::write_library;
+use ossc_config::Log;
 
 /// The subcommands of `ossc-agent connector`.
 #[derive(Debug, Subcommand)]
@@ -42,9 +44,9 @@ impl Connector {
         let (path, is_install) = match self {
             Self::Install { path } => (path, true),
             Self::Uninstall { path } => (path, false),
-            Self::Coordinate => return coordinate().map_or_else(cannot_load, |()| Exit::SUCCESS),
+            Self::Coordinate => return coordinate(start_log).map_or_else(cannot_load, |()| Exit::SUCCESS),
             Self::Attach { pid } => {
-                let Err(source) = connector::attach(pid);
+                let Err(source) = connector::attach(pid, start_log);
                 return cannot_load(source);
             }
         };
@@ -65,5 +67,13 @@ impl Connector {
             exit::with_message(format_args!("cannot change {}: {error}", path.display()), Exit::LOCAL)
         };
         changed.map_or_else(failed, |()| Exit::SUCCESS)
+    }
+}
+
+/// Falls back to standard error in silence, because `run` reports a log file that this user cannot write.
+fn start_log(log: &Log) {
+    if logging::start_brief(log, false).is_err() {
+        // Only a file can fail.
+        logging::start_brief(&Log { path: None, ..log.clone() }, false).ok();
     }
 }

@@ -377,7 +377,7 @@ impl<'a> Planner<'a> {
             // That agent may have keys or a route that this process lacks.
             Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
                 event = "recorded_model_used",
-                "using the model that the other ossc-agent serves, without a comparison with its source: {error}"
+                "using the model that is already loaded, without a comparison with its source: {error}"
             ),
             Basis::Pinned if spec.volume.is_some() => tracing::warn!(
                 event = "recorded_version_kept",

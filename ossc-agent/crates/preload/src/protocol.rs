@@ -64,11 +64,28 @@ impl core::fmt::Display for ColdFile {
 /// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
 ///
 /// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. A connection has one request: the
-/// name of the tree, a space, and `OSS_PATH`. The answer is one byte. Without one, the library asks again. A process
-/// keeps its first connection open, as a sign that the tree is alive.
+/// name of the tree, a space, `OSS_PATH`, [`tree::SEPARATOR`], one byte for the kind of access, eight random bytes that
+/// change when the process executes another program, and the path below `MODEL_DIR`. The library of release 0.6 ends
+/// its request before the separator.
+///
+/// The answer is one byte. Without one, the library asks again. A process that opens weights also gets a descriptor
+/// (SCM_RIGHTS), whose lock keeps their version. A process keeps its first connection open, as a sign that the tree is alive.
 pub mod tree {
     /// Has the name of the tree: the id of its first process, a hyphen, and a secret random number.
     pub const VARIABLE: &str = "OSSC_TREE";
+    /// The variables that choose the files. Processes that differ in them have different coordinators.
+    pub const SELECTING_VARIABLES: [&str; 5] =
+        ["OSS_PATH", "OSSC_FROM", "OSSC_INCLUDE", "OSSC_EXCLUDE", "CONNECTOR_CONFIG_PATH"];
+    /// No variable and no path has this byte.
+    pub const SEPARATOR: u8 = 0;
+    /// The process examines a file, as stat(2) does.
+    pub const LOOK: u8 = 1;
+    /// It lists a folder, or has looked for a file that is absent.
+    pub const LIST: u8 = 2;
+    /// It has the path among its arguments, and has not reached its `main` yet.
+    pub const START: u8 = 3;
+    /// It opens the path.
+    pub const OPEN: u8 = 4;
     /// An answer up to this one is the exit status of a start that has failed.
     pub const MAX_STATUS: u8 = 127;
     /// The model directory has all names.

@@ -4,24 +4,36 @@
 //! `coordinator`, which starts the `run` of this module and waits for the messages of
 //! `ossc_preload::protocol::attached`.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
 use super::library::Variables;
 use crate::agent::COMMAND_VARIABLE;
 use crate::run::role::Role;
-use ossc_config::ChosenVersion;
+use ossc_base::error_chain;
+use ossc_config::{ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_preload::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached, tree};
 use ossc_sys::unix_socket;
 
 /// Where the Connector's package has its library.
 pub(crate) const LIBRARY_PATH: &str = "/usr/local/lib/libossc_preload.so";
+
+/// The variables that would make a process of ossc a member of the tree, or of another `run`.
+const LIBRARY_VARIABLES: [&str; 6] = [
+    "LD_PRELOAD",
+    "ENABLE_CONNECTOR",
+    tree::VARIABLE,
+    PROGRAM_VARIABLE,
+    COMMAND_VARIABLE,
+    ChosenVersion::VARIABLE,
+];
 
 /// Whether the file is a library of any version of ossc.
 pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
@@ -29,9 +41,13 @@ pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
     Ok(fs::read(path)?.windows(mark.len()).any(|bytes| bytes == mark))
 }
 
+/// Installs the logger of this process.
+pub(crate) type StartLog = fn(&Log);
+
 /// Replaces this process by the `run` of the process `program`, as the library of release 0.5 asks.
-pub(crate) fn attach(program: u32) -> io::Result<Infallible> {
-    Err(run_for(program, &["--in-memory"], &command_of(program)?)?.exec())
+pub(crate) fn attach(program: u32, start_log: StartLog) -> io::Result<Infallible> {
+    let settings = Settings::new(program, command_of(program)?, start_log);
+    Err(settings.launcher(&["--in-memory"])?.exec())
 }
 
 /// The arguments of a process.
@@ -41,23 +57,108 @@ pub(super) fn command_of(pid: u32) -> io::Result<Vec<OsString>> {
     Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())
 }
 
-/// `ossc-agent run` for the process `program`, which runs this command already.
-pub(super) fn run_for(program: u32, options: &[&str], command: &[OsString]) -> io::Result<Command> {
-    let (mut run, (name, role)) = (without_library()?, Role::Attached(program).variable());
-    run.arg("run").args(options).env(name, role).stdin(Stdio::null());
-    // Only here, because other programs have a variable of that name, too.
-    if let Some(path) = env::var_os("CONNECTOR_CONFIG_PATH").filter(|path| !path.is_empty()) {
-        run.arg("--config").arg(path);
-    }
-    run.arg("--").args(command);
-    Ok(run)
+/// The settings with which `run` provides the model of a program that runs already.
+pub(super) struct Settings {
+    program: u32,
+    command: Vec<OsString>,
+    /// The file that `CONNECTOR_CONFIG_PATH` names, unless it is ignored.
+    config_file: Option<PathBuf>,
+    /// Variables of a later process of the tree, which replace those of this process.
+    adopted: HashMap<String, String>,
+    /// `None` if the settings have a mistake, which `run` reports.
+    config: Option<Config>,
 }
 
-/// This program, without the variables that would make it a process of the tree or of another `run`.
+impl Settings {
+    /// Reads the settings of this process for the process `program`, which runs `command`, and starts the log.
+    pub(super) fn new(program: u32, command: Vec<OsString>, start_log: StartLog) -> Self {
+        // Only here, because other programs have a variable of that name, too.
+        let config_file =
+            env::var_os("CONNECTOR_CONFIG_PATH").filter(|path| !path.is_empty()).map(PathBuf::from);
+        let mut settings = Self { program, command, config_file, adopted: HashMap::new(), config: None };
+
+        // Manifests for the Connector name files that are absent, or that are mounted for another user.
+        let mut file_error = None;
+        match settings.resolve(settings.config_file.clone()) {
+            Ok(config) => settings.config = Some(config),
+            Err(error) if settings.config_file.is_some() => {
+                settings.config = settings.resolve(None).ok();
+                file_error = Some(error);
+            }
+            Err(_) => {}
+        }
+
+        let Some(config) = &settings.config else { return settings };
+        start_log(&config.log);
+        if let Some(error) = file_error {
+            tracing::warn!(
+                event = "connector_config_ignored",
+                "ignoring CONNECTOR_CONFIG_PATH: {}",
+                error_chain(&error)
+            );
+            settings.config_file = None;
+        }
+        settings
+    }
+
+    pub(super) fn config(&self) -> Option<&Config> {
+        self.config.as_ref()
+    }
+
+    /// Takes over the variables with which a process of the same user was started, such as keys that an entrypoint has
+    /// renewed. Those that choose the directory and the files stay.
+    pub(super) fn adopt_variables_of(&mut self, pid: u32) {
+        // This process has the variables of its program, including those that the program has set for itself.
+        if pid == self.program && self.adopted.is_empty() {
+            return;
+        }
+
+        let text = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let variables =
+            text.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok()?.split_once('='));
+        let is_fixed = |name: &str| {
+            name == "MODEL_DIR"
+                || tree::SELECTING_VARIABLES.contains(&name)
+                || LIBRARY_VARIABLES.contains(&name)
+        };
+        let adopted = variables.filter(|(name, _)| !is_fixed(name));
+        self.adopted = adopted.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+
+        if let Ok(config) = self.resolve(self.config_file.clone()) {
+            self.config = Some(config);
+        }
+    }
+
+    /// `ossc-agent run` with these options.
+    pub(super) fn launcher(&self, options: &[&str]) -> io::Result<Command> {
+        let mut run = without_library()?;
+        run.arg("run").args(options);
+        if let Some(path) = &self.config_file {
+            run.arg("--config").arg(path);
+        }
+        run.arg("--").args(&self.command);
+
+        let (name, role) = Role::Attached(self.program).variable();
+        run.envs(&self.adopted).env(name, role).stdin(Stdio::null());
+        Ok(run)
+    }
+
+    fn resolve(&self, config: Option<PathBuf>) -> Result<Config, ossc_config::Error> {
+        let own: Vec<_> = env::vars_os().collect();
+        let own = own.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_str()?)));
+        let adopted = self.adopted.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let environment = Environment::from_iter(own.chain(adopted)).without_foreign_source();
+
+        let flags =
+            Flags { subcommand: Subcommand::Run, command: self.command.clone(), config, ..Flags::default() };
+        ossc_config::resolve(&flags, &environment)
+    }
+}
+
+/// This program, without the [`LIBRARY_VARIABLES`].
 pub(super) fn without_library() -> io::Result<Command> {
     let mut agent = Command::new(env::current_exe()?);
-    let of_run = [PROGRAM_VARIABLE, COMMAND_VARIABLE, ChosenVersion::VARIABLE];
-    for name in ["LD_PRELOAD", "ENABLE_CONNECTOR", tree::VARIABLE].into_iter().chain(of_run) {
+    for name in LIBRARY_VARIABLES {
         agent.env_remove(name);
     }
     Ok(agent)

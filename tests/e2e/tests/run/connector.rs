@@ -1,6 +1,7 @@
 //! Tests of the OSS Connector's command line.
 
 mod tree;
+mod versions;
 
 use std::fs;
 use std::path::Path;
@@ -165,6 +166,22 @@ fn a_worker_of_the_connector_loads_with_its_named_file_and_the_agent_beside_the_
     let variables = format!("ENABLE_CONNECTOR=2 CONNECTOR_CONFIG_PATH={} PATH=/nowhere", config.display());
     expect_output(&shell(&machine, &format!("{variables} {}", reader(&machine, "read")))?, "")?;
     ensure!(fs::read_to_string(audit)?.contains("model-00001-of-00002.bin"), "the file was not read");
+    Ok(())
+}
+
+#[test]
+fn a_named_file_that_cannot_be_used_gives_a_warning() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let home = machine.home();
+    fs::write(home.join("of-other-user.json"), CONFIG)?;
+    std::os::unix::fs::chown(home.join("of-other-user.json"), Some(user::ID + 1), None)?;
+    fs::write(home.join("broken.json"), "{")?;
+
+    for name in ["absent.json", "of-other-user.json", "broken.json"] {
+        let script = format!("CONNECTOR_CONFIG_PATH=~/{name} {}", reader(&machine, "read"));
+        let log = expect_output(&shell(&machine, &script)?, "")?;
+        ensure!(log.contains("ignoring CONNECTOR_CONFIG_PATH") && log.contains(name), "{log}");
+    }
     Ok(())
 }
 

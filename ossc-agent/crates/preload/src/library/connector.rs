@@ -2,12 +2,13 @@
 //!
 //! The first process names the tree in the environment. A process whose arguments name `MODEL_DIR` joins before its
 //! `main`, and any other at its first call in that directory. It asks the coordinator of the tree, and starts one if
-//! there is none. `protocol::tree` has the messages.
+//! there is none. It also reports each file that it opens until it has opened weights, because the coordinator keeps a
+//! version for the processes that use it. `protocol::tree` has the messages.
 
 use core::ffi::c_char;
 use core::mem::transmute;
 use core::ptr::null;
-use core::sync::atomic::{AtomicU8, AtomicU64, Ordering::SeqCst};
+use core::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst};
 
 use crate::placeholder::{AF_UNIX, SOCK_SEQPACKET, wait_for_input};
 use crate::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, VLLM_READY_TIMEOUT, tree};
@@ -30,6 +31,8 @@ const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"su-exec",
     b"runuser",
 ];
+/// Programs that only examine the files in their arguments, as in a health check.
+const LOOKING_PROGRAMS: [&[u8]; 3] = [b"test", b"[", b"stat"];
 /// How often a process tries to reach or start the coordinator, while another one starts or ends.
 const MAX_TRIES: u32 = 500;
 const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;
@@ -43,7 +46,12 @@ const JOINED: u8 = 3;
 const JOINED_FOR_LAZY_OPEN: u8 = 4;
 const FAILED: u8 = 5;
 
-/// The random part of the name of the tree that this process begins.
+/// A request other than a look has succeeded.
+static HAS_STARTED: AtomicBool = AtomicBool::new(false);
+/// This process has the lock that keeps the version of the weights.
+static HAS_WEIGHTS: AtomicBool = AtomicBool::new(false);
+
+/// The random part of the name of the tree that this process begins. Its first half identifies the program.
 static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// Why a process has not joined.
@@ -102,8 +110,9 @@ extern "C" fn begin() {
         sys::fill_with_random_bytes(&SECRET);
         tree_name().and_then(|name| export(tree::VARIABLE, name.bytes()));
         export(VLLM_READY_TIMEOUT.0, VLLM_READY_TIMEOUT.1.as_bytes());
-        if words.any(|word| is_within(word, model_dir)) {
-            match join() {
+        let only_looks = program.is_some_and(|name| LOOKING_PROGRAMS.contains(&name));
+        if let Some(name) = words.find_map(|word| path_below(word, model_dir)) {
+            match join(if only_looks { tree::LOOK } else { tree::START }, name) {
                 Ok(()) => _ = allows_lazy_open().then(|| export(LAZY_OPEN_VARIABLE, b"1")),
                 Err(Failure::Status(status)) => _exit(status),
                 Err(Failure::Interrupted) => {}
@@ -136,8 +145,9 @@ fn model_dir<'a>() -> Option<&'a [u8]> {
     Some(path.strip_suffix(b"/").unwrap_or(path)).filter(|path| !path.is_empty())
 }
 
-fn is_within(path: &[u8], folder: &[u8]) -> bool {
-    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+/// The rest of a path that is `folder` or leads through it.
+fn path_below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
+    path.strip_prefix(folder).filter(|rest| rest.is_empty() || rest.starts_with(b"/"))
 }
 
 pub(crate) fn is_excluded() -> bool {
@@ -153,26 +163,35 @@ pub(crate) fn allows_lazy_open() -> bool {
     STATE.load(SeqCst) == JOINED_FOR_LAZY_OPEN
 }
 
-/// To be called before each call with a path. False if that is in the model directory, and the load cannot start.
-pub(crate) fn provide(at: i32, path: &[u8]) -> bool {
-    let state = STATE.load(SeqCst);
-    !matches!(state, NOT_JOINED | FAILED)
-        || is_in_model_dir(at, path) != Some(true)
-        || state == NOT_JOINED && join().is_ok()
+/// To be called before each call with a path. `access` is [`tree::LOOK`], [`tree::LIST`] or [`tree::OPEN`]. Returns false
+/// if the path is in the model directory, and the load cannot start.
+pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
+    let must_ask = match STATE.load(SeqCst) {
+        WITHOUT_VARIABLES | EXCLUDED => false,
+        NOT_JOINED | FAILED => true,
+        _ => match access {
+            // Files may have been removed since the process has joined, as between two globs of a shell.
+            tree::LIST => true,
+            tree::OPEN => !HAS_WEIGHTS.load(SeqCst),
+            _ => false,
+        },
+    };
+    !must_ask || join_for_path(access, at, path).unwrap_or(true)
 }
 
-/// [`provide`] for a call that lists a folder. A process joins again there, because files may have been removed since
-/// it has joined, as between two globs of a shell.
-pub(crate) fn provide_folder(path: &[u8]) -> bool {
-    match STATE.load(SeqCst) {
-        JOINED | JOINED_FOR_LAZY_OPEN => is_in_model_dir(AT_FDCWD, path) != Some(true) || join().is_ok(),
-        _ => provide(AT_FDCWD, path),
-    }
+/// To be called when a look has found no file. Only the source's current version may have that file, so a process that
+/// has only looked so far starts the load. Returns whether the call has to be repeated.
+pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
+    let has_only_looked = joined_model_dir().is_some() && !HAS_STARTED.load(SeqCst);
+    has_only_looked && join_for_path(tree::LIST, at, path).is_some()
 }
 
+/// Returns whether the process may go on, or `None` for a path outside of the model directory.
 #[inline(never)]
-fn is_in_model_dir(at: i32, path: &[u8]) -> Option<bool> {
-    Some(is_within(absolute(at, path)?.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes()))
+fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
+    let path = absolute(at, path)?;
+    let name = path_below(path.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes())?;
+    Some(STATE.load(SeqCst) != FAILED && join(access, name).is_ok())
 }
 
 fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
@@ -185,36 +204,65 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
 
 /// Waits until the model directory has all names. The first answer decides the state of this process.
 #[inline(never)]
-fn join() -> Result<(), Failure> {
+fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
+    const F_DUPFD_CLOEXEC: i32 = 1030;
     // Scripts name the descriptors up to 9.
     const FIRST_DESCRIPTOR: i32 = 10;
     let settle = |state| STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok();
-    let (connection, answer) = ask_coordinator().inspect_err(|failure| {
-        if let Failure::Status(_) = failure {
+
+    let Answer { connection, byte, version_lock } = match ask_coordinator(access, name) {
+        Ok(Some(answer)) => answer,
+        Ok(None) => return Ok(()),
+        Err(Failure::Interrupted) => return Err(Failure::Interrupted),
+        Err(failure) => {
             settle(FAILED);
+            return Err(failure);
         }
-    })?;
-    if settle(if answer == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED }) {
+    };
+
+    if settle(if byte == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED }) {
         sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
+    }
+    if access != tree::LOOK {
+        HAS_STARTED.store(true, SeqCst);
+    }
+    // A forked worker has the weights of its parent, and so inherits the lock. A program that is executed has neither.
+    if let Some(lock) = version_lock
+        && !HAS_WEIGHTS.swap(true, SeqCst)
+    {
+        sys::fcntl(lock.0, F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR);
     }
     Ok(())
 }
 
-/// Returns the connection, and the answer that the directory is ready.
-fn ask_coordinator() -> Result<(Fd, u8), Failure> {
-    let (address, request) = address_and_request().ok_or(Failure::Status(1))?;
+/// The coordinator's answer that the directory is ready.
+struct Answer {
+    connection: Fd,
+    byte: u8,
+    version_lock: Option<Fd>,
+}
+
+/// Returns `None` if a process that has its model cannot reach the coordinator, as in a sandbox that it has entered since.
+fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
+    let (address, request) = address_and_request(access, name).ok_or(Failure::Status(1))?;
+    let has_model = access == tree::OPEN && HAS_STARTED.load(SeqCst);
+
     for _ in 0..MAX_TRIES {
-        let socket = new_socket();
-        if sys::connect_and_send(&socket, &address, &request) {
-            if !wait_for_input(&socket) {
+        let connection = new_socket();
+        if sys::connect_and_send(&connection, &address, &request) {
+            if !wait_for_input(&connection) {
                 return Err(Failure::Interrupted);
             }
-            match sys::receive(&socket) {
-                Some((answer @ (tree::READY | tree::READY_FOR_LAZY_OPEN), _)) => return Ok((socket, answer)),
+            match sys::receive(&connection) {
+                Some((byte @ (tree::READY | tree::READY_FOR_LAZY_OPEN), version_lock)) => {
+                    return Ok(Some(Answer { connection, byte, version_lock }));
+                }
                 Some((status, _)) => return Err(Failure::Status(status.into())),
                 None => {}
             }
+        } else if has_model {
+            return Ok(None);
         } else if start_coordinator(&address)? {
             continue;
         }
@@ -225,13 +273,24 @@ fn ask_coordinator() -> Result<(Fd, u8), Failure> {
 
 /// Every user can see the address, so it has only a hash of the tree's name: FNV-1a of 64 bits.
 #[inline(never)]
-fn address_and_request() -> Option<(CPath, CPath)> {
-    let (name, model_dir) = (tree_name()?, absolute(AT_FDCWD, model_dir()?)?);
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    let hash = name.bytes().iter().chain(model_dir.bytes()).fold(0xcbf2_9ce4_8422_2325, step);
+fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
+    let tree_name = tree_name()?;
+    let model_dir = absolute(AT_FDCWD, model_dir()?)?;
+
+    let selection = tree::SELECTING_VARIABLES.map(|name| variable(name).unwrap_or_default());
+    let parts = [tree_name.bytes(), model_dir.bytes()].into_iter().chain(selection);
+    let bytes = parts.flat_map(|part| part.iter().copied().chain([tree::SEPARATOR]));
+    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    });
+
     let address = CPath::format(format_args!("\0ossc-tree-{hash:016x}"))?;
     let address = CPath::join(&[&AF_UNIX.to_ne_bytes(), address.bytes()])?;
-    Some((address, CPath::join(&[name.bytes(), b" ", variable("OSS_PATH").unwrap_or_default()])?))
+    let source = variable("OSS_PATH").unwrap_or_default();
+    let program_id = SECRET[0].load(SeqCst).to_ne_bytes();
+    let request =
+        CPath::join(&[tree_name.bytes(), b" ", source, &[tree::SEPARATOR, access], &program_id, name])?;
+    Some((address, request))
 }
 
 fn new_socket() -> Fd {

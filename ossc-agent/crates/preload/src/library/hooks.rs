@@ -18,13 +18,14 @@ use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable, replace};
 use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
-use crate::protocol::NO_BYTES;
+use crate::protocol::{NO_BYTES, tree};
 use crate::sys::{
     self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SYS_FSTAT, SYS_MMAP,
     SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
 };
 use crate::{cold_file, connector};
 
+const ENOENT: i32 = 2;
 const EBADF: i32 = 9;
 const ENOTDIR: i32 = 20;
 const EXDEV: i32 = 18;
@@ -241,13 +242,13 @@ impl Call {
     }
 
     /// Whether the call may go on. The first call in the Connector's model directory joins its load.
-    unsafe fn may_access(self, path: PathArg) -> bool {
-        connector::provide(self.folder(path), self.path(path))
+    unsafe fn may_access(self, access: u8, path: PathArg) -> bool {
+        connector::provide(access, self.folder(path), self.path(path))
     }
 
     /// A call on a folder. `failure` is its result for an error.
     unsafe fn enter(self, failure: isize) -> isize {
-        if connector::provide_folder(self.path(PathArg::Plain(0))) { self.run() } else { fail(EIO, failure) }
+        if self.may_access(tree::LIST, PathArg::Plain(0)) { self.run() } else { fail(EIO, failure) }
     }
 
     /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file. For a file
@@ -275,7 +276,7 @@ impl Call {
     }
 
     unsafe fn open(self, path: PathArg) -> isize {
-        if !self.may_access(path) || !lazy_file::may_open(self.path(path)) {
+        if !self.may_access(tree::OPEN, path) || !lazy_file::may_open(self.path(path)) {
             return fail(EIO, -1);
         }
         let (result, at, flags) = (self.run(), self.folder(path), path.index() + 1);
@@ -303,8 +304,8 @@ impl Call {
     }
 
     /// A call that takes a path, and returns a pointer. `retry` gets it if it has met a placeholder.
-    unsafe fn for_pointer(self, retry: impl FnOnce() -> isize) -> isize {
-        if !self.may_access(PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
+    unsafe fn for_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
+        if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, 0);
         }
         let result = self.run();
@@ -315,7 +316,8 @@ impl Call {
         let [path, mode, ..] = self.words;
         let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
         let lazily = |file: &CPath| is_plain.then(|| lazy_stream(file, mode))?;
-        let stream = self.for_pointer(|| self.retry(PathArg::Plain(0), lazily, |call| call.run()));
+        let stream =
+            self.for_pointer(tree::OPEN, || self.retry(PathArg::Plain(0), lazily, |call| call.run()));
         let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
         if stream != 0
             && is_for_reading
@@ -348,15 +350,24 @@ impl Call {
             }
             to as isize
         };
-        self.for_pointer(|| self.retry(PathArg::Plain(0), |_| None, of_placeholder))
+        self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, of_placeholder))
     }
 
     /// Answers from the hidden file. The metadata must not tell of a link, which `cp -r` would copy.
     unsafe fn inspect(self, path: PathArg, metadata: Option<MetadataArg>) -> isize {
-        if !self.may_access(path) {
+        if !self.may_access(tree::LOOK, path) {
             return fail(EIO, -1);
         }
-        let result = self.run();
+
+        let mut result = self.run();
+        if has_failed(result, ENOENT) {
+            if connector::provide_absent_file(self.folder(path), self.path(path)) {
+                result = self.run();
+            } else {
+                errno().set(ENOENT);
+            }
+        }
+
         let is_link = |metadata: MetadataArg| *metadata.locate(self).mode & S_IFMT == S_IFLNK;
         let links = match result as i32 {
             0 if metadata.is_some_and(is_link) => 0,
@@ -373,7 +384,6 @@ impl Call {
         links: u32,
         metadata: Option<MetadataArg>,
     ) -> Option<isize> {
-        const ENOENT: i32 = 2;
         let at = self.folder(path);
         let hidden = hidden_file(at, self.path(path), links)?;
         self.words[path.index()] = hidden.bytes().as_ptr() as isize;

@@ -1,4 +1,4 @@
-//! Tests that all processes of a tree with the Connector's variables have one start.
+//! Tests that the processes of a tree with the Connector's variables share one load.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -15,30 +15,45 @@ use super::super::machine::Machine;
 use super::super::{conda, llama};
 use super::{as_root, expect_output, machine, shell};
 
-const FIRST: &str = "model-00001-of-00002.bin";
-const SECOND: &str = "model-00002-of-00002.bin";
+pub(super) const FIRST: &str = "model-00001-of-00002.bin";
+pub(super) const SECOND: &str = "model-00002-of-00002.bin";
 /// Has a script of [`shell_across_upload`] wait for the new version.
-const AWAIT_UPLOAD: &str = "touch ~/waits; until test -e ~/uploaded; do sleep 0.02; done";
+pub(super) const AWAIT_UPLOAD: &str = "touch ~/waits; until test -e ~/uploaded; do sleep 0.02; done";
 /// Has a script wait until the disk has all files.
-const AWAIT_COPY: &str = "while test -e $MODEL_DIR/.ossc/readers; do sleep 0.02; done";
+pub(super) const AWAIT_COPY: &str = "while test -e $MODEL_DIR/.ossc/readers; do sleep 0.02; done";
 
-fn put(machine: &Machine, name: &str, object: Object) {
+pub(super) fn put(machine: &Machine, name: &str, object: Object) {
     machine.site.origin().server().put(&format!("{PREFIX}{name}"), object);
 }
 
-fn listings(machine: &Machine) -> usize {
+pub(super) fn listings(machine: &Machine) -> usize {
     machine.site.origin().request_count(Operation::List)
 }
 
 /// Runs a script, and makes both shards a byte longer when it has reached [`AWAIT_UPLOAD`].
-fn shell_across_upload(machine: &Machine, script: &str) -> anyhow::Result<Output> {
+pub(super) fn shell_across_upload(machine: &Machine, script: &str) -> anyhow::Result<Output> {
+    shell_across(machine, script, || upload(machine))
+}
+
+pub(super) fn upload(machine: &Machine) {
+    for name in [FIRST, SECOND] {
+        put(machine, name, Object::synthetic(9, SHARD_BYTES + 1));
+    }
+}
+
+/// Runs a script, and calls `change` when it has reached [`AWAIT_UPLOAD`]. The result of that lives until the script ends.
+pub(super) fn shell_across<T>(
+    machine: &Machine,
+    script: &str,
+    change: impl FnOnce() -> T,
+) -> anyhow::Result<Output> {
     std::thread::scope(|scope| {
         let script = scope.spawn(|| shell(machine, script));
         let waits = eventually(|| Ok(fs::metadata(machine.home().join("waits"))?));
-        for name in [FIRST, SECOND] {
-            put(machine, name, Object::synthetic(9, SHARD_BYTES + 1));
-        }
+
+        let _changed = change();
         fs::write(machine.home().join("uploaded"), "")?;
+
         let output = script.join().map_err(|_| anyhow!("the script's thread has panicked"))??;
         waits.map(|_| output.clone()).map_err(|_| anyhow!("the script has not waited: {output:?}"))
     })
@@ -73,7 +88,7 @@ fn the_engine_gets_the_edit_of_its_start_script_on_the_disk_and_in_memory() -> a
             reader(&machine, "read")
         );
         expect_output(&shell(&machine, &script)?, "edited")?;
-        ensure!(listings(&machine) == 1, "{} listings", listings(&machine));
+        ensure!(machine.site.origin().bytes_sent() < 2 * SHARD_BYTES + 1024, "the download has begun again");
     }
     Ok(())
 }
@@ -98,19 +113,6 @@ subprocess.Popen(["sh", "-c", "{worker}", str(os.getpid())])'"#,
 }
 
 #[test]
-fn a_new_version_follows_a_model_in_memory_when_its_tree_has_ended_slow() -> anyhow::Result<()> {
-    let machine = machine()?;
-    fill_disk(&machine)?;
-    let script = format!(
-        "env -u OSSC_TREE sh -c 'cat $MODEL_DIR/{FIRST} $MODEL_DIR/{SECOND} >/dev/null; {AWAIT_UPLOAD}
-            until grep -qs another ~/log; do sleep 0.02; done' &
-        until test -e ~/uploaded; do sleep 0.02; done
-        timeout 60 env -u OSSC_TREE sh -c 'cat $MODEL_DIR/{SECOND}' 2>~/log | wc -c"
-    );
-    expect_output(&shell_across_upload(&machine, &script)?, &(SHARD_BYTES + 1).to_string()).map(drop)
-}
-
-#[test]
 fn an_engine_reads_the_model_after_its_script_has_emptied_the_folder() -> anyhow::Result<()> {
     let machine = machine()?;
     put(&machine, "config.json", Object::bytes("{}"));
@@ -123,11 +125,11 @@ fn an_engine_reads_the_model_after_its_script_has_emptied_the_folder() -> anyhow
 }
 
 #[test]
-fn a_removed_file_returns_only_in_the_version_of_its_tree() -> anyhow::Result<()> {
+fn a_removed_file_returns_only_in_the_version_that_is_in_use() -> anyhow::Result<()> {
     let machine = machine()?;
     put(&machine, "config.json", Object::bytes("original"));
     let script = format!(
-        r#"sed -i s/original/edited/ "$MODEL_DIR"config.json
+        r#"exec 3<$MODEL_DIR/{FIRST}; sed -i s/original/edited/ "$MODEL_DIR"config.json
         rm $MODEL_DIR/{SECOND}; cat "$MODEL_DIR"config.json; cat $MODEL_DIR/{SECOND} | wc -c
         {AWAIT_COPY}; {AWAIT_UPLOAD}
         rm $MODEL_DIR/{SECOND}; cat $MODEL_DIR/{SECOND} >/dev/null || echo refused"#

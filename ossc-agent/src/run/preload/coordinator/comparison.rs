@@ -1,0 +1,69 @@
+//! Compares the model directory with its source, and changes neither.
+//!
+//! A start would stop the running download, which may have the only copy of the model in its memory. So the coordinator
+//! asks here first.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::agent::telemetry::Telemetry;
+use ossc_base::Object;
+use ossc_config::Config;
+use ossc_load::version::Basis;
+use ossc_load::{Listing, Purpose, recorded};
+
+/// How the source differs from the files that were loaded from it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Difference {
+    None,
+    /// The source has not answered with a whole model. The log has the cause.
+    Unknown,
+    /// The directory lacks files, as after a load with other patterns.
+    Additions,
+    /// An update replaces or removes loaded files.
+    Replacements {
+        /// One of them was edited, so the edit belongs to the old version.
+        has_edited_file: bool,
+    },
+}
+
+/// Lists the source once. `loaded` has the objects of its URL that the directory has recorded.
+pub(super) fn compare(config: &Config, loaded: &[Object]) -> Difference {
+    let Some(listing) = list(config) else { return Difference::Unknown };
+
+    let listed: HashMap<_, _> = listing.objects.iter().map(|object| (&object.name, &object.etag)).collect();
+    let excluded: HashSet<_> = listing.excluded.iter().map(|object| &object.name).collect();
+    let is_replaced = |object: &&Object| {
+        !excluded.contains(&object.name) && listed.get(&object.name) != Some(&&object.etag)
+    };
+    let replaced: Vec<_> = loaded.iter().filter(is_replaced).cloned().collect();
+    if !replaced.is_empty() {
+        return Difference::Replacements { has_edited_file: has_edited_file(config, replaced) };
+    }
+
+    let loaded_names: HashSet<_> = loaded.iter().map(|object| &object.name).collect();
+    let is_added = |object: &Object| !object.name.ends_with('/') && !loaded_names.contains(&object.name);
+    if listing.objects.iter().any(is_added) { Difference::Additions } else { Difference::None }
+}
+
+fn list(config: &Config) -> Option<Listing> {
+    let mut telemetry = Telemetry::default();
+    // The load reports an audit log that cannot be opened.
+    telemetry.open_audit_log(config).ok();
+
+    let runtime = ossc_load::runtime().ok()?;
+    let plan = runtime.block_on(ossc_load::plan(config, Purpose::Join, telemetry.observers.clone()));
+    // A name lookup that hangs must not hold up the program.
+    runtime.shutdown_background();
+
+    let plan = plan.ok()?;
+    (plan.basis == Basis::Current).then_some(plan.listing)
+}
+
+/// Whether one of these objects has a regular file that differs from the one that was loaded.
+fn has_edited_file(config: &Config, objects: Vec<Object>) -> bool {
+    let model_dir = &config.files.model_dir;
+    let not_intact = recorded::missing_files(model_dir, objects).unwrap_or_default();
+    not_intact
+        .iter()
+        .any(|object| model_dir.join(&object.name).symlink_metadata().is_ok_and(|file| file.is_file()))
+}

@@ -1,0 +1,67 @@
+//! Runs `ossc-agent run` for the coordinator, and stops the processes that it leaves.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::process::Command;
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+
+use ossc_preload::protocol::{attached, tree};
+use ossc_sys::{procfs, unix_socket};
+
+/// How a launcher has ended.
+pub(super) enum Launched {
+    /// The model directory has all names. A downloader stays for as long as this socket is open.
+    Ready { downloader: Option<OwnedFd> },
+    /// With this exit status.
+    Failed(u8),
+}
+
+/// Runs the launcher to its end, or stops it if the waiting process closes its `connection`.
+pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Result<Launched> {
+    let (own, other) = unix_socket::pair()?;
+    let mut launcher = command.stdout(other).spawn()?;
+    // The command still has the launcher's end of the socket.
+    drop(command);
+
+    let mut ends = [own.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
+    while poll(&mut ends, PollTimeout::NONE).is_err() {}
+    if !is_closed(&own) {
+        // The launcher may have just reported a success, but its downloader ends here, too.
+        stop_children();
+        return Ok(Launched::Failed(1));
+    }
+
+    let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());
+    let mut message = [0];
+    let mut downloader = None;
+    while let (1, mut descriptors) = unix_socket::receive(own.as_fd(), &mut message)? {
+        if message != [attached::NOT_YET] {
+            return Ok(Launched::Ready { downloader });
+        }
+        downloader = descriptors.pop();
+    }
+    Ok(Launched::Failed(status.unwrap_or(1).clamp(1, tree::MAX_STATUS)))
+}
+
+/// Ends the launcher, the downloader and the seeder, and waits for that. The child of an ending one is adopted later.
+pub(super) fn stop_children() {
+    let is_child = |pid: &u32| procfs::parent_pid(*pid).is_ok_and(|parent| parent == std::process::id());
+
+    // waitpid(2) fails when no child is left.
+    while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok() {
+        let Some(child) = procfs::process_ids().into_iter().flatten().find(is_child) else { return };
+        let child = Pid::from_raw(child.cast_signed());
+        // The child may have ended by itself.
+        kill(child, Signal::SIGTERM).and_then(|()| waitpid(child, None)).ok();
+    }
+}
+
+/// Whether the other end of a socket is closed.
+pub(super) fn is_closed(socket: &OwnedFd) -> bool {
+    unix_socket::wait_closed(socket.as_fd(), Duration::ZERO)
+}

@@ -1,0 +1,355 @@
+//! Decides which version a process of the tree gets, and provides it.
+//!
+//! A version is kept while a process that has opened its weights lives, in any tree. Otherwise each start compares the
+//! directory with its source, and updates it. A look at a file decides nothing. `users` knows the processes of this
+//! tree, and a [`VersionLock`] shows those of all others.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::comparison::{Difference, compare};
+use super::launcher::{self, Launched, is_closed, stop_children};
+use super::request::{Access, Request};
+use super::users::{Usage, Users};
+use crate::run::preload::connector::Settings;
+use ossc_base::{Object, version_of};
+use ossc_config::ChosenVersion;
+use ossc_load::recorded;
+use ossc_modeldir::{
+    INCOMING_DIR, NewFiles, STATE_DIR, UsageLock, VersionLock, is_weights, reader_of_update,
+    roll_back_update, series_of,
+};
+
+/// What a waiting process is told.
+pub(super) enum Answer {
+    /// It may go on. A process that opens weights gets the lock with which it keeps their version.
+    Ready(Option<VersionLock>),
+    /// The load cannot start, and has this exit status.
+    Failed(u8),
+}
+
+/// What has to happen before a process goes on.
+enum Action {
+    Nothing,
+    /// A start that loads only this version.
+    Repeat(String),
+    /// A start that loads the source's version.
+    Update {
+        keeps_edits: bool,
+    },
+}
+
+/// The model directory of a tree.
+pub(super) struct Model {
+    model_dir: PathBuf,
+    settings: Settings,
+    /// The result of the last start that has succeeded.
+    start: Option<Start>,
+    users: Users,
+    /// Keeps the version for the processes that have opened a file, until one opens weights.
+    starting_lock: Option<VersionLock>,
+    /// The version of the weights that the tree has opened last.
+    last_read: Option<String>,
+    /// A comparison has failed. It is not repeated before an engine has run, because each one may take seconds.
+    is_source_down: bool,
+}
+
+/// What a start has provided.
+struct Start {
+    version: String,
+    /// The [`Model::directory_version`], by which a start of any URL asks the downloader to stop.
+    directory_version: String,
+    /// The names and sizes of the files.
+    files: HashMap<String, u64>,
+    /// The downloader stays while this socket is open.
+    downloader: Option<OwnedFd>,
+}
+
+impl Model {
+    pub(super) fn new(model_dir: PathBuf, settings: Settings) -> Self {
+        Self {
+            model_dir,
+            settings,
+            start: None,
+            users: Users::default(),
+            starting_lock: None,
+            last_read: None,
+            is_source_down: false,
+        }
+    }
+
+    /// Whether a start has succeeded.
+    pub(super) fn has_started(&self) -> bool {
+        self.start.is_some()
+    }
+
+    /// Returns when the sender of a request may go on, or has closed its `connection`.
+    pub(super) fn provide(&mut self, request: &Request, connection: BorrowedFd<'_>) -> io::Result<Answer> {
+        self.users.notice_exec(request.pid(), request.program_id);
+        self.forget_ended_users();
+
+        let failure = match self.choose(request) {
+            Action::Nothing => None,
+            Action::Repeat(version) => self.repeat(version, request, connection)?,
+            Action::Update { keeps_edits } => self.update(keeps_edits, request, connection)?,
+        };
+        Ok(match failure {
+            Some(status) => Answer::Failed(status),
+            None => Answer::Ready(self.record_usage(request)),
+        })
+    }
+
+    /// Notices the processes that have ended. Gives up an unused model in memory if another tree waits to replace it.
+    pub(super) fn poll(&mut self) {
+        self.forget_ended_users();
+
+        let Some(start) = self.start.as_mut().filter(|start| start.downloader.is_some()) else { return };
+        if VersionLock::is_replacement_requested(&self.model_dir, &start.directory_version)
+            && !VersionLock::is_in_use(&self.model_dir)
+        {
+            stop_children();
+            start.downloader = None;
+        }
+    }
+
+    fn forget_ended_users(&mut self) {
+        self.users.remove_ended();
+        if !self.users.is_starting() {
+            self.starting_lock = None;
+        }
+    }
+
+    /// The rule.
+    fn choose(&mut self, request: &Request) -> Action {
+        if request.access == Access::Open && self.users.has_opened(request.pid()) {
+            return Action::Nothing;
+        }
+
+        let is_served = self.start.as_ref().is_some_and(|start| start.serves(request, &self.model_dir));
+        if request.access == Access::Look && (is_served || self.shows_model()) {
+            return Action::Nothing;
+        }
+
+        // An emptied folder has no version to keep.
+        if let Some(start) = self.start.as_ref().filter(|start| start.has_any_file(&self.model_dir)) {
+            if self.users.keeps_version() {
+                return if is_served { Action::Nothing } else { Action::Repeat(start.version.clone()) };
+            }
+
+            let has_compared = self.users.has_compared(request.pid());
+            if !has_compared && let Some(version) = self.version_of_earlier_shards(request) {
+                let is_loaded = is_served && version == version_of(&self.loaded_objects());
+                return if is_loaded { Action::Nothing } else { Action::Repeat(version) };
+            }
+            if is_served && (has_compared || self.is_source_down) {
+                return Action::Nothing;
+            }
+        }
+
+        self.choose_for_new_start(request, is_served)
+    }
+
+    /// The part of the rule for a tree in which no process keeps the version.
+    fn choose_for_new_start(&mut self, request: &Request, is_served: bool) -> Action {
+        // The process that lists a folder may be a shell, whose exported variables /proc does not show.
+        if request.is_of_own_user() && matches!(request.access, Access::Start | Access::Open) {
+            self.settings.adopt_variables_of(request.pid());
+        }
+
+        let loaded = self.loaded_objects();
+        let has_files =
+            loaded.iter().any(|object| self.model_dir.join(&object.name).symlink_metadata().is_ok());
+        let may_have_users = self.has_started()
+            || UsageLock::is_held(&self.model_dir)
+            || VersionLock::is_in_use(&self.model_dir);
+        // Nothing can be disturbed, so the start's own listing is the comparison.
+        let Some(config) = self.settings.config().filter(|_| has_files && may_have_users) else {
+            return Action::Update { keeps_edits: false };
+        };
+
+        let difference = compare(config, &loaded);
+        let is_in_use = VersionLock::is_in_use(&self.model_dir);
+        let keeps_edits = self.has_started() || is_in_use;
+        match difference {
+            Difference::Additions => return Action::Update { keeps_edits },
+            Difference::Replacements { has_edited_file } if !is_in_use => {
+                return Action::Update { keeps_edits: keeps_edits && !has_edited_file };
+            }
+            Difference::Replacements { .. } => tracing::warn!(
+                event = "version_in_use_kept",
+                "{} has a newer version, but a running program uses the one in {}, so this program reads that, too; \
+                 stop the other program first, or give each one its own MODEL_DIR",
+                config.urls(),
+                self.model_dir.display()
+            ),
+            Difference::Unknown => self.is_source_down = true,
+            Difference::None => {}
+        }
+
+        let version = version_of(&loaded);
+        if is_served && self.start.as_ref().is_some_and(|start| start.version == version) {
+            Action::Nothing
+        } else if is_in_use {
+            Action::Repeat(version)
+        } else {
+            Action::Update { keeps_edits }
+        }
+    }
+
+    /// A script may list the shards, and give each to a process of its own. No engine begins with a later shard, so
+    /// such a process continues the work of the earlier ones, and must not get another version than they did.
+    fn version_of_earlier_shards(&self, request: &Request) -> Option<String> {
+        let is_continuation = !self.users.is_empty() && is_later_shard(&request.name);
+        self.last_read.clone().filter(|_| is_continuation)
+    }
+
+    /// Whether a look finds all names of a model from this source, whoever has loaded it.
+    fn shows_model(&self) -> bool {
+        let objects = self.loaded_objects();
+        let has_load = ossc_modeldir::is_locked(&self.model_dir);
+        !objects.is_empty() && objects.iter().all(|object| has_name(&self.model_dir, &object.name, has_load))
+    }
+
+    /// The objects of the source's URL that the directory has recorded. None if its state is closed to this user.
+    fn loaded_objects(&self) -> Vec<Object> {
+        let Some(config) = self.settings.config() else { return Vec::new() };
+        recorded::objects(config, &self.model_dir, None).unwrap_or_default()
+    }
+
+    /// Identifies the recorded files of all URLs in the directory.
+    fn directory_version(&self) -> String {
+        version_of(&ossc_modeldir::recorded_objects(&self.model_dir).unwrap_or_default())
+    }
+
+    /// Records what the sender of a request does. Returns the lock for a process that opens weights.
+    fn record_usage(&mut self, request: &Request) -> Option<VersionLock> {
+        let start = self.start.as_ref()?;
+        let size = start.files.get(&request.name).copied();
+        // The names are unknown if the state of another user's load is closed.
+        let is_of_model = size.is_some() || start.files.is_empty();
+        let usage = match request.access {
+            Access::Look => return None,
+            Access::Start => Usage::Started,
+            Access::Open if is_of_model && is_weights(&request.name, size.unwrap_or(0)) => {
+                Usage::OpenedWeights
+            }
+            Access::Open if size.is_some() => Usage::OpenedFile,
+            // A folder, or a file of the user.
+            Access::Open | Access::List => Usage::Listed,
+            // Such a library never reports weights, so its processes keep the version for as long as they live.
+            Access::Unknown => Usage::OpenedFile,
+        };
+        self.users.add(request.pid(), request.program_id, usage);
+
+        let mut reader_lock = None;
+        if usage == Usage::OpenedWeights {
+            self.last_read = Some(start.version.clone());
+            self.is_source_down = false;
+            reader_lock = VersionLock::mark_in_use(&self.model_dir);
+        }
+        self.starting_lock =
+            self.users.is_starting().then(|| VersionLock::mark_in_use(&self.model_dir)).flatten();
+        reader_lock
+    }
+
+    /// Provides the files of `version`, or fails. Returns the exit status of a failure.
+    fn repeat(
+        &mut self,
+        version: String,
+        request: &Request,
+        connection: BorrowedFd<'_>,
+    ) -> io::Result<Option<u8>> {
+        // A process that joins the complete model of another tree needs no second listing.
+        let is_offline = !self.has_started()
+            && recorded::missing_files(&self.model_dir, self.loaded_objects())
+                .is_ok_and(|missing| missing.is_empty());
+        let chosen = ChosenVersion {
+            model_dir: self.model_dir.clone(),
+            version,
+            is_offline,
+            other_copies: Vec::new(),
+        };
+
+        let mut command = self.settings.launcher(&[medium_option(request), "--keep-edited"])?;
+        command.env(ChosenVersion::VARIABLE, serde_json::to_string(&chosen)?);
+
+        // With this lock of a standby, the waiting readers of the earlier start ask the next downloader.
+        let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();
+        let _standby = hidden_files.filter(|folder| folder.lock_shared().is_ok());
+        self.launch(command, connection)
+    }
+
+    /// Provides the source's version. Returns the exit status of a failure.
+    fn update(
+        &mut self,
+        keeps_edits: bool,
+        request: &Request,
+        connection: BorrowedFd<'_>,
+    ) -> io::Result<Option<u8>> {
+        let mut options = vec![medium_option(request)];
+        if keeps_edits {
+            options.push("--keep-edited");
+        }
+        let command = self.settings.launcher(&options)?;
+
+        // The launcher waits for as long as another tree's downloader has the directory.
+        let _request = VersionLock::request_replacement(&self.model_dir, &self.directory_version());
+        self.launch(command, connection)
+    }
+
+    fn launch(&mut self, command: Command, connection: BorrowedFd<'_>) -> io::Result<Option<u8>> {
+        stop_children();
+
+        let downloader = match launcher::run(command, connection)? {
+            Launched::Ready { downloader } => downloader,
+            Launched::Failed(status) => {
+                // The downloader takes this process for a reader, but none has got an update that was stopped so early.
+                if !self.users.keeps_version() && reader_of_update(&self.model_dir).is_none() {
+                    roll_back_update(&self.model_dir, "", NewFiles::Keep).ok();
+                }
+                return Ok(Some(status));
+            }
+        };
+
+        let objects = self.loaded_objects();
+        let version = version_of(&objects);
+        let present = objects.into_iter().filter(|object| has_name(&self.model_dir, &object.name, true));
+        let files = present.map(|object| (object.name, object.size)).collect();
+        self.start = Some(Start { version, directory_version: self.directory_version(), files, downloader });
+        Ok(None)
+    }
+}
+
+impl Start {
+    /// Whether each file has its name, or a placeholder at which the process can wait.
+    fn serves(&self, request: &Request, model_dir: &Path) -> bool {
+        // The downloader of a failed update stays without its load.
+        let has_downloader = self.downloader.as_ref().is_some_and(|socket| !is_closed(socket));
+        let can_wait = has_downloader && ossc_modeldir::is_locked(model_dir) && !request.loses_library();
+        self.files.keys().all(|name| has_name(model_dir, name, can_wait))
+    }
+
+    /// False if the folder has been emptied. A start on the closed state of another user knows no files.
+    fn has_any_file(&self, model_dir: &Path) -> bool {
+        self.files.is_empty() || self.files.keys().any(|name| has_name(model_dir, name, true))
+    }
+}
+
+fn has_name(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
+    model_dir.join(name).symlink_metadata().is_ok_and(|file| accepts_placeholder || !file.is_symlink())
+}
+
+fn medium_option(request: &Request) -> &'static str {
+    if request.loses_library() { "--on-disk" } else { "--in-memory" }
+}
+
+/// True for `model-00002-of-00003.gguf`, and false for the first shard and for any other file.
+fn is_later_shard(name: &str) -> bool {
+    let Some(((stem, _), _)) = series_of(name) else { return false };
+    let digits = name.strip_prefix(stem).and_then(|rest| rest.split('-').next());
+    digits.and_then(|digits| digits.parse::<u32>().ok()).is_some_and(|number| number > 1)
+}

@@ -1,0 +1,112 @@
+//! Reads the request of a process from its connection to the coordinator.
+//!
+//! `ossc_preload::protocol::tree` has the format.
+
+use std::ffi::{OsStr, OsString};
+use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::socket::{UnixCredentials, getsockopt, sockopt::PeerCredentials};
+use nix::unistd::geteuid;
+
+use crate::run::preload::connector::command_of;
+use ossc_base::command_line::program_name;
+use ossc_config::Preload;
+use ossc_preload::protocol::tree;
+use ossc_sys::unix_socket;
+
+/// How long the coordinator waits for a request, which is due at once. The library repeats one that is too late.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest request of the library (`PATH_MAX`).
+const MAX_BYTES: usize = 4096;
+
+/// What a process is about to do in the model directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// It examines a file, as `test -f` does.
+    Look,
+    /// It lists a folder, or has missed a file.
+    List,
+    /// It has a path in the directory among its arguments, and has not reached its `main` yet.
+    Start,
+    /// It opens a path.
+    Open,
+    /// The library of release 0.6 does not tell.
+    Unknown,
+}
+
+/// The request of a process to go on.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) access: Access,
+    /// Changes when the process executes another program.
+    pub(super) program_id: u64,
+    /// The path below the model directory.
+    pub(super) name: String,
+    pub(super) tree: String,
+    /// The value of `OSS_PATH`.
+    pub(super) source: String,
+    pub(super) sender: UnixCredentials,
+    pub(super) command: Vec<OsString>,
+}
+
+impl Request {
+    /// Returns `None` if no request of a library arrives in time.
+    pub(super) fn receive(connection: BorrowedFd<'_>) -> Option<Self> {
+        let mut buffer = [0; MAX_BYTES];
+        unix_socket::set_timeout(connection, TIMEOUT).ok()?;
+        let (length, _) = unix_socket::receive(connection, &mut buffer).ok()?;
+
+        let mut parts = buffer.get(..length)?.splitn(2, |byte| *byte == tree::SEPARATOR);
+        let identity = String::from_utf8_lossy(parts.next()?);
+        let (tree, source) = identity.split_once(' ')?;
+        let (access, rest) = match parts.next().and_then(<[u8]>::split_first) {
+            Some((&tree::LOOK, rest)) => (Access::Look, rest),
+            Some((&tree::LIST, rest)) => (Access::List, rest),
+            Some((&tree::START, rest)) => (Access::Start, rest),
+            Some((&tree::OPEN, rest)) => (Access::Open, rest),
+            _ => (Access::Unknown, &[][..]),
+        };
+
+        let (program_id, path) = rest.split_first_chunk().unwrap_or((&[0; 8], &[]));
+
+        let sender = getsockopt(&connection, PeerCredentials).ok()?;
+        Some(Self {
+            access,
+            program_id: u64::from_ne_bytes(*program_id),
+            name: normalize(Path::new(OsStr::from_bytes(path))),
+            tree: tree.to_owned(),
+            source: source.to_owned(),
+            sender,
+            command: command_of(sender.pid().unsigned_abs()).unwrap_or_default(),
+        })
+    }
+
+    /// The id of the process, or 0 if it is outside of the coordinator's pid namespace.
+    pub(super) fn pid(&self) -> u32 {
+        self.sender.pid().unsigned_abs()
+    }
+
+    pub(super) fn is_of_own_user(&self) -> bool {
+        self.sender.uid() == geteuid().as_raw()
+    }
+
+    /// Whether the process is sudo, which removes `LD_PRELOAD` even with `-E` (sudoers(5), "Command environment").
+    pub(super) fn loses_library(&self) -> bool {
+        self.command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
+    }
+
+    /// The answer with which the process goes on. Only the owner of a hidden file can open it early.
+    pub(super) fn ready(&self) -> u8 {
+        let is_lazy = self.is_of_own_user() && Preload::of_command(&self.command) == Preload::Headers;
+        if is_lazy { tree::READY_FOR_LAZY_OPEN } else { tree::READY }
+    }
+}
+
+/// Removes `.` and needless slashes from a path, which gives the name of its object.
+fn normalize(path: &Path) -> String {
+    let names = path.iter().filter(|name| *name != "/" && *name != ".");
+    PathBuf::from_iter(names).to_string_lossy().into_owned()
+}

@@ -1,0 +1,104 @@
+//! Tracks how the living processes of a tree use the model.
+//!
+//! A process that has opened weights keeps their version. A server reads its configuration before its workers open
+//! the weights, so a process that has opened another file keeps the version, too, but only until weights are opened.
+//! So a supervisor that has read the configuration does not keep it beyond the end of its engine.
+
+use std::collections::HashMap;
+
+use ossc_sys::procfs;
+
+/// What a process has done with the model. A later variant implies the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Usage {
+    /// It has listed a folder.
+    Listed,
+    /// It was started with a path in the model directory. Its children need no further comparison with the source.
+    Started,
+    /// It has opened a file other than weights.
+    OpenedFile,
+    OpenedWeights,
+}
+
+struct User {
+    /// Tells the process from a later one with the same id.
+    start_time: u64,
+    program_id: u64,
+    usage: Usage,
+    /// No process has opened weights since this one began its `usage`.
+    awaits_reader: bool,
+}
+
+/// The processes that have done more than look at a file, by their ids.
+#[derive(Default)]
+pub(super) struct Users(HashMap<u32, User>);
+
+impl Users {
+    /// Records what a process does.
+    pub(super) fn add(&mut self, pid: u32, program_id: u64, usage: Usage) {
+        if usage == Usage::OpenedWeights {
+            for user in self.0.values_mut() {
+                user.awaits_reader = false;
+            }
+        }
+
+        // While the version is kept, nothing is compared with the source, so no later start can rely on this one.
+        let awaits_reader = usage >= Usage::OpenedFile || !self.keeps_version();
+
+        // The process may have ended, or be outside of this pid namespace.
+        let Ok(start_time) = procfs::start_time(pid) else { return };
+        let is_new_usage =
+            self.0.get(&pid).is_none_or(|user| usage > user.usage || user.usage == Usage::Listed);
+        if is_new_usage {
+            self.0.insert(pid, User { start_time, program_id, usage, awaits_reader });
+        }
+    }
+
+    /// Forgets what a process has done before it executed another program. A wrapper such as `env` passes its start on.
+    pub(super) fn notice_exec(&mut self, pid: u32, program_id: u64) {
+        let has_executed = |user: &User| user.program_id != program_id && user.usage != Usage::Started;
+        if self.0.get(&pid).is_some_and(has_executed) {
+            self.0.remove(&pid);
+        }
+    }
+
+    /// Forgets the processes that have ended.
+    pub(super) fn remove_ended(&mut self) {
+        self.0.retain(|pid, user| {
+            procfs::is_alive(*pid) && procfs::start_time(*pid).is_ok_and(|time| time == user.start_time)
+        });
+    }
+
+    /// Whether this process has opened a file of the model before.
+    pub(super) fn has_opened(&self, pid: u32) -> bool {
+        self.0.get(&pid).is_some_and(|user| user.usage >= Usage::OpenedFile)
+    }
+
+    /// Whether a process has opened a file such as the configuration, and no weights were opened since.
+    pub(super) fn is_starting(&self) -> bool {
+        self.0.values().any(|user| user.usage == Usage::OpenedFile && user.awaits_reader)
+    }
+
+    /// Whether a process depends on the version that the tree has.
+    pub(super) fn keeps_version(&self) -> bool {
+        self.is_starting() || self.0.values().any(|user| user.usage == Usage::OpenedWeights)
+    }
+
+    /// Whether a request of this process belongs to a start that has been compared with the source: its own, or that
+    /// of a wrapper such as `timeout`.
+    pub(super) fn has_compared(&self, pid: u32) -> bool {
+        if self.has_opened(pid) || self.0.get(&pid).is_some_and(|user| user.awaits_reader) {
+            return true;
+        }
+
+        // Process 1 has the parent 0, which /proc lacks.
+        let ancestors = std::iter::successors(Some(pid), |child| procfs::parent_pid(*child).ok());
+        let mut users = ancestors.filter_map(|ancestor| self.0.get(&ancestor));
+        users.any(|user| user.usage == Usage::Started && user.awaits_reader)
+    }
+
+    /// Whether no living process has listed the model or used it.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
