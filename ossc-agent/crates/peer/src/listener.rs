@@ -1,5 +1,8 @@
 //! Opens the ports on which a node serves its peers.
 //!
+//! If the settings name an address, the node listens only there, and only at that port. The NICs for the store may
+//! include a public one, so they are no reason to listen anywhere else.
+//!
 //! Without an address in the settings, the node listens where the route to its first seed leaves. If the seed is this machine, or has no
 //! address yet, other nodes may know this one by any address, so it listens on all of them.
 //!
@@ -88,7 +91,13 @@ fn open_on_nics(
     main: &TcpListener,
     advertised: SocketAddr,
 ) -> io::Result<(Vec<TcpListener>, Vec<IpAddr>)> {
-    let (local, all) = (main.local_addr()?, interfaces::addresses());
+    let local = main.local_addr()?;
+    let has_named_address = !config.is_automatic && !local.ip().is_unspecified();
+    if has_named_address {
+        return Ok((Vec::new(), Vec::new()));
+    }
+
+    let all = interfaces::addresses();
     let address_of = |nic: &Nic| match nic {
         Nic::Address(address) => Some(*address).filter(|_| nic.can_connect_to(advertised.ip())),
         Nic::Interface(name) => {
@@ -97,13 +106,15 @@ fn open_on_nics(
         }
     };
     let nics: Vec<_> = config.sources.iter().filter_map(|nic| Some((nic, address_of(nic)?))).collect();
-    // A user who has named an address on another network, or behind a NAT, wants the peers there.
-    let is_named = !config.is_automatic && !local.ip().is_unspecified() || config.advertise.is_some();
-    let is_elsewhere = is_named && !nics.iter().any(|(_, address)| *address == advertised.ip());
+
+    // A user who advertises an address on another network, or behind a NAT, wants the peers there.
+    let is_on_nic = nics.iter().any(|(_, address)| *address == advertised.ip());
+    let is_elsewhere = config.advertise.is_some() && !is_on_nic;
     let (mut sockets, mut addresses) = (Vec::new(), Vec::new());
     if nics.len() < 2 || is_elsewhere || local.port() != advertised.port() {
         return Ok((sockets, addresses));
     }
+
     // Only after bind(2), so that a second node still finds the port in use.
     SockRef::from(main).set_reuse_port(true)?;
     for (nic, address) in nics {

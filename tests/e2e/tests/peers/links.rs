@@ -5,7 +5,7 @@
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, Agent, AgentOutput, Build, exit};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, Build, exit};
 use e2e::origin::PREFIX;
 use e2e::scratch::{Scratch, run};
 use e2e::test_node::TestNode;
@@ -34,6 +34,11 @@ fn variables() -> [(&'static str, String); 2] {
 impl Pair {
     /// Loads the model on the first node, which has these `sources`.
     fn new(sources: fn(&Links) -> String) -> anyhow::Result<Self> {
+        Self::with_options(sources, &[])
+    }
+
+    /// The same with further options for the first node.
+    fn with_options(sources: fn(&Links) -> String, options: &[&str]) -> anyhow::Result<Self> {
         let links = Links::new(&[1000, 1000])?;
         let (site, dirs) = (site(&links, SHARD_BYTES)?, Scratch::directory()?);
         // This file fits into one small packet.
@@ -43,6 +48,7 @@ impl Pair {
             .env("MODEL_DIR", dirs.path().join("model"))
             .envs(variables())
             .option("--block-size", "128K");
+        let first = options.iter().fold(first, AgentCommand::arg);
         let first = first.env("HTTP_SOURCE_IP", sources(&links)).spawn()?;
         first.wait_for(ALL_COMPLETE)?;
         Ok(Self { first, site, _first_dirs: dirs, links })
@@ -78,6 +84,45 @@ fn each_nic_sends_blocks_also_by_name_without_a_routing_rule() -> anyhow::Result
             ensure!(sent.iter().all(|bytes| *bytes > SHARD_BYTES / 4), "by name: {by_name}, {sent:?}");
             Ok(())
         })
+    })
+}
+
+/// The addresses on which processes listen in the network namespace of this thread.
+fn listening_addresses() -> anyhow::Result<Vec<String>> {
+    let output = Command::new("ss").arg("-Hltn").output().context("run ss")?;
+    let table = String::from_utf8(output.stdout)?;
+
+    Ok(table.lines().filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect())
+}
+
+#[test]
+fn a_node_listens_only_at_the_address_and_port_that_its_user_names() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let named = format!("{}:7600", address(0));
+        let pair = Pair::with_options(Links::addresses, &["--peers-listen", &named])?;
+        let listening = listening_addresses()?;
+        ensure!(listening == [named.as_str()], "{listening:?}");
+
+        // A second node does not move to another port.
+        let dirs = Scratch::directory()?;
+        let same_port = pair.site.agent().env("MODEL_DIR", dirs.path().join("model")).envs(variables());
+        let ended = same_port.option("--peers-listen", &named).arg("--exit-when-complete").run()?;
+        ensure!(!ended.status.success() && ended.log_text().contains(&named), "{}", ended.log_text());
+
+        let (_, sent) = pair.load()?;
+        ensure!(sent[0] > SHARD_BYTES, "{sent:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_node_that_listens_on_every_address_sends_through_each_nic() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let options = ["--peers-listen", "0.0.0.0:7600", "--peers-advertise", &address(0)];
+        let (_, sent) = Pair::with_options(Links::addresses, &options)?.load()?;
+
+        ensure!(sent.iter().all(|bytes| *bytes > SHARD_BYTES / 4), "{sent:?}");
+        Ok(())
     })
 }
 
