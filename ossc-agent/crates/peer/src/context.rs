@@ -106,9 +106,11 @@ impl PeerContext {
                 let missing = if is_loading { self.store.missing_bytes() } else { 0 };
                 scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
                 if scheduler.fallback.is_active() && !std::mem::replace(&mut has_fallen_back, true) {
-                    tracing::info!(
+                    // A warning, because `run` hides lower levels, and the store's traffic may cost money.
+                    tracing::warn!(
                         event = "store_faster_than_peers",
-                        "the store is faster than the peers; this node reads from both"
+                        "the store is faster than the peers, so this node also reads the store; to limit that \
+                         traffic, set --origin-max-rate"
                     );
                 }
                 scheduler.max_origin_reads() > before || is_loading && scheduler.fallback.has_budget()

@@ -36,7 +36,24 @@ fn a_node_beside_a_capped_peer_reads_the_store() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config::default(), shards(2, 32 * MIB))?;
     // Each of its blocks arrives in time, but the model would take more than four minutes.
     let first = load(&agent(&cluster, 0).option("--peers-serve-rate", "250K"))?;
-    load_and_end(&cluster, 1, &agent(&cluster, 1))?.expect_event("store_faster_than_peers", &[])?;
+
+    // `run`, and `download` on a terminal, show only warnings.
+    let late = load_and_end(&cluster, 1, &agent(&cluster, 1))?;
+    late.expect_event("store_faster_than_peers", &["WARN", "--origin-max-rate"])?;
+
+    first.terminate()?.expect_status(exit::OK)
+}
+
+#[test]
+fn a_rate_limit_for_the_store_keeps_a_node_with_its_capped_peer_slow() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(1, 16 * MIB))?;
+    let first = load(&agent(&cluster, 0).option("--peers-serve-rate", "2M"))?;
+    let sent_to_first = cluster.origin().bytes_sent();
+
+    load_and_end(&cluster, 1, &agent(&cluster, 1).option("--origin-max-rate", "64K"))?;
+
+    let sent_to_late = cluster.origin().bytes_sent() - sent_to_first;
+    ensure!(sent_to_late < cluster.origin().size() / 4, "the store sent {sent_to_late} bytes");
     first.terminate()?.expect_status(exit::OK)
 }
 
