@@ -18,7 +18,7 @@ use ossc_base::error_chain;
 
 /// The loaded programs. They are detached when this is dropped.
 pub(super) struct AttachedProbes {
-    programs: Ebpf,
+    pub(super) programs: Ebpf,
     links: Vec<Link>,
     /// Whether the offsets in kernel structures are known, which all programs need; else the reason.
     layout: Result<(), String>,

@@ -42,6 +42,8 @@ pub enum FaultProbeMode {
 pub struct Config {
     /// Processes whose accesses are reported.
     pub targets: Targets,
+    /// Number of further cgroups that [`Probes::set_cgroup`](super::Probes::set_cgroup) can make targets.
+    pub late_cgroups: usize,
     /// How reads are traced.
     pub reads: ReadProbeMode,
     /// How page faults are traced.
@@ -59,6 +61,6 @@ impl Config {
     #[must_use]
     pub fn new(targets: Targets) -> Self {
         let (reads, faults) = (ReadProbeMode::default(), FaultProbeMode::default());
-        Self { targets, reads, faults, mappings: false, stalls: false, starts: false }
+        Self { targets, late_cgroups: 0, reads, faults, mappings: false, stalls: false, starts: false }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
+use std::path::Path;
 use std::process;
 
 use aya::maps::{CgroupArray, Map, MapError};
@@ -38,8 +39,9 @@ pub(super) fn load(
         Targets::AllProcesses => (1, &[][..]),
         Targets::Selected { cgroups, .. } => (0, &cgroups[..]),
     };
-    let too_many = || Error::TooManyCgroups { given: cgroups.len(), max: CGROUPS_MAX };
-    let filled = u32::try_from(cgroups.len()).ok().filter(|&n| n <= CGROUPS_MAX).ok_or_else(too_many)?;
+    let given = cgroups.len() + config.late_cgroups;
+    let too_many = || Error::TooManyCgroups { given, max: CGROUPS_MAX };
+    let filled = u32::try_from(given).ok().filter(|&n| n <= CGROUPS_MAX).ok_or_else(too_many)?;
     check_pid_namespace(summary);
     raise_memlock_limit();
     let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
@@ -66,16 +68,22 @@ pub(super) fn load(
         offsets: offsets.copied().unwrap_or_default(),
     };
     let mut programs = load_object(settings).map_err(Error::Load)?;
+    // The slots of late cgroups come first.
+    for (slot, path) in (0..).skip(config.late_cgroups).zip(cgroups) {
+        set_cgroup(&mut programs, slot, path)?;
+    }
+    Ok(programs)
+}
+
+/// Puts a cgroup into a slot of the programs' map. An empty slot matches no process.
+pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<(), Error> {
     // The map stays in `programs`, because it must be open until the kernel has verified the programs.
     let map = programs.map_mut("CGROUPS").ok_or(Error::Map { name: "CGROUPS", source: None })?;
     let mut slots =
         CgroupArray::try_from(map).map_err(|error| Error::Map { name: "CGROUPS", source: Some(error) })?;
-    for (slot, path) in (0..).zip(cgroups) {
-        let folder = File::open(path).map_err(|source| Error::NoCgroup { path: path.clone(), source })?;
-        let refused = |source| Error::Cgroup { path: path.clone(), source };
-        slots.set(slot, folder, 0).map_err(refused)?;
-    }
-    Ok(programs)
+
+    let folder = File::open(path).map_err(|source| Error::NoCgroup { path: path.to_owned(), source })?;
+    slots.set(slot, folder, 0).map_err(|source| Error::Cgroup { path: path.to_owned(), source })
 }
 
 /// The lower half of the address of a function of the kernel, and its length. Symbols are sorted by address (proc_kallsyms(5)).

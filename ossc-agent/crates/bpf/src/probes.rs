@@ -1,6 +1,8 @@
 //! The attached probes, with the files and processes that they watch.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use aya::maps::{HashMap, MapData, PerCpuArray};
@@ -136,6 +138,20 @@ impl Probes {
     /// There is no such process, or [`ossc_common::TARGETS_MAX`] processes are targets already.
     pub fn add_pid(&self, pid: u32) -> Result<(), Error> {
         let processes = lock(&self.targets).add(pid)?;
+        self.find_mappings_of(processes);
+        Ok(())
+    }
+
+    /// Makes the processes in a cgroup and below it targets, in place of the cgroup that had this slot before. `slot` is
+    /// below [`Config::late_cgroups`].
+    ///
+    /// # Errors
+    /// The path is not a directory of the cgroup v2 tree.
+    pub fn set_cgroup(&self, slot: u32, path: &Path) -> Result<(), Error> {
+        load::set_cgroup(&mut lock(&self.attached).programs, slot, path)?;
+
+        let mut processes = BTreeSet::new();
+        targets::collect_cgroup_processes(path, &mut processes);
         self.find_mappings_of(processes);
         Ok(())
     }

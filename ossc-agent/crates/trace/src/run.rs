@@ -258,8 +258,10 @@ fn start_probes(
     let (reads, faults) = (config.reads, config.faults);
     // Files that are found later may be behind a gate, or on a tmpfs.
     let stalls = files.is_empty() || PermissionMarks::find().contains_any(&handles);
-    let probes =
-        Probes::start(&ossc_bpf::Config { targets, reads, faults, mappings: true, stalls, starts }, sink)?;
+    let probes = Probes::start(
+        &ossc_bpf::Config { targets, late_cgroups: 0, reads, faults, mappings: true, stalls, starts },
+        sink,
+    )?;
     if probes.summary().attached.is_empty() {
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });
