@@ -190,10 +190,7 @@ fn load(
 ) -> Result<Option<(Outcome, bool)>, Error> {
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
-    // A restart must serve its readers, even if the observed process or cgroup is gone by then.
-    if !is_takeover && reexec::start_kind() == reexec::StartKind::Fresh {
-        target_filter::check(&config.agent.targets)?;
-    }
+    target_filter::warn_of_missing(&config.agent.targets);
     // Before the probes are attached, so that a PROGRAM has the same limit whenever it starts.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {

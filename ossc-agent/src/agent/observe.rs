@@ -1,6 +1,8 @@
 //! Starts the eBPF probes that observe accesses during a load. A load works without them, so a failure is only logged.
 //! The probes are detached when there is nothing more to learn, so that they cost nothing after the load.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
@@ -8,9 +10,10 @@ use tokio::sync::oneshot;
 
 use super::holes::HoleSearchLog;
 use super::learn::AccessLearner;
+use super::target_filter;
 use ossc_base::error_chain;
 use ossc_bpf::{ProbeEvent, Probes};
-use ossc_config::{Config, Targets};
+use ossc_config::Config;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
@@ -28,9 +31,18 @@ pub(super) struct ProbeSession {
     observed: Option<mpsc::Sender<Observed>>,
     /// Processes to observe as soon as the probes are attached.
     added_pids: Vec<u32>,
+    /// The cgroups of `--cgroup`, in the order of their slots in the probes.
+    cgroups: Vec<NamedCgroup>,
     /// Blocks that were accessed so far, and the time at which this number last changed.
     touched_blocks: u64,
     last_new_touch: Instant,
+}
+
+/// A cgroup that the user has named. systemd creates that of a service at each start, and removes it at each stop.
+struct NamedCgroup {
+    path: PathBuf,
+    /// Inode of the directory that was last given to the probes.
+    inode: Option<u64>,
 }
 
 /// What the probes observe. The load may end first, and must not keep its files open until the probes are attached.
@@ -47,17 +59,24 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     if !config.agent.observe {
         return ProbeSession::new(None);
     }
+
+    // A target that does not exist must not keep the probes from observing the others.
+    let named = &config.agent.targets;
     let targets = if config.observes_all_processes() {
         ossc_bpf::Targets::AllProcesses
     } else {
-        let Targets { pids, cgroups } = config.agent.targets.clone();
-        ossc_bpf::Targets::Selected { pids, cgroups }
+        let pids = named.pids.iter().copied().filter(|pid| target_filter::process_exists(*pid)).collect();
+        ossc_bpf::Targets::Selected { pids, cgroups: Vec::new() }
     };
+    let cgroup_paths = target_filter::observable_cgroups(named);
+    let probe_config =
+        ossc_bpf::Config { late_cgroups: cgroup_paths.len(), ..ossc_bpf::Config::new(targets) };
+
     // Not a thread of the runtime: those lack the required capabilities.
     let (sender, attaching) = oneshot::channel();
     let (observed, files) = mpsc::channel();
     let attach = move || {
-        let probes = attach(&ossc_bpf::Config::new(targets), &files);
+        let probes = attach(&probe_config, &files);
         privileges::retain_capabilities(privileges::NONE);
         // If the load is over, the probes are detached here.
         sender.send(probes).ok();
@@ -71,7 +90,9 @@ pub(super) fn start(config: &Config) -> ProbeSession {
         );
         return ProbeSession::new(None);
     }
-    ProbeSession { attaching: Some(attaching), observed: Some(observed), ..ProbeSession::new(None) }
+
+    let cgroups = cgroup_paths.into_iter().map(|path| NamedCgroup { path, inode: None }).collect();
+    ProbeSession { attaching: Some(attaching), observed: Some(observed), cgroups, ..ProbeSession::new(None) }
 }
 
 /// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if the load has
@@ -133,6 +154,7 @@ impl ProbeSession {
             attaching: None,
             observed: None,
             added_pids: Vec::new(),
+            cgroups: Vec::new(),
             touched_blocks: 0,
             last_new_touch: Instant::now(),
         }
@@ -160,6 +182,31 @@ impl ProbeSession {
         });
         for pid in std::mem::take(&mut self.added_pids) {
             self.add_pid(pid);
+        }
+        self.poll_cgroups();
+    }
+
+    /// Has the probes observe each named cgroup that was created since the last call.
+    pub(super) fn poll_cgroups(&mut self) {
+        let Some(probes) = &self.probes else { return };
+
+        for (slot, cgroup) in (0..).zip(&mut self.cgroups) {
+            let Ok(metadata) = cgroup.path.metadata() else { continue };
+            if cgroup.inode == Some(metadata.ino()) {
+                continue;
+            }
+            cgroup.inode = Some(metadata.ino());
+
+            let path = cgroup.path.display();
+            match probes.set_cgroup(slot, &cgroup.path) {
+                Ok(()) => tracing::info!(event = "cgroup_observed", %path, "eBPF probes observe the cgroup"),
+                Err(error) => tracing::warn!(
+                    event = "cgroup_not_observed",
+                    %path,
+                    error = error_chain(&error),
+                    "eBPF probes cannot observe the cgroup; its read order may not be learned"
+                ),
+            }
         }
     }
 

@@ -9,7 +9,6 @@ use std::sync::Mutex;
 
 use ossc_base::lock;
 use ossc_config::Targets;
-use ossc_origin::SettingError;
 use ossc_sys::procfs;
 
 /// Most ancestors looked up. A deeper process tree is a loop of reused pids.
@@ -17,24 +16,50 @@ const MAX_DEPTH: usize = 64;
 /// Most processes in the cache. On a node that starts more during a load, some are looked up again.
 const MAX_CACHED: usize = 4096;
 
-/// Refuses a process or a cgroup that does not exist, because nothing would be learned from it.
-pub(super) fn check(targets: &Targets) -> Result<(), ossc_config::Error> {
-    if let Some(pid) = targets.pids.iter().find(|pid| procfs::process_id_of(**pid).is_err()) {
-        let wanted = "there is no such process; name one that `ps` shows beside the agent";
-        return Err(SettingError::invalid("--pid", &pid.to_string(), wanted).into());
+/// Warns about each target that does not exist. The load does not depend on its targets, and a cgroup may appear later.
+pub(super) fn warn_of_missing(targets: &Targets) {
+    for pid in &targets.pids {
+        if !process_exists(*pid) {
+            tracing::warn!(
+                event = "target_not_found",
+                "--pid {pid}: there is no such process, so no read order is learned from it; name one that `ps` \
+                 shows beside the agent"
+            );
+        }
     }
+
     let mounts = procfs::own_mount_table().unwrap_or_default();
-    let Some(path) = targets.cgroups.iter().find(|path| cgroup_name(path, &mounts).is_none()) else {
-        return Ok(());
+    for path in &targets.cgroups {
+        if let Some(problem) = cgroup_problem(path, &mounts) {
+            tracing::warn!(event = "target_not_found", "--cgroup {}: {problem}", path.display());
+        }
+    }
+}
+
+pub(super) fn process_exists(pid: u32) -> bool {
+    procfs::process_id_of(pid).is_ok()
+}
+
+/// Why no process can be observed in this cgroup at the moment, and what to do.
+fn cgroup_problem(path: &Path, mounts: &str) -> Option<String> {
+    if cgroup_name(path, mounts).is_some() {
+        if path.is_dir() {
+            return None;
+        }
+        return Some("there is no such cgroup yet; the agent observes it when it appears".to_owned());
+    }
+
+    let advice = match cgroup_mounts(mounts).next() {
+        Some(tree) => format!("name a directory in {}", tree.mount_point),
+        None => "that tree is not mounted, so use --pid".to_owned(),
     };
-    let wanted = match cgroup_mounts(&mounts).next() {
-        Some(tree) => format!(
-            "there is no such cgroup of version 2; name a directory in {}, such as the slice of a service that starts later",
-            tree.mount_point
-        ),
-        None => "cgroups of version 2 are not mounted; use --pid".to_owned(),
-    };
-    Err(SettingError::invalid("--cgroup", &path.to_string_lossy(), wanted).into())
+    Some(format!("this is not in the cgroup v2 tree, so no read order is learned from it; {advice}"))
+}
+
+/// The named cgroups that exist or can appear, because their paths are in the cgroup v2 tree.
+pub(super) fn observable_cgroups(targets: &Targets) -> Vec<PathBuf> {
+    let mounts = procfs::own_mount_table().unwrap_or_default();
+    targets.cgroups.iter().filter(|path| cgroup_name(path, &mounts).is_some()).cloned().collect()
 }
 
 /// The mounts of the cgroup v2 tree, the latest first. Beside version 1, systemd mounts it at /sys/fs/cgroup/unified.
@@ -42,9 +67,19 @@ fn cgroup_mounts(mounts: &str) -> impl Iterator<Item = procfs::Mount<'_>> {
     procfs::parse_mounts(mounts).rev().filter(|mount| mount.file_system == "cgroup2")
 }
 
-/// The path by which /proc/PID/cgroup names this directory. `None` if it is no directory of the cgroup v2 tree.
+/// Resolves the symbolic links in the part of a path that exists.
+fn canonicalize_existing_part(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let existing = path.ancestors().find(|ancestor| ancestor.exists())?;
+    let missing = path.strip_prefix(existing).ok()?;
+
+    Some(existing.canonicalize().ok()?.join(missing))
+}
+
+/// The path by which /proc/PID/cgroup names this directory, which need not exist yet. `None` if it is outside the cgroup v2
+/// tree.
 fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
-    let directory = directory.canonicalize().ok().filter(|path| path.is_dir())?;
+    let directory = canonicalize_existing_part(directory)?;
     cgroup_mounts(mounts)
         .find_map(|mount| Some(Path::new(mount.root).join(directory.strip_prefix(mount.mount_point).ok()?)))
 }
@@ -179,7 +214,8 @@ mod tests {
             ("unified/a.slice", Some("/a.slice")),
             ("unified", Some("/")),
             ("pod/engine", Some("/pods/7/engine")),
-            ("unified/b.slice", None),
+            ("unified/later.slice/engine.service", Some("/later.slice/engine.service")),
+            ("later.slice", None),
             ("memory/a.slice", None),
         ] {
             assert_eq!(cgroup_name(&top.join(folder), &mounts), name.map(PathBuf::from), "{folder}");

@@ -8,3 +8,4 @@ mod memory;
 mod privileges;
 mod secrets;
 mod service_manager;
+mod targets;

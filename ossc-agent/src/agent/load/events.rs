@@ -43,6 +43,7 @@ impl AgentLoop<'_> {
         }
         self.check_comparison();
         self.record_readers();
+        self.parts.probes.poll_cgroups();
         let progress = self.progress();
         self.reporter.update(&progress);
         self.service.tick(&progress);

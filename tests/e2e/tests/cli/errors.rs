@@ -151,19 +151,6 @@ const USER_ERRORS: &[UserError] = &[
         message_parts: &["/nonexistent/config.json"],
     },
     UserError {
-        name: "mistyped pid",
-        // Process ids are below 2^22 (`PID_MAX_LIMIT`).
-        set_up: |_, start| Ok(start.option("--pid", "4194304")),
-        status: exit::USAGE,
-        message_parts: &["--pid = '4194304'", "no such process"],
-    },
-    UserError {
-        name: "mistyped cgroup",
-        set_up: |_, start| Ok(start.option("--cgroup", "/sys/fs/cgroup/mistyped.slice")),
-        status: exit::USAGE,
-        message_parts: &["--cgroup = '/sys/fs/cgroup/mistyped.slice'", "a directory in /sys/fs/cgroup"],
-    },
-    UserError {
         name: "unknown flag",
         set_up: |_, start| Ok(start.arg("--no-such-flag")),
         status: exit::USAGE,
