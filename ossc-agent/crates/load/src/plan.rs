@@ -16,7 +16,7 @@ use crate::local_files;
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
-use crate::version::{self, Basis, Choice, Rules};
+use crate::version::{self, Basis, Choice, Rules, SilenceLimit};
 use ossc_base::{Object, error_chain, version_of};
 use ossc_origin::{Client, Observers};
 use ossc_spec::{HubClient, LoadSpec, WaitMode};
@@ -126,7 +126,7 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
         planner.check_update(planner.place(listing).await?).await
     });
     let silence = async {
-        let time = version::silence(spec, &planner.client).await;
+        let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
         // The check of an update reads indexes, whose bytes may take longer.
         if is_listed.get() { pending().await } else { time }
     };
@@ -216,21 +216,37 @@ impl<'a> Planner<'a> {
             Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
             Purpose::Join => return Rules { is_in_use: true, ..strict },
             Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
+            Purpose::Agent(agent) if policy.accepts_earlier_version => {
+                Rules { accepts_temporary_refusal: self.relies_on_copy(agent), ..lenient }
+            }
             Purpose::Cache(_) => lenient,
             _ if policy.accepts_earlier_version => lenient,
-            Purpose::Download(Target::Cache) => Rules { accepts_outage: true, ..strict },
+            Purpose::Download(Target::Cache) => {
+                Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
+            }
             // During an outage, the client of a hub finds its copy without ossc.
             Purpose::Download(_) => {
                 Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
             }
             Purpose::Agent(agent) => Rules {
-                accepts_outage: agent.is_service || spec.copy_dir.is_some() || spec.hub_cache.is_some(),
+                accepts_outage: self.relies_on_copy(agent),
+                accepts_temporary_refusal: self.relies_on_copy(agent),
                 accepts_incomplete_source: !agent.is_one_shot,
+                silence_limit: match spec.wait_mode {
+                    WaitMode::Service => SilenceLimit::RequestTimeout,
+                    _ => SilenceLimit::Short,
+                },
                 ..strict
             },
         };
         // The configuration file of the node's agent may be offline, and `download` has no such mode.
         Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
+    }
+
+    /// Whether an agent starts on its complete copy after any error that a retry might mend. No user would see the error of
+    /// a service, and `--copy-dir` and a hub's cache exist to keep a model for later starts.
+    fn relies_on_copy(&self, agent: Agent<'_>) -> bool {
+        agent.is_service || self.spec.copy_dir.is_some() || self.spec.hub_cache.is_some()
     }
 
     fn preconnect(&self) -> Preconnect {
@@ -396,7 +412,7 @@ impl<'a> Planner<'a> {
                 tracing::warn!(
                     event = "recorded_model_used",
                     error,
-                    "the source cannot be reached; using the complete model of an earlier load. Start again to load a newer one"
+                    "cannot list the source; using the complete model of an earlier load. Start again to load a newer one"
                 );
             }
             Basis::Outage => {

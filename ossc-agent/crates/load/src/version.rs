@@ -3,7 +3,8 @@
 //! A start gets the version that its source has. [`choose`] knows every exception, and each entrance calls it: `plan` for directories and
 //! caches, and the CSI driver for its copies. The caller asks the source, finds its copies, and logs the result.
 //!
-//! A refusal is no outage: keys that the store rejects get no model, unless programs have been given its version before.
+//! A refusal is no outage: keys that the store rejects get no model, unless programs have been given its version before. The
+//! exception is a refusal that may pass, such as status 401, for an agent whose [`Rules`] accept it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub enum Basis {
     Immutable,
     /// Programs have been given this version, and the source has another one or has not confirmed it.
     Pinned,
-    /// The source is down or empty, and this version is complete here.
+    /// The source is down, empty or refuses for the moment, and this version is complete here.
     Outage,
     /// The source provably has no whole model, and this version is complete here.
     IncompleteSource,
@@ -42,6 +43,8 @@ pub enum Failure {
     OtherVersion,
     /// The source is down, silent, or limits requests.
     Outage,
+    /// The source refuses, but a retry may succeed: status 401, or a clock that is not set yet.
+    TemporaryRefusal,
     /// The source has no object.
     EmptySource,
     /// The source provably has no whole model.
@@ -61,6 +64,7 @@ impl SourceError for Error {
         match self {
             Self::VersionChanged { .. } | Self::VolumeChanged { .. } => Failure::OtherVersion,
             Self::Origin(error) if error.is_outage() => Failure::Outage,
+            Self::Origin(error) if error.is_retryable() => Failure::TemporaryRefusal,
             Self::Origin(ossc_origin::Error::NoObject { .. }) => Failure::EmptySource,
             Self::IncompleteUpdate { .. } => Failure::IncompleteSource,
             _ => Failure::Refusal,
@@ -77,10 +81,25 @@ pub struct Rules {
     pub is_in_use: bool,
     /// A complete copy serves during an outage.
     pub accepts_outage: bool,
+    /// A complete copy serves after a refusal that may pass.
+    pub accepts_temporary_refusal: bool,
     /// A complete copy serves while the source is empty.
     pub accepts_empty_source: bool,
     /// A complete copy serves while the source has no whole model.
     pub accepts_incomplete_source: bool,
+    /// When a silent source counts as down.
+    pub silence_limit: SilenceLimit,
+}
+
+/// How long a source may give no answer before a copy takes its place.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum SilenceLimit {
+    /// A few seconds, because a program is waiting to start.
+    #[default]
+    Short,
+    /// The request timeout, if that is longer. The current version matters more than a few seconds: a service keeps
+    /// its version until it is restarted, and a download is run to fetch the current one.
+    RequestTimeout,
 }
 
 impl Rules {
@@ -90,6 +109,7 @@ impl Rules {
             _ if self.is_in_use => Some(Basis::Pinned),
             Failure::OtherVersion => Some(Basis::Pinned),
             Failure::Outage => self.accepts_outage.then_some(Basis::Outage),
+            Failure::TemporaryRefusal => self.accepts_temporary_refusal.then_some(Basis::Outage),
             Failure::EmptySource => self.accepts_empty_source.then_some(Basis::Outage),
             Failure::IncompleteSource => self.accepts_incomplete_source.then_some(Basis::IncompleteSource),
             Failure::Refusal => None,
@@ -149,11 +169,17 @@ pub async fn choose<V, E: SourceError>(
 }
 
 /// Returns when the sources have been silent for so long that a copy takes their place. A directory has its own timeout.
-pub(crate) async fn silence(spec: &LoadSpec, client: &Client) -> Duration {
+pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimit) -> Duration {
     if spec.sources.iter().any(|source| source.path().is_some()) {
         return pending().await;
     }
-    silence_for(client, SILENCE).await
+
+    let request_timeouts = spec.sources.iter().map(|source| source.request_timeout);
+    let time = match limit {
+        SilenceLimit::Short => SILENCE,
+        SilenceLimit::RequestTimeout => request_timeouts.fold(SILENCE, Duration::max),
+    };
+    silence_for(client, time).await
 }
 
 /// Returns `time` when the sources of the client have given no answer for so long. The responses of an outage count as none.
@@ -226,6 +252,7 @@ mod tests {
             (Source::Fails(F::Outage), [None, old, old, pinned], None),
             (Source::Fails(F::EmptySource), [None, None, old, pinned], None),
             (Source::Fails(F::IncompleteSource), [None, None, Some(B::IncompleteSource), pinned], None),
+            (Source::Fails(F::TemporaryRefusal), [None, None, None, pinned], None),
             (Source::Fails(F::Refusal), [None, None, None, pinned], None),
         ] {
             for (rules, expected) in [strict, outage, lenient, in_use].into_iter().zip(expected) {

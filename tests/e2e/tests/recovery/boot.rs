@@ -6,17 +6,18 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, Build, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::eventually::eventually;
 use e2e::fake_systemd::FakeSystemd;
-use e2e::origin::shards;
+use e2e::origin::{PREFIX, from_store, shards};
 use e2e::scratch::{FileSystem, Scratch, run, unshare_mount_namespace};
 use e2e::status_client::run_subcommand;
 use e2e::test_node::TestNode;
 use nix::sys::signal::{Signal, kill};
-use oss_server::Config;
+use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
 use crate::recovery::keeper::{held_reader, keepers, kill_agent, site, wait_keeper_exit};
 use crate::{MIB, reader_command};
@@ -285,4 +286,86 @@ fn a_complete_model_needs_no_network_at_boot_slow() -> anyhow::Result<()> {
     agent.wait_for(ALL_COMPLETE)?;
     agent.terminate()?.expect_status(exit::OK)?;
     site.verify_files()
+}
+
+/// A node whose complete model is one version behind its store, which has gained a `config.json`.
+fn outdated_site() -> anyhow::Result<TestNode> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))?;
+    site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    site.origin().server().put(&format!("{PREFIX}config.json"), Object::bytes("{}"));
+    Ok(site)
+}
+
+/// Delays the first listing for longer than the 7 s after which `run` falls back to its copy.
+fn slow_listing() -> Rule {
+    let stall = Fault::Stall { after: None, time: Some(Duration::from_secs(9)) };
+    Rule::new(stall).operation(Operation::List).nth(1)
+}
+
+#[test]
+fn a_service_gets_the_new_version_from_a_slow_listing_slow() -> anyhow::Result<()> {
+    let site = outdated_site()?;
+    let delay = site.origin().server().faults().add(slow_listing());
+
+    let manager = FakeSystemd::start()?;
+    let agent = site.agent().under_systemd(&manager).spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    let ended = agent.terminate()?;
+
+    ensure!(delay.hits() == 1, "the listing was not delayed");
+    ensure!(site.model_dir().join("config.json").exists(), "{}", ended.log_text());
+    ended.expect_status(exit::OK)
+}
+
+#[test]
+fn a_download_into_the_cache_of_a_hub_waits_for_a_slow_listing_slow() -> anyhow::Result<()> {
+    let create = || TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB));
+    let site = from_store(Dialect::HuggingFace, create)?;
+    let download = site.agent().subcommand("download").arg(site.origin().path()).arg("--cache");
+    let download = download.env("HF_HUB_CACHE", site.model_dir());
+    download.run()?.expect_status(exit::OK)?;
+
+    site.origin().server().put(&format!("{PREFIX}config.json"), Object::bytes("{}"));
+    let delay = site.origin().server().faults().add(slow_listing());
+    let ended = download.run()?;
+
+    ensure!(delay.hits() == 1, "the listing was not delayed");
+    ensure!(ended.output.contains("2 files"), "{}{}", ended.output, ended.log_text());
+    ended.expect_status(exit::OK)
+}
+
+#[test]
+fn a_service_starts_on_its_copy_when_the_store_is_silent_for_its_request_timeout_slow() -> anyhow::Result<()>
+{
+    let site = outdated_site()?;
+    site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
+
+    let manager = FakeSystemd::start()?;
+    let agent = site.agent().option("--request-timeout", "8").under_systemd(&manager).spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+
+    agent.terminate()?.expect_event("recorded_model_used", &["8 s"])?;
+    site.verify_files()
+}
+
+#[test]
+fn a_service_starts_on_its_copy_after_status_401_but_not_after_403() -> anyhow::Result<()> {
+    let site = outdated_site()?;
+    let faults = site.origin().server().faults();
+    let manager = FakeSystemd::start()?;
+    let service = site.agent().under_systemd(&manager);
+
+    let unauthorized = faults.add(Rule::new(Fault::Error { status: 401, code: "Unauthorized".into() }));
+    let agent = service.spawn()?;
+    manager
+        .wait_for("READY=1", TIMEOUT, |messages, _| messages.iter().any(|text| text.contains("READY=1")))?;
+    agent.terminate()?.expect_event("recorded_model_used", &["WARN", "401"])?;
+    site.verify_files()?;
+
+    // The user of an agent in a terminal sees the error.
+    site.agent().run()?.expect_status(exit::REFUSED)?;
+    unauthorized.remove();
+
+    faults.add(Rule::new(Fault::Error { status: 403, code: "AccessDenied".into() }));
+    service.run()?.expect_status(exit::REFUSED)
 }
