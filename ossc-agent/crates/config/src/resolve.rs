@@ -2,6 +2,7 @@
 //!
 //! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::{Path, PathBuf};
@@ -357,6 +358,9 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 }
 
 /// The settings of peers alone, if a flag or a variable names peers and nothing names a model. Called for `doctor`.
+///
+/// # Errors
+/// If the configuration file is absent or invalid, because it may name a model, or if a setting is invalid.
 pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::Config>, Error> {
     if flags.peers.seeds.is_empty() && env.get("OSSC_PEERS").is_none() {
         return Ok(None);
@@ -364,7 +368,17 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
     // Without a key, a peer that can be reached still shows that by its refusal.
     let key = env.get(PEERS_KEY_VARIABLE).unwrap_or("this node has no key");
     let env = env.clone().with(PEERS_KEY_VARIABLE, key);
-    let (file, path) = read_file(flags, &env).unwrap_or((Json::Null, PathBuf::new()));
+
+    let (file, path) = match read_file(flags, &env) {
+        // Any user may try a peer, and the file of the node's service may be closed to all but root.
+        Err(Error::Read { source, .. })
+            if flags.config.is_none() && source.kind() == ErrorKind::PermissionDenied =>
+        {
+            (Json::Null, PathBuf::new())
+        }
+        result => result?,
+    };
+
     let settings = merge(flags, &env, file, &path)?.settings;
     if settings.from.is_empty() {
         super::peers::resolve(&settings.peers, &env, &[], true, None)

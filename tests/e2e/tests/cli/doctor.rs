@@ -10,7 +10,7 @@ use e2e::agent::{ALL_COMPLETE, Build, exit};
 use e2e::cluster::Cluster;
 use e2e::doctor::{self, DoctorReport};
 use e2e::origin::{from_store, shards};
-use e2e::scratch::FileSystem;
+use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use oss_server::{ACCESS_KEY_ID, Config, Dialect, Fault, HubConfig, Operation, Rule};
 
@@ -216,4 +216,24 @@ fn doctor_tries_a_peer_for_any_user_and_without_a_model() -> anyhow::Result<()> 
     expect(None, "fail", "do not accept each other")?;
     agent.terminate()?.expect_status(exit::OK)?;
     expect(None, "warn", "no answer from")
+}
+
+#[test]
+fn doctor_reports_a_broken_configuration_file_although_peers_are_named() -> anyhow::Result<()> {
+    let cluster = Cluster::new(1, Config::default(), shards(1, MIB))?;
+    let scratch = Scratch::directory()?;
+    let broken = scratch.path().join("broken.json");
+    std::fs::write(&broken, r#"{"from": "oss://models/m/" "modelDir": "/srv/m"}"#)?;
+
+    for config in [broken, scratch.path().join("absent.json")] {
+        let mut doctor = Command::new(Build::UnderTest.binary()?);
+        doctor.args(["doctor", "--json", "--config"]).arg(&config);
+        doctor.env_clear().env("OSSC_PEERS", cluster.address(0).to_string());
+        let report = DoctorReport::from_command(&mut doctor)?;
+
+        ensure!(report.status.code() == Some(exit::INTERNAL), "{:#}", report.json);
+        report.expect_finding(("settings", "fail", &config.to_string_lossy()))?;
+        report.check("kernel")?;
+    }
+    Ok(())
 }
