@@ -13,7 +13,7 @@ use std::thread;
 use aya::Ebpf;
 use aya::programs::{Program, ProgramError, RawTracePoint, TracePoint};
 
-use super::{Config, FaultProbeMode, ProbeSummary, ReadProbeMode, Targets};
+use super::{Config, FaultProbeMode, MissingFeature, ProbeSummary, ReadProbeMode, Targets};
 use ossc_base::error_chain;
 
 /// The loaded programs. They are detached when this is dropped.
@@ -248,7 +248,13 @@ impl AttachedProbes {
                     self.links.push(link);
                     self.summary.attached.push(at.name());
                 }
-                Err((feature, why, consequence)) => self.summary.add_missing(feature, why, consequence),
+                Err((feature, why, feature_consequence)) => {
+                    if feature != at.name() {
+                        let probe = MissingFeature { feature: at.name(), reason: why.clone(), consequence };
+                        self.summary.untried.push(probe);
+                    }
+                    self.summary.add_missing(feature, why, feature_consequence);
+                }
             }
         }
         has_all

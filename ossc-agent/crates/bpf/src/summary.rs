@@ -8,6 +8,8 @@ pub struct ProbeSummary {
     pub attached: Vec<String>,
     /// Features that this machine lacks.
     pub missing: Vec<MissingFeature>,
+    /// Probes that were not tried, because they need one of the missing features.
+    pub untried: Vec<MissingFeature>,
 }
 
 /// A feature that this machine lacks.

@@ -9,7 +9,7 @@ use nix::sys::utsname::uname;
 use super::report::Check;
 use ossc_base::error_chain;
 use ossc_bpf::lock::{HeldCalls, KernelLock};
-use ossc_bpf::{Lockdown, Probes, Targets};
+use ossc_bpf::{Lockdown, MissingFeature, Probes, Targets};
 use ossc_gate::{HiddenReaders, Mode, RangeAccuracy};
 use ossc_sys::privileges::Capability;
 use ossc_sys::{privileges, procfs};
@@ -160,11 +160,16 @@ fn probes() -> Vec<Check> {
     };
     let attached = format!("{} probes can be attached", summary.attached.len());
     let mut checks = vec![Check::ok("eBPF", attached)];
-    checks.extend(summary.missing.into_iter().map(|missing| {
-        let advice = format!("not visible without it: {}", missing.consequence);
-        Check::warn(missing.feature, missing.reason, advice)
-    }));
+    checks.extend(summary.missing.into_iter().map(missing_feature));
+
+    // Scripts look for a probe by its name. People need only the common cause, such as `BTF` or `tracefs`.
+    checks.extend(summary.untried.into_iter().map(|probe| missing_feature(probe).only_in_json()));
     checks
+}
+
+fn missing_feature(missing: MissingFeature) -> Check {
+    let advice = format!("not visible without it: {}", missing.consequence);
+    Check::warn(missing.feature, missing.reason, advice)
 }
 
 fn cgroups() -> Check {

@@ -34,11 +34,20 @@ pub struct Check {
     /// What to do; `None` if everything is in order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
+    /// The text leaves it out, because another check reports its cause.
+    #[serde(skip)]
+    pub is_only_in_json: bool,
 }
 
 impl Check {
     pub(super) fn ok(name: impl Into<String>, seen: impl Into<String>) -> Self {
-        Self { name: name.into(), verdict: Verdict::Ok, seen: seen.into(), advice: None }
+        Self {
+            name: name.into(),
+            verdict: Verdict::Ok,
+            seen: seen.into(),
+            advice: None,
+            is_only_in_json: false,
+        }
     }
 
     pub(super) fn warn(name: impl Into<String>, seen: impl Into<String>, advice: impl Into<String>) -> Self {
@@ -47,6 +56,10 @@ impl Check {
 
     pub(super) fn fail(name: impl Into<String>, seen: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { verdict: Verdict::Fail, ..Self::warn(name, seen, advice) }
+    }
+
+    pub(super) fn only_in_json(self) -> Self {
+        Self { is_only_in_json: true, ..self }
     }
 }
 
@@ -94,17 +107,23 @@ impl Report {
         self.groups.iter().flat_map(|(group, checks)| checks.iter().map(move |check| (*group, check)))
     }
 
+    fn checks_in_text(&self) -> impl Iterator<Item = &Check> {
+        self.checks().map(|(_, check)| check).filter(|check| !check.is_only_in_json)
+    }
+
     fn count(&self, verdict: Verdict) -> usize {
-        self.checks().filter(|(_, check)| check.verdict == verdict).count()
+        self.checks_in_text().filter(|check| check.verdict == verdict).count()
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let width = self.checks().map(|(_, check)| check.name.chars().count()).max().unwrap_or(0);
+        let width = self.checks_in_text().map(|check| check.name.chars().count()).max().unwrap_or(0);
         for (group, checks) in &self.groups {
             writeln!(f, "{group}")?;
-            for Check { name, verdict, seen, advice } in checks {
+            for Check { name, verdict, seen, advice, .. } in
+                checks.iter().filter(|check| !check.is_only_in_json)
+            {
                 writeln!(f, "  {verdict:<4}  {name:<width$}  {}", escape_control(seen))?;
                 if let Some(advice) = advice {
                     writeln!(f, "  {:<4}  {:<width$}  -> {}", "", "", escape_control(advice))?;
@@ -112,7 +131,7 @@ impl fmt::Display for Report {
             }
         }
         let (failed, warned) = (self.count(Verdict::Fail), self.count(Verdict::Warn));
-        writeln!(f, "{} checks: {failed} failed, {warned} with a warning", self.checks().count())
+        writeln!(f, "{} checks: {failed} failed, {warned} with a warning", self.checks_in_text().count())
     }
 }
 

@@ -1,11 +1,14 @@
 //! Tests `ossc-agent doctor` with and without lockdown, and a load under lockdown.
 
+use std::path::Path;
+use std::process::Command;
+
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::doctor::{self, DoctorReport};
 use e2e::origin::shards;
 use e2e::reader::Outcome;
-use e2e::scratch::FileSystem;
+use e2e::scratch::{FileSystem, run};
 use e2e::test_node::TestNode;
 use oss_server::Config;
 
@@ -23,6 +26,32 @@ fn the_doctor_detects_each_problem_and_no_other_slow() -> anyhow::Result<()> {
     let undetected = doctor::undetected_problems();
     ensure!(undetected.is_empty(), "the doctor does not detect: {}", undetected.join("; "));
     expect_report(&site()?, "ok")
+}
+
+#[test]
+fn the_json_of_the_doctor_names_each_probe_that_lacks_btf_or_tracefs() -> anyhow::Result<()> {
+    const PROBE: &str = "syscalls:sys_exit_openat";
+
+    // Without BTF no probe is tried, so tracefs comes first.
+    let features =
+        [("tracefs", &["/sys/kernel/tracing", "/sys/kernel/debug"][..]), ("BTF", &["/sys/kernel/btf"])];
+    for (feature, folders) in features {
+        let site = site()?;
+        // Only the processes of this test see these mounts.
+        for folder in folders.iter().filter(|folder| Path::new(folder).is_dir()) {
+            run(Command::new("mount").args(["-t", "tmpfs", "none", folder]))?;
+        }
+
+        let report = DoctorReport::run(&site, &[])?;
+        for name in [feature, PROBE] {
+            let check = report.check(name)?;
+            ensure!(check["verdict"] == "warn", "{check}");
+        }
+
+        let text = String::from_utf8(doctor::command(&site, &["--measure=0"])?.output()?.stdout)?;
+        ensure!(text.contains(feature) && !text.contains(PROBE), "{text}");
+    }
+    Ok(())
 }
 
 #[test]
