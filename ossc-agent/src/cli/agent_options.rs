@@ -1,4 +1,4 @@
-//! The options that only an agent follows, and that other commands refuse or name.
+//! The options that only an agent follows, and that other commands ignore with a warning.
 
 use ossc_config::{Flags, OnChange};
 

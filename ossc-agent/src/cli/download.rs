@@ -49,7 +49,6 @@ pub(super) struct Download {
 
     /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in
     /// SOURCE, with its tag]. One object also takes a file name with its extension
-    #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
 
     /// Download into the cache in which `ossc-agent run vllm serve SOURCE` finds the model
@@ -98,11 +97,13 @@ impl Download {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         let started = Instant::now();
-        let AccessFlags(given) = self.access;
-        if let Some((option, advice)) = unusable_option(&given) {
-            print_message(format_args!("download cannot use {option}; {advice}"));
-            return Exit::USAGE;
+        let AccessFlags(mut given) = self.access;
+
+        let mut ignored = take_ignored_options(&mut given);
+        if self.dir.is_some() && given.model_dir.is_some() {
+            ignored.push(("--model-dir", "the files go into the DIR after the source"));
         }
+
         let dir = self.dir.or(given.model_dir);
         let target = match dir {
             Some(_) => Target::Path,
@@ -125,6 +126,10 @@ impl Download {
             Ok(config) => config,
             Err(exit) => return exit,
         };
+        for (option, advice) in ignored {
+            tracing::warn!(event = "option_ignored", "{option} has no effect on a download; {advice}");
+        }
+
         // The settings have the secrets now.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
@@ -153,18 +158,37 @@ impl Download {
     }
 }
 
-/// An option of the command line whose effect a download cannot have, and what to do instead. Variables and the configuration file may
-/// be meant for the node's agent. Options about readers, such as deadlines, hold because a download has none.
-fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
+/// Takes out the options whose effect a download cannot have, and returns each with what to do instead.
+///
+/// A script may pass the same options to the agent and to `download`, so none of them is an error. Variables and the
+/// configuration file get no warning, because they may be meant for the node's agent. Options about readers, such as
+/// deadlines, hold because a download has none.
+fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> {
     let options = [
         (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),
-        (!flags.command.is_empty(), "a PROGRAM", "`ossc-agent run` starts one"),
+        (!flags.command.is_empty(), "the PROGRAM", "`ossc-agent run` starts one"),
         (has_log_file(flags), "--log-path", "redirect its standard error"),
         (flags.in_memory, "--in-memory", "name a directory on a tmpfs, such as /dev/shm"),
     ];
-    let agent = "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`";
-    let own = options.into_iter().find_map(|(is_given, option, advice)| is_given.then_some((option, advice)));
-    own.or_else(|| Some((agent_options(flags).next()?, agent)))
+
+    let mut ignored = Vec::new();
+    for (is_given, option, advice) in options {
+        if is_given {
+            ignored.push((option, advice));
+        }
+    }
+    for option in agent_options(flags) {
+        ignored.push((option, "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`"));
+    }
+
+    // These would change the settings of the load. Only an agent reads the others.
+    flags.offline = false;
+    flags.command.clear();
+    flags.in_memory = false;
+    flags.copy_dir = None;
+    flags.on_change = None;
+
+    ignored
 }
 
 fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {

@@ -61,13 +61,8 @@ impl Verify {
 /// [`resolve_config`] for a command that compares files with their source. It takes the command line of the load as it is, and names
 /// the options that it cannot follow. Its log has only errors, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
-    if flags.offline {
-        print_message(
-            "a comparison with the source cannot use --offline; `ossc-agent manifest verify` sends no requests",
-        );
-        return Err(Exit::USAGE);
-    }
     let others = [
+        (flags.offline, "--offline"),
         (flags.audit_path.is_some(), "--audit-path"),
         (flags.otlp.is_some(), "--otlp"),
         (flags.http.is_some(), "--http"),
@@ -78,7 +73,9 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
     for option in agent_options(&flags).chain(others) {
         print_message(format_args!("{option} is for a load, and has no effect here"));
     }
-    resolve_config(&Flags { log_level: flags.log_level.or(Some(LogLevel::Error)), ..flags })
+
+    let log_level = flags.log_level.or(Some(LogLevel::Error));
+    resolve_config(&Flags { log_level, offline: false, ..flags })
 }
 
 /// Resolves the settings of a subcommand that works on a model and its objects, and starts logging to standard error.

@@ -372,7 +372,6 @@ fn the_cache_of_a_hub_takes_more_files_than_descriptors_slow() -> anyhow::Result
 fn verify_and_run_name_an_option_that_they_cannot_follow() -> anyhow::Result<()> {
     let site = Site::with_download(&checkpoint("v1", 0))?;
     let verify = site.node.agent().subcommand("verify");
-    verify.clone().arg("--offline").run()?.expect_status(exit::USAGE)?;
     for command in [verify, site.run_as_user()] {
         let ended = command.option("--expire-time", "60").option("--memory-budget", "1G").run()?;
         ended.expect_status(exit::OK)?;
@@ -385,23 +384,55 @@ fn verify_and_run_name_an_option_that_they_cannot_follow() -> anyhow::Result<()>
 }
 
 #[test]
-fn an_option_of_download_has_its_effect_or_is_refused() -> anyhow::Result<()> {
+fn verify_accepts_offline_and_still_compares_with_the_source() -> anyhow::Result<()> {
+    let mut site = Site::with_download(&checkpoint("v1", 0))?;
+    let verify = site.node.agent().subcommand("verify").arg("--offline");
+
+    let ended = verify.run()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(ended.log_text().contains("--offline is for a load"), "{}", ended.log_text());
+
+    site.upload(&checkpoint("v2", 0));
+    ensure!(!verify.run()?.status.success(), "outdated files pass");
+    Ok(())
+}
+
+#[test]
+fn download_accepts_the_options_of_an_agent_with_a_warning() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
-    site.upload(&checkpoint("v1", 0));
-    for options in [
-        &["--offline"][..],
+    let unused = site.node.scratch_dir().join("unused");
+    let path = unused.to_string_lossy();
+    let options: [&[&str]; 10] = [
+        &["--offline"],
         &["--in-memory"],
-        &["--copy-dir", "copy"],
-        &["--log-path", "log"],
+        &["--copy-dir", &path],
+        &["--log-path", &path],
+        &["--model-dir", &path],
         &["--memory-budget", "1G"],
-        &["--model-dir", "other"],
-    ] {
-        let ended = options.iter().fold(site.download(), AgentCommand::arg).run()?;
-        ended.expect_status(exit::USAGE)?;
-        ensure!(ended.log_text().contains(options[0]), "{}", ended.log_text());
+        &["--expire-time", "60"],
+        &["--on-change", "restart"],
+        &["--pid", "1"],
+        &["--cgroup", &path],
+    ];
+
+    for words in options {
+        site.upload(&checkpoint(words[0], 0));
+        let ended = words.iter().fold(site.download(), AgentCommand::arg).run()?;
+
+        ended.expect_status(exit::OK)?;
+        ended.expect_event("option_ignored", &[words[0], "has no effect"])?;
+        site.expect(&site.uploaded)?;
+        ensure!(!unused.exists(), "{words:?} had an effect");
     }
-    site.download().command(["true"]).run()?.expect_status(exit::USAGE)?;
-    site.expect(&Files::new())?;
+
+    let ended = site.download().command(["false"]).run()?;
+    ended.expect_status(exit::OK)?;
+    ended.expect_event("option_ignored", &["PROGRAM"])
+}
+
+#[test]
+fn download_follows_model_dir_and_keep_edited() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
     let download = site.node.agent().subcommand("download").arg(site.node.origin().path());
     let download = download.option("--model-dir", site.node.model_dir()).arg("--recursive");
     site.update(&checkpoint("v1", 0), &download)?;
