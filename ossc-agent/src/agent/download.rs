@@ -22,7 +22,7 @@ pub(crate) fn download(
 ) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
-        let mut monitor = Monitor::start(config)?;
+        let mut monitor = Monitor::start(config);
         monitor.show = show;
         let download = ossc_load::download::download(spec, target, &mut stop, &mut monitor).await;
         ossc_load::Destination::of(spec).close(spec, None);
@@ -36,8 +36,7 @@ pub(crate) async fn with_monitor(
     config: &Config,
     observer: &mut impl DownloadObserver,
 ) -> Result<Download, Error> {
-    Ok(ossc_load::download::download(config, Target::ModelDir, observer, &mut Monitor::start(config)?)
-        .await?)
+    Ok(ossc_load::download::download(config, Target::ModelDir, observer, &mut Monitor::start(config)).await?)
 }
 
 /// Runs a download on an event loop of its own.

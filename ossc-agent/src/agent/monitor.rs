@@ -8,9 +8,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::disk::DiskBottleneckDetector;
-use super::status_server::UnpackingServer;
+use super::status_server::{self, UnpackingServer};
 use super::telemetry::Telemetry;
-use super::{Error, status_server};
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_fetch::LoadProgress;
@@ -45,24 +44,19 @@ struct RunningLoad {
 }
 
 impl<'a> Monitor<'a> {
-    /// Opens the audit log, the trace and the port. Fails only if these are required, and otherwise warns.
-    pub(crate) fn start(config: &'a Config) -> Result<Self, Error> {
-        let (mut telemetry, mut port) = (Telemetry::default(), None);
+    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure is only a warning.
+    pub(crate) fn start(config: &'a Config) -> Self {
+        let mut telemetry = Telemetry::default();
+        let mut port = None;
+
         let listened = status_server::listen(config).map(|listener| port = listener);
         for result in [listened, telemetry.open_audit_log(config), telemetry.start_trace(config)] {
-            match result {
-                Err(error) if config.is_monitoring_required => return Err(error),
-                Err(error) => {
-                    tracing::warn!(
-                        event = "option_ignored",
-                        "the load continues, but {}",
-                        error_chain(&error)
-                    );
-                }
-                Ok(()) => {}
+            if let Err(error) = result {
+                tracing::warn!(event = "option_ignored", "the load continues, but {}", error_chain(&error));
             }
         }
-        Ok(Self { telemetry, ..Self::new(config, LoaderKind::Download, port) })
+
+        Self { telemetry, ..Self::new(config, LoaderKind::Download, port) }
     }
 
     /// The reports of an agent before its files are laid out. The agent has the audit log and the trace.

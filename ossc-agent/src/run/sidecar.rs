@@ -123,7 +123,7 @@ pub(crate) fn load(config: &Config, sidecar: u32) -> Result<(), Error> {
     let spec = LoadSpec { wait_mode, ..LoadSpec::clone(config) };
     let is_complete = block_on(async {
         let mut loader = Loader { stop: StopSignals::listen()? };
-        let result = download(&spec, Target::ModelDir, &mut loader, &mut Monitor::start(config)?).await?;
+        let result = download(&spec, Target::ModelDir, &mut loader, &mut Monitor::start(config)).await?;
         log_completion(&result);
         Ok(loader.stop.finish().await.is_none() && result.is_complete)
     })?;

@@ -129,8 +129,6 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         status_hosts: status_hosts(settings)?,
         audit_path: settings.audit_path.as_deref().map(audit_path),
         otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
-        is_monitoring_required: flags.subcommand == Subcommand::Download
-            && (flags.http.is_some() || flags.audit_path.is_some() || flags.otlp.is_some()),
         warnings,
     };
     paths::normalize_all(&mut config, env)?;

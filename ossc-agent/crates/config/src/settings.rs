@@ -38,9 +38,6 @@ pub struct Config {
     pub audit_path: Option<PathBuf>,
     /// OpenTelemetry collector for spans of the load; None = no spans.
     pub otlp_endpoint: Option<Uri>,
-    /// A download fails without its status page, audit log or trace, because its command line names one. Variables and the
-    /// configuration file may be meant for the node's agent, and the program of `run` matters more than a report.
-    pub is_monitoring_required: bool,
     /// Warnings about settings that have no effect, each a sentence for the log.
     pub warnings: Vec<String>,
 }

@@ -72,7 +72,7 @@ pub(crate) fn download(config: &Config, program: u32, patience: &mut Duration) -
         // A later attempt serves a program that runs, so it is bound to what that program has found.
         let mut spec = LoadSpec::clone(config);
         let result = loop {
-            let mut monitor = Monitor::start(config)?;
+            let mut monitor = Monitor::start(config);
             let mut downloader = PreloadDownloader::new(config, &mut program, monitor.readers.clone());
             let result =
                 ossc_load::download::download(&spec, Target::ModelDir, &mut downloader, &mut monitor);

@@ -194,13 +194,14 @@ fn a_healthy_load_has_no_failed_request() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_taken_port_fails_only_a_download_that_names_it() -> anyhow::Result<()> {
+fn a_taken_port_is_a_warning_for_download_and_run() -> anyhow::Result<()> {
     let (machine, taken) = (Machine::with_bucket()?, TcpListener::bind("127.0.0.1:0")?);
     let port = taken.local_addr()?.port().to_string();
-    download(&machine).option("--http", &port).run()?.expect_status(exit::USAGE)?;
-    for start in
-        [machine.run().option("--http", &port).command(["true"]), download(&machine).env("OSSC_HTTP", &port)]
-    {
+    for start in [
+        machine.run().option("--http", &port).command(["true"]),
+        download(&machine).option("--http", &port),
+        download(&machine).env("OSSC_HTTP", &port),
+    ] {
         let ended = start.run()?;
         ended.expect_status(exit::OK)?;
         ended.expect_event("option_ignored", &["cannot listen"])?;
