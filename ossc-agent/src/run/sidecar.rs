@@ -165,9 +165,7 @@ fn check_disk(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCo
     let room = space.and_then(|it| Some(it.bytes?.saturating_sub(it.total / 100 * RESERVE_PERCENT)));
     match rule {
         CopyRule::Never => Err(NoCopy::Declined),
-        CopyRule::InPod | CopyRule::AboveReserve if room.is_some_and(|room| missing > room) => {
-            Err(NoCopy::Reserve)
-        }
+        CopyRule::InPod if room.is_some_and(|room| missing > room) => Err(NoCopy::Reserve),
         _ => Ok(()),
     }
 }

@@ -221,8 +221,7 @@ fn load_spec(
         copy_rule: match settings.disk_copy.unwrap_or_default() {
             // The kubelet gives each container this variable, also with `enableServiceLinks: false`.
             DiskCopy::Auto if env.get("KUBERNETES_SERVICE_HOST").is_some() => CopyRule::InPod,
-            DiskCopy::Auto => CopyRule::AboveReserve,
-            DiskCopy::On => CopyRule::Always,
+            DiskCopy::Auto | DiskCopy::On => CopyRule::Always,
             DiskCopy::Off => CopyRule::Never,
         },
         sync_at_exit: settings.fsync,

@@ -146,7 +146,7 @@ pub enum OnChange {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskCopy {
-    /// If 16 % of the disk stay free, and not in the writable layer of a pod.
+    /// If it fits. In a pod, only on a volume whose disk stays 16 % free.
     #[default]
     Auto,
     /// If it fits.

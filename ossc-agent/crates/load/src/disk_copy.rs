@@ -1,7 +1,8 @@
 //! Decides whether the disk takes a copy from memory, and records its speed.
 //!
-//! The user has not asked for that copy, so it leaves a reserve to other programs. The record tells a later start that
-//! the link would deliver the model sooner than the copy (`memory_load`).
+//! Later starts rely on that copy, so it is made whenever it fits. A pod is the exception: there, the copy must not make
+//! the kubelet evict anything. The record tells a later start that the link would deliver the model sooner than the copy
+//! (`memory_load`).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use ossc_modeldir::{ModelFiles, STATE_DIR};
 use ossc_spec::CopyRule;
 use ossc_sys::file::{FileSystem, FreeSpace, ignore_missing};
 
-/// The share of a disk that stays free. The kubelet evicts pods below 15 % (`imagefs.available` in Kubernetes'
+/// The share of a disk that stays free in a pod. The kubelet evicts pods below 15 % (`imagefs.available` in Kubernetes'
 /// "Node-pressure Eviction").
 pub const RESERVE_PERCENT: u64 = 16;
 /// Empty file in the state directory of a model whose copy was slower than its download.
@@ -57,7 +58,7 @@ pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) ->
         CopyRule::Never => Err(NoCopy::Declined),
         _ if missing > free => Err(NoCopy::NoRoom),
         CopyRule::InPod if is_overlay() => Err(NoCopy::WritableLayer),
-        CopyRule::InPod | CopyRule::AboveReserve if free - missing < reserve => Err(NoCopy::Reserve),
+        CopyRule::InPod if free - missing < reserve => Err(NoCopy::Reserve),
         _ => Ok(()),
     }
 }

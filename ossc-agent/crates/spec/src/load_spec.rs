@@ -68,12 +68,10 @@ pub struct LoadSpec {
 /// When a model in anonymous files is copied into its directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CopyRule {
-    /// If the disk keeps its reserve.
-    #[default]
-    AboveReserve,
-    /// The same in a pod, whose writable layer gets no copy.
+    /// If the disk keeps the reserve that the kubelet demands, and not into the pod's writable layer.
     InPod,
     /// If it fits.
+    #[default]
     Always,
     /// Never.
     Never,

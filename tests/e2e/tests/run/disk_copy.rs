@@ -168,7 +168,7 @@ impl Site {
 }
 
 #[test]
-fn the_copy_leaves_a_reserve_and_can_be_declined() -> anyhow::Result<()> {
+fn the_copy_in_a_pod_leaves_a_reserve_and_can_be_declined() -> anyhow::Result<()> {
     let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
     // The disk has 224 MiB, so its reserve is 36 MiB.
     for (free, setting, words) in [
@@ -178,12 +178,30 @@ fn the_copy_leaves_a_reserve_and_can_be_declined() -> anyhow::Result<()> {
         (50, "auto", "gets a copy"),
     ] {
         site.fill_disk(free * MIB)?;
-        let ended = site.run(&site.start().env("OSSC_DISK_COPY", setting))?;
+        let in_pod = site.start().env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+        let ended = site.run(&in_pod.env("OSSC_DISK_COPY", setting))?;
         ended.expect_event(WAY_CHOSEN, &[words])?;
         site.expect(&ended, "v1", "")?;
         let stored = site.stored_shards();
         ensure!(stored.len() == if words == "gets a copy" { 2 } else { 0 }, "{setting}: {stored:?}");
         stored.iter().try_for_each(fs::remove_file)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_nearly_full_disk_outside_of_a_pod_gets_a_copy_for_an_offline_start() -> anyhow::Result<()> {
+    for dialect in [Dialect::Oss, Dialect::HuggingFace] {
+        let site = Site::new(dialect, SMALL_BYTES)?;
+        // That is less than a pod's reserve, and enough for five copies.
+        site.fill_disk(32 * MIB)?;
+
+        let ended = site.run(&site.start())?;
+        ended.expect_event(WAY_CHOSEN, &["into memory", "gets a copy"])?;
+        site.expect_stored("v1")?;
+
+        site.machine.site.origin().server().set_refusing(true)?;
+        site.expect(&site.run(&site.start().arg("--offline"))?, "v1", "disk")?;
     }
     Ok(())
 }

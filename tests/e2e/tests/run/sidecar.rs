@@ -98,7 +98,7 @@ fn an_engine_continues_the_partial_file_of_a_hub_slow() -> anyhow::Result<()> {
 fn a_sidecar_that_cannot_or_must_not_load_says_why_and_stays() -> anyhow::Result<()> {
     let machine = machine()?;
     node(&machine, 0).arg("--sidecar").run()?.expect_status(exit::USAGE)?;
-    let engine = in_pod(&machine, node(&machine, 0));
+    let engine = in_pod(&machine, node(&machine, 0)).env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
     // Less than the reserve of this disk.
     fill_disk(&machine, 32 * MIB)?;
     for (name, value, reason) in [
