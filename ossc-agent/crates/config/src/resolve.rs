@@ -212,7 +212,10 @@ fn load_spec(
             .or(chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart))),
         volume: is_volume
             .then(|| VolumeLayout { folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned) }),
-        program_memory: ProgramMemory { can_stream: program.local_copy.is_some(), ..program.memory.clone() },
+        program_memory: ProgramMemory {
+            can_stream: program.local_copy.as_ref().is_some_and(|copy| copy.can_stream),
+            ..program.memory.clone()
+        },
         keep_edited: settings.keep_edited,
         force_update: settings.force_update,
         in_memory: settings.in_memory && !flags.on_disk,

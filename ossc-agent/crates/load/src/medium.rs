@@ -169,7 +169,7 @@ impl MemoryFacts {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
         } else if self.on_disk || !is_wanted {
             Ok(Medium::Disk { suggests_memory: false })
-        } else if self.in_memory || self.can_spare(has_room) {
+        } else if self.in_memory || self.can_spare() || !has_room && self.is_worth_trying() {
             Ok(Medium::Memory)
         } else {
             Ok(Medium::Disk { suggests_memory: missing <= usable.min(self.program_limit) })
@@ -177,7 +177,7 @@ impl MemoryFacts {
     }
 
     /// Whether the program has enough memory beside the missing files, which the kernel cannot reclaim.
-    fn can_spare(self, has_room: bool) -> bool {
+    fn can_spare(self) -> bool {
         let free = self.free_memory.min(self.program_limit);
         let models = |count: u64, further: u64| self.whole.saturating_mul(count).saturating_add(further);
         let for_program = match self.usage {
@@ -185,12 +185,20 @@ impl MemoryFacts {
             // One copy, and twice as much for the context.
             MemoryUse::Copy => models(3, LLAMA_CPP_BYTES),
             // Each byte would be missing from the cache, so only as much is taken as the free memory varies anyway.
-            MemoryUse::AllFree if has_room || self.can_stream => free - free / 100,
-            // float32 takes twice as much as bfloat16, and the context as much again. A program that cannot start from
-            // the disk loses nothing by a smaller cache.
-            MemoryUse::Conversion | MemoryUse::AllFree => models(4, PYTORCH_BYTES),
+            MemoryUse::AllFree => free - free / 100,
+            // float32 takes twice as much as bfloat16, and the context as much again.
+            MemoryUse::Conversion => models(4, PYTORCH_BYTES),
         };
         self.missing <= free.saturating_sub(for_program)
+    }
+
+    /// Whether a model for which the disk has no room goes into memory, although its program may need that memory.
+    ///
+    /// [`Self::can_spare`] assumes the worst of a program, which is right while there is another way to start it. Here, the
+    /// alternative is a refusal, and many programs only map their weights.
+    fn is_worth_trying(self) -> bool {
+        let limit = self.program_limit.min(self.free_memory / 2);
+        !self.can_stream && self.missing <= limit
     }
 }
 
@@ -265,7 +273,12 @@ mod tests {
             (Conversion, true, false, 5, 0, 0),
             (AllFree, true, false, 100, 0, 1),
             (AllFree, false, true, 100, 0, 1),
-            (AllFree, false, false, 100, 0, 19),
+            // The start would otherwise be refused.
+            (AllFree, false, false, 100, 0, 50),
+            (Conversion, false, false, 100, 0, 50),
+            (Copy, false, false, 100, 20, 50),
+            (Gpu, false, false, 100, 0, 50),
+            (Copy, false, false, 40, 0, 40),
         ] {
             let choose = |missing| {
                 let (whole, program_limit) = ((missing + on_disk) * GIB, program_limit * GIB);
@@ -280,7 +293,8 @@ mod tests {
                 largest,
                 "{usage:?} {has_room} {can_stream} {program_limit} {on_disk}"
             );
-            assert_eq!(choose(largest + 1), Some(Medium::Disk { suggests_memory: true }));
+            let suggests_memory = largest < program_limit;
+            assert_eq!(choose(largest + 1), Some(Medium::Disk { suggests_memory }));
         }
     }
 }

@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use oss_server::Config;
 
 use super::conda::PREFIX;
-use super::in_memory::machine;
+use super::in_memory::{fill_disk, machine};
 use super::machine::{Machine, WAY_CHOSEN, wait_for_line};
 use super::{engines, llama};
 use crate::MIB;
@@ -74,6 +74,43 @@ fn the_free_memory_and_the_program_decide_for_a_user_and_for_root_slow() -> anyh
             fs::remove_dir_all(&folder)?;
         } else {
             ensure!(machine.site.origin().bytes_sent() == before, "bytes were fetched");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn without_room_on_the_disk_any_program_gets_up_to_half_of_the_memory_slow() -> anyhow::Result<()> {
+    let machine = Machine::new(Config::default(), shards(3, 20 * MIB))?;
+    let url = machine.site.origin().path();
+    let folder = machine.site.model_dir().display().to_string();
+    for engine in ["llama-server", "transformers", "vllm"] {
+        machine.install(engine, "#!/bin/sh\ncat \"$2\"/*.bin | wc -c")?;
+    }
+    fill_disk(&machine)?;
+
+    // The model is 30 % of the first limit, and 60 % of the second.
+    for (limit, command, status) in [
+        (200, ["llama-server", "-m", &folder], exit::OK),
+        (200, ["transformers", "serve", &folder], exit::OK),
+        (200, ["vllm", "serve", &folder], exit::OK),
+        // vLLM cannot read an oss:// URL by itself.
+        (200, ["vllm", "serve", &url], exit::OK),
+        (100, ["llama-server", "-m", &folder], exit::LOCAL),
+    ] {
+        let cgroup = MemoryCgroup::with_limit(limit * MIB)?;
+        let mut start = limited(&machine, &cgroup, &user::SETPRIV).arg("--no-warm");
+        if command[2] == url {
+            start = start.env_remove("OSSC_FROM").env("OSSC_CACHE_DIR", &folder);
+        }
+
+        let ended = start.env("CUDA_VISIBLE_DEVICES", "").command(command).run()?;
+        machine.wait_until_idle()?;
+
+        ended.expect_status(status).with_context(|| format!("{command:?}"))?;
+        if status == exit::OK {
+            ended.expect_event(WAY_CHOSEN, &[INTO_MEMORY, "no room for a copy"])?;
+            ensure!(ended.output.trim() == (60 * MIB).to_string(), "{command:?}: {}", ended.output);
         }
     }
     Ok(())

@@ -8,9 +8,16 @@ use crate::source_url;
 
 /// The option by which vLLM and SGLang keep the name that their clients use.
 const SERVED_NAME: &str = "--served-model-name";
+/// The URLs that vLLM and SGLang can read by themselves, through Run:ai's streamer.
+const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
 
-/// The words of a command, each with whether the folder is appended to it.
-pub(crate) struct LocalCopy(Vec<(String, bool)>);
+/// A command in which a folder replaces a URL.
+pub(crate) struct LocalCopy {
+    /// The words of the command, each with whether the folder is appended to it.
+    words: Vec<(String, bool)>,
+    /// Whether the engine could also start on the URL.
+    pub(crate) can_stream: bool,
+}
 
 impl LocalCopy {
     pub(super) fn new(start: &Start<'_>, url: &str) -> Self {
@@ -34,13 +41,14 @@ impl LocalCopy {
         {
             words.push((format!("{SERVED_NAME}={}", source_url::shown(url)), false));
         }
-        Self(words)
+        let can_stream = STREAMED_URLS.iter().any(|scheme| url.starts_with(scheme));
+        Self { words, can_stream }
     }
 
     /// The command that reads the model from this folder.
     pub(crate) fn command(&self, folder: &Path) -> Vec<OsString> {
         let tail = |has_folder| if has_folder { folder.as_os_str() } else { "".as_ref() };
-        self.0
+        self.words
             .iter()
             .map(|(word, has_folder)| OsString::from_iter([word.as_ref(), tail(*has_folder)]))
             .collect()
