@@ -72,11 +72,20 @@ impl StartMode {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
         let copy = match load.no_copy {
             Some(reason) => reason.to_string(),
-            None if load.is_stored() => "has a copy on a disk that is slower than the network".to_owned(),
+            None if load.is_stored() => "has a copy".to_owned(),
             None => "gets a copy afterwards".to_owned(),
         };
+        let advice = match load.slow_disk_record() {
+            Some(record) => format!(
+                "; files that the disk has are downloaded again, because it is slower than the network. To read them \
+                 from the disk, use `run --on-disk`, or remove {}",
+                record.display()
+            ),
+            None => String::new(),
+        };
+
         Self::Preload.announce(format_args!(
-            "downloading {size} of {url} into memory while the program starts; it finds the files in {folder}, which {copy}"
+            "downloading {size} of {url} into memory while the program starts; it finds the files in {folder}, which {copy}{advice}"
         ));
     }
 

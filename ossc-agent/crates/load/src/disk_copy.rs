@@ -78,7 +78,8 @@ fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
     })
 }
 
-fn record_path(model_dir: &Path) -> PathBuf {
+/// The file whose existence marks the disk of a model directory as slow.
+pub(crate) fn record_path(model_dir: &Path) -> PathBuf {
     model_dir.join(STATE_DIR).join(SLOW_DISK)
 }
 

@@ -3,13 +3,14 @@
 //! A driver calls [`Load::next_event`] in a loop, beside its own sources of events, and then [`Load::finish`].
 //! `download` is the driver that needs no privileges. The agent is the other one, and adds the gate and the probes.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Interval;
 
-use crate::disk_copy::NoCopy;
+use crate::disk_copy::{self, NoCopy};
 use crate::end::End;
 use crate::error::Result;
 use crate::medium::Medium;
@@ -96,6 +97,15 @@ impl Load {
     #[must_use]
     pub fn is_stored(&self) -> bool {
         self.placement.model.is_complete()
+    }
+
+    /// The record of a slow disk, if it makes this load fetch files again that the disk has.
+    #[must_use]
+    pub fn slow_disk_record(&self) -> Option<PathBuf> {
+        let stored = &self.placement.model;
+        let mut files = self.model.files().iter().zip(stored.files());
+        let fetches_again = files.any(|(file, on_disk)| file.is_anonymous() && on_disk.is_complete());
+        fetches_again.then(|| disk_copy::record_path(stored.model_dir()))
     }
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.

@@ -250,7 +250,7 @@ fn later_starts(dialect: Dialect) -> anyhow::Result<()> {
     let running = site.begin(site.as_root().wrapped_by(wrappers).env("OSSC_IN_MEMORY", "true"));
     slow.set_read_limit(4 * MIB)?;
     let ended = site.finish(running?)?;
-    ended.expect_event(WAY_CHOSEN, &["into memory", "slower than the network"])?;
+    ended.expect_event(WAY_CHOSEN, &["into memory", "downloaded again", "--on-disk"])?;
     site.expect(&ended, "v1", "memory")?;
     ensure!(site.sent() > loaded + MIB, "the store has not helped");
 
@@ -287,6 +287,36 @@ fn a_cold_copy_on_a_slow_disk_is_no_reason_to_wait_slow() -> anyhow::Result<()> 
 #[test]
 fn a_cold_cache_of_a_hub_on_a_slow_disk_is_no_reason_to_wait_slow() -> anyhow::Result<()> {
     later_starts(Dialect::HuggingFace)
+}
+
+#[test]
+fn a_start_that_downloads_a_cold_copy_again_names_the_ways_to_prevent_that_slow() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, MEASURED_BYTES)?;
+    site.load_onto_slow_disk()?;
+    let record = site.machine.site.model_dir().join(".ossc/slow-disk");
+    let expect_no_download = |start: AgentCommand| {
+        site.drop_caches()?;
+        let before = site.sent();
+        site.expect(&site.run(&start)?, "v1", "disk")?;
+        ensure!(site.sent() < before + MIB, "weights were fetched again");
+        Ok(())
+    };
+
+    // The first start has a whole copy, and the second one a part.
+    for lacks_shard in [false, true] {
+        site.drop_caches()?;
+        if lacks_shard {
+            fs::remove_file(&site.stored_shards()[0])?;
+        }
+
+        let ended = site.run(&site.start())?;
+        site.expect(&ended, "v1", "")?;
+        ended.expect_event(WAY_CHOSEN, &["downloaded again", "--on-disk", &record.to_string_lossy()])?;
+    }
+
+    expect_no_download(site.start().arg("--on-disk"))?;
+    fs::remove_file(&record)?;
+    expect_no_download(site.start())
 }
 
 #[test]
