@@ -7,6 +7,7 @@
 //! This crate knows no command line, signals, environment or terminal. Its caller provides a tokio runtime, and catches
 //! SIGIO and SIGXFSZ, which operations on files may cause. A load raises the soft limit of open descriptors.
 
+mod base_model;
 pub mod bottlenecks;
 mod destination;
 pub mod disk_copy;

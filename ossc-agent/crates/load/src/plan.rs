@@ -9,6 +9,7 @@ use std::future::pending;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use crate::base_model;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
@@ -307,6 +308,10 @@ impl<'a> Planner<'a> {
     /// Fails if the listing would replace a model, and is provably not a whole one.
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
+        // A cache gives each URL a directory of its own.
+        let shared_dir = (!matches!(self.purpose, Purpose::Cache(_))).then(|| destination.model_dir());
+        base_model::check(self.spec, &self.client, listing, shared_dir)?;
+
         let loader = match self.purpose {
             Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium | Purpose::LocalFiles => {
                 return Ok(candidate);

@@ -128,6 +128,21 @@ impl Client {
         self.read_start(object, 1).await.map(drop)
     }
 
+    /// Fails if every listed source only adds files to a model that is somewhere else, as the ModelKit of an adapter does.
+    pub fn check_has_model(&self) -> Result<()> {
+        let mut result = Ok(());
+        for located in self.sources.iter() {
+            result = match located.source.http() {
+                Some(source) => source.check_has_model(&located.filter),
+                None => Ok(()),
+            };
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
     /// Lets later listings have the files of the layers that these indexes know, in place of those layers.
     pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
         self.sources

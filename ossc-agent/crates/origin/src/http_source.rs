@@ -60,6 +60,11 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// The objects at the prefix of the session, in key order.
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection>;
 
+    /// Fails if the last listing has shown that this source only adds files to a model that is somewhere else.
+    fn check_has_model(&self, _: &ObjectFilter) -> Result<()> {
+        Ok(())
+    }
+
     /// Finds out what the settings do not say, such as the region. False if it has to be tried again.
     async fn locate(&self) -> bool {
         true

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, exit};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::user;
-use oss_server::{Config, Dialect, Object, Operation, Rule};
+use oss_server::{Config, Dialect, Object, Operation, Rule, Server};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -86,14 +86,16 @@ fn a_stored_index_with_the_stand_in_of_a_sparse_file_is_not_used() -> anyhow::Re
     Ok(())
 }
 
+/// The descriptor of a blob in a manifest.
+fn describe(kind: &str, bytes: &[u8]) -> serde_json::Value {
+    let digest = Vec::from_iter(Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}"))).concat();
+    json!({"mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{digest}"), "size": bytes.len()})
+}
+
 #[test]
 fn a_modelkit_that_refers_to_its_base_is_no_whole_model() -> anyhow::Result<()> {
     let site = site()?;
     publish(&site, "tar", &[WEIGHTS, "config.json"], false)?;
-    let describe = |kind: &str, bytes: &[u8]| {
-        let digest = Vec::from_iter(Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}"))).concat();
-        json!({"mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{digest}"), "size": bytes.len()})
-    };
     let (layer, download) = (fs::read(site.path("layer"))?, site.of(&url(&site)));
     for path in ["r.io/org/base:v1", WEIGHTS] {
         let kitfile = json!({"model": {"path": path}}).to_string();
@@ -120,6 +122,60 @@ fn a_modelkit_that_refers_to_its_base_is_no_whole_model() -> anyhow::Result<()> 
             fs::remove_dir_all(site.path("model"))?;
             rule.remove();
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_modelkit_loads_beside_its_base() -> anyhow::Result<()> {
+    let site = site()?;
+    let base_registry = Server::start(Config {
+        dialect: Dialect::Registry,
+        bucket: "org/base".to_owned(),
+        public: true,
+        ..Config::default()
+    })?;
+    base_registry.put("base.gguf", Object::bytes("base"));
+    let base = format!("oci://{}/org/base", base_registry.address());
+    let kit = url(&site);
+
+    let kitfile = json!({"model": {"path": "r.io/org/base:v1"}}).to_string();
+    site.server.put("kitfile", Object::bytes(kitfile.clone()));
+    let expect_both = |start: AgentCommand| {
+        start.run()?.expect_status(exit::OK)?;
+        ensure!(fs::read(site.path("model/base.gguf"))? == b"base");
+        ensure!(fs::read(site.path("model").join(WEIGHTS))? == fs::read(site.path("packed").join(WEIGHTS))?);
+        Ok(())
+    };
+
+    publish(&site, "tar", &[WEIGHTS], false)?;
+    run(Command::new("gzip").arg("--keep").arg(site.path("layer")))?;
+
+    for (file, packing) in [("layer", "tar"), ("layer.gz", "tar+gzip")] {
+        let layer = fs::read(site.path(file))?;
+        let manifest = json!({
+            "config": describe("kitops.modelkit.config.v1+json", kitfile.as_bytes()),
+            "layers": [describe(&format!("kitops.modelkit.modelpart.v1.{packing}"), &layer)],
+        });
+        site.server.put("a.tar", Object::bytes(layer));
+        let rule =
+            site.server.faults().add(Rule::new(document(manifest.to_string())).operation(Operation::List));
+
+        // In two steps, of which the second is repeated.
+        site.of(&base).run()?.expect_status(exit::OK)?;
+        expect_both(site.of(&kit))?;
+        expect_both(site.of(&kit))?;
+
+        // The kit's own weights are no base.
+        fs::remove_file(site.path("model/base.gguf"))?;
+        expect_failure(&site.of(&kit), exit::REFUSED, "lacks its model")?;
+        fs::remove_dir_all(site.path("model"))?;
+
+        for (first, second) in [(&base, &kit), (&kit, &base)] {
+            expect_both(site.of(first).arg("--from").arg(second))?;
+            fs::remove_dir_all(site.path("model"))?;
+        }
+        rule.remove();
     }
     Ok(())
 }

@@ -394,21 +394,28 @@ impl HttpSource for Registry {
 
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let files = self.files().await?;
-        // A path or an `--include` asks for a part.
-        let is_whole = self.session().prefix.is_empty() && !filter.is_allowlist;
-        if let Some(base) = self.image.get().and_then(|image| image.base_kit.as_deref()).filter(|_| is_whole)
-        {
-            return Err(self.repository.bad_listing(&format!(
-                "this ModelKit lacks its model: load oci://{} for that, and the files of this one with --include '*'",
-                sanitize_for_log(base)
-            )));
-        }
         if !files.iter().any(Object::is_layer) {
             return self.repository.select(files, filter);
         }
         // Any layer may have files that the prefix and the patterns choose.
         let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
         Ok((files.into_iter().map(listed).collect(), Vec::new()))
+    }
+
+    fn check_has_model(&self, filter: &ObjectFilter) -> Result<()> {
+        let Some(base) = self.image.get().and_then(|image| image.base_kit.as_deref()) else {
+            return Ok(());
+        };
+        // A path or an `--include` asks for a part.
+        if !self.session().prefix.is_empty() || filter.is_allowlist {
+            return Ok(());
+        }
+
+        Err(self.repository.bad_listing(&format!(
+            "this ModelKit lacks its model: load oci://{} into the same folder first, or name it with another --from; \
+             --include '*' loads only the files of this kit",
+            sanitize_for_log(base)
+        )))
     }
 
     fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {

@@ -1,0 +1,42 @@
+//! Refuses a source that only extends a model, unless that model is there, too.
+//!
+//! The ModelKit of an adapter refers to its base. ossc does not follow that reference, because the base may be in another registry
+//! with other keys. The user names the base: as a further source, or by loading it into the directory first. It may come from a
+//! mirror, so any other weights count. `plan` calls this.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use crate::error::Result;
+use crate::listing::{self, Listing};
+use ossc_modeldir::{all_files, is_weights, loaded_files};
+use ossc_origin::Client;
+use ossc_spec::LoadSpec;
+
+/// Fails if the listed files need a base that neither a source nor `model_dir` has. `None` stands for a new directory.
+pub(crate) fn check(
+    spec: &LoadSpec,
+    client: &Client,
+    listing: &Listing,
+    model_dir: Option<&Path>,
+) -> Result<()> {
+    let Err(error) = client.check_has_model() else { return Ok(()) };
+
+    if model_dir.is_some_and(|model_dir| keeps_other_weights(spec, listing, model_dir)) {
+        return Ok(());
+    }
+    Err(error.into())
+}
+
+/// Whether the directory has weights that this load neither replaces nor removes.
+fn keeps_other_weights(spec: &LoadSpec, listing: &Listing, model_dir: &Path) -> bool {
+    // A directory that another tool has filled has no records.
+    let loaded = loaded_files(model_dir, &listing::locations(spec), &listing.objects).unwrap_or_default();
+    let replaced = loaded.iter().filter(|file| file.is_in_scope).map(|file| &file.object);
+    let own: HashSet<_> = replaced.chain(&listing.objects).map(|object| &object.name).collect();
+
+    all_files(model_dir).filter(|name| !own.contains(name)).any(|name| {
+        let size = model_dir.join(&name).metadata().map_or(0, |metadata| metadata.len());
+        is_weights(&name, size)
+    })
+}
