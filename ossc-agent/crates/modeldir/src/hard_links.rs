@@ -41,6 +41,36 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
     Ok(total_size(missing.into_values()))
 }
 
+/// Copies the files of these objects from `other`, where they are complete, into a model directory that cannot link them. Its load
+/// checks them as it checks the files of a copied directory.
+pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> Result<()> {
+    let model = ModelDir::open_existing(model_dir)?;
+    let mut rollback = Rollback::default();
+    let state = StateDir::open(&model, Duration::ZERO, &mut rollback)?;
+    rollback.disarm();
+
+    let other = ModelDir::open_existing(other)?;
+    let wanted: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
+    for record in state_dir::read_unlocked(&other)?.all() {
+        let name = &record.name;
+        let is_equal = wanted.get(name.as_str()).is_some_and(|object| is_same_version(record, object));
+        if !is_equal || record.completion.is_none() {
+            continue;
+        }
+
+        let mut folders = Rollback::default();
+        model.make_directories(name, false, &mut folders)?;
+        if fs::copy(other.path_of(name), model.path_of(name)).is_err() {
+            // The load fetches the file, and reports the cause if it meets it again.
+            fs::remove_file(model.path_of(name)).ok();
+            continue;
+        }
+        folders.disarm();
+        state.write_record_as(&name.hash(), record, false, true)?;
+    }
+    Ok(())
+}
+
 /// How often each of these inode numbers occurs. A file with more links than that has a name outside of the model.
 pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
     let mut names = HashMap::new();

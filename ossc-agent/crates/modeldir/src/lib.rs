@@ -68,7 +68,7 @@ pub use file_role::{
     FileRole, extension_of, is_essential, is_training_state, is_weights, series_of, split_folder,
     unsharded_name,
 };
-pub use hard_links::link_equal_files;
+pub use hard_links::{copy_equal_files, link_equal_files};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{
     LoadedFile, Location, compare_read_only, complete_etags, loaded_files, objects_loaded_from,
