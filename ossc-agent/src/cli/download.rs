@@ -59,6 +59,10 @@ pub(super) struct Download {
     #[arg(long = "all-files", requires = "cache")]
     has_all_files: bool,
 
+    /// The same, but if those files cannot be loaded, warn and load the model without them
+    #[arg(long = "try-all-files", requires = "cache")]
+    tries_all_files: bool,
+
     /// Print the progress and the result as lines of JSON
     #[arg(long, conflicts_with = "dry_run")]
     json: bool,
@@ -118,7 +122,7 @@ impl Download {
             credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
             subcommand: Subcommand::Download,
             in_cache: self.cache,
-            all_files: self.has_all_files,
+            all_files: self.has_all_files || self.tries_all_files,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
@@ -141,6 +145,9 @@ impl Download {
         }
         let show = self.json.then_some((|progress| print_json(progress, None)) as fn(&LoadProgress));
         let result = match &config.run.url_cache {
+            Some(cache) if self.tries_all_files && !self.has_all_files => {
+                cached_model::try_all_files(&config, cache, show)
+            }
             Some(cache) => cached_model::download(&config, cache, show),
             None => agent::download::download(&config, &config, target, show),
         };

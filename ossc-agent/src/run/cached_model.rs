@@ -1,37 +1,144 @@
 //! Points `download --cache` and `verify URL` at the directory that `run` uses for a URL.
 //!
 //! `url_version` chooses the version and its directory. These commands know no engine, so this file chooses the weights.
+//!
+//! With `--try-all-files`, which Python's functions pass, the files that engines do not read are optional. A trainer's checkpoints may
+//! exceed the disk, be unfinished or archived, or be missing from a read-only cache. None of that is a reason to withhold the model.
 
+use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 
-use super::url_version::{self, Contents};
+use nix::sys::signal::Signal;
+
+use super::url_version::{self, Contents, IfIncomplete, Version};
 use super::version_dirs::VersionDirs;
 use crate::agent::{self, Outcome};
-use crate::error::Error;
-use ossc_base::total_size;
+use crate::error::{Error, LoadError};
+use ossc_base::text::escape_control;
+use ossc_base::{ByteSize, Object, error_chain, total_size};
 use ossc_config::{Config, LoadSpec, UrlCache, Weights};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
+use ossc_load::version::{Failure, SourceError as _};
 use ossc_modeldir::recorded_objects;
+use ossc_origin::summarize_names;
+use ossc_sys::start_state;
 
-/// Downloads the version that the source has, unless a place of the cache has it. `show` replaces the progress bar.
+/// Replaces the progress bar.
+type ShowProgress = Option<fn(&LoadProgress)>;
+
+/// Downloads the version that the source has, unless a place of the cache has it.
 pub(crate) fn download(
     config: &Config,
     cache: &UrlCache,
-    show: Option<fn(&LoadProgress)>,
+    show: ShowProgress,
 ) -> Result<(Outcome, Download), Error> {
+    let version = plan(config, cache, IfIncomplete::UseCopy)?;
+    load(config, cache, &version, show)
+}
+
+/// Downloads all files if that is possible, and otherwise those that engines read, with a warning.
+pub(crate) fn try_all_files(
+    config: &Config,
+    cache: &UrlCache,
+    show: ShowProgress,
+) -> Result<(Outcome, Download), Error> {
+    let Some(for_engines) = cache.for_engines() else { return download(config, cache, show) };
+
+    let (whole, cause) = match plan(config, cache, IfIncomplete::Fail) {
+        Ok(whole) => match load(config, cache, &whole, show) {
+            Err(error) if may_succeed_with_fewer_files(&error, Some(&whole)) => (Some(whole), error),
+            result => return result,
+        },
+        Err(error) if may_succeed_with_fewer_files(&error, None) => (None, error),
+        Err(error) => return Err(error),
+    };
+
+    // The failed download has left handlers behind, which would swallow these signals. A kill loses only the blocks in flight.
+    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM])
+        .map_err(ossc_sys::Error::context("restore the actions of signals"))?;
+
+    let Ok(part) = plan(config, &for_engines, IfIncomplete::UseCopy) else { return Err(cause) };
+    if let Some(whole) = &whole {
+        // The source has failed during the load, or the model itself is the cause.
+        let has_same_files = !whole.has_layers() && part.objects.len() == whole.objects.len();
+        if part.is_offline() || has_same_files {
+            return Err(cause);
+        }
+    }
+
+    let (outcome, downloaded) = load(config, &for_engines, &part, show)?;
+    // The plan has warned of an earlier version.
+    if downloaded.is_complete && !part.is_offline() {
+        tracing::warn!(
+            event = "optional_files_skipped",
+            "loaded the model of {} without {}: {}",
+            config.url(),
+            describe_skipped(&part, whole.as_ref()),
+            error_chain(&cause)
+        );
+    }
+    Ok((outcome, downloaded))
+}
+
+/// Whether the files that engines do not read may have caused this error. `whole` is the version with all files, if it is known.
+fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool {
+    match error {
+        Error::Cache { .. } => true,
+        Error::Load(LoadError::Cancelled) => false,
+        // Each choice of files needs the same layers.
+        Error::Load(LoadError::Missing { .. } | LoadError::Origin(_))
+            if whole.is_some_and(Version::has_layers) =>
+        {
+            false
+        }
+        Error::Load(error) => !matches!(error.failure(), Failure::Outage | Failure::EmptySource),
+        _ => false,
+    }
+}
+
+/// Names the files and top-level folders that `part` lacks, except those that the user's patterns leave out of `whole`, too.
+fn describe_skipped(part: &Version, whole: Option<&Version>) -> String {
+    let unwanted: HashSet<_> = whole.iter().flat_map(|whole| &whole.excluded).map(|it| &it.name).collect();
+    let skipped: Vec<&Object> = part.excluded.iter().filter(|it| !unwanted.contains(&it.name)).collect();
+    if skipped.is_empty() {
+        // The listing does not name the files in compressed layers.
+        return "the files that engines do not read, if it has any".to_owned();
+    }
+
+    let top_level: BTreeSet<_> =
+        skipped.iter().filter_map(|it| it.name.split_inclusive('/').next()).collect();
+    let names: Vec<_> = top_level.into_iter().map(escape_control).collect();
+    let size = ByteSize(total_size(skipped));
+    format!("{} ({size})", summarize_names(&names, names.len()))
+}
+
+fn plan(config: &Config, cache: &UrlCache, if_incomplete: IfIncomplete) -> Result<Version, Error> {
     let spec = with_weights(config, cache.weights.clone());
-    let version = agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache).await?) })?;
-    let model_dir = url_version::choose_dir(config, cache, &version, Contents::EqualFiles)?.path;
+    agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache, if_incomplete).await?) })
+}
+
+/// Gives the version a directory, and fetches the files that it lacks.
+fn load(
+    config: &Config,
+    cache: &UrlCache,
+    version: &Version,
+    show: ShowProgress,
+) -> Result<(Outcome, Download), Error> {
+    let model_dir = url_version::choose_dir(config, cache, version, Contents::EqualFiles)?.path;
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
         progress.files.total = version.objects.len();
         return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
     }
+
     let other_copies = version.other_copies(cache, &model_dir);
-    let spec = LoadSpec { version: Some(version.name()), other_copies, ..in_dir(spec, model_dir) };
+    let spec = in_dir(with_weights(config, cache.weights.clone()), model_dir);
+    let spec = LoadSpec { version: Some(version.name()), other_copies, ..spec };
     let result = agent::download::download(config, &spec, Target::ModelDir, show);
+
+    // If this fails, the next download removes the earlier versions.
     VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
     result
 }

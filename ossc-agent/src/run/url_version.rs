@@ -17,14 +17,16 @@ use super::version_dirs::{self, VersionDir, VersionDirs};
 use crate::agent::download::{StopSignals, block_on};
 use crate::agent::telemetry::Telemetry;
 use crate::error::{Error, LoadError};
-use ossc_base::{Object, version_of};
+use ossc_base::{Object, total_size, version_of};
 use ossc_config::{ChosenVersion, Config, UrlCache};
 use ossc_load::download::DownloadObserver as _;
 use ossc_load::medium::space_needed;
 use ossc_load::other_users::is_unfinished;
 use ossc_load::version::Basis;
 use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, recorded};
-use ossc_modeldir::{compare_read_only, link_equal_files, listed_version, recorded_objects};
+use ossc_modeldir::{
+    compare_read_only, copy_equal_files, link_equal_files, listed_version, recorded_objects,
+};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::{procfs, standard_error};
 
@@ -36,7 +38,7 @@ const CLEAN_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Version {
     pub(super) objects: Vec<Object>,
     /// The other objects of the source.
-    excluded: Vec<Object>,
+    pub(super) excluded: Vec<Object>,
     /// The directory that has the objects, if they are those of an earlier load.
     copy: Option<PathBuf>,
 }
@@ -48,7 +50,7 @@ impl Version {
     }
 
     /// Whether compressed layers stand for files, whose names only a load finds out.
-    fn has_layers(&self) -> bool {
+    pub(super) fn has_layers(&self) -> bool {
         self.objects.iter().any(Object::is_layer)
     }
 
@@ -71,6 +73,15 @@ pub(super) enum Contents {
     EqualFiles,
     /// Nothing, because an agent mounts a tmpfs there.
     Empty,
+}
+
+/// What a plan does if the source provably has no whole model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfIncomplete {
+    /// It takes the newest complete version of the cache.
+    UseCopy,
+    /// It fails, because the caller has a smaller choice of files to try.
+    Fail,
 }
 
 /// Gives the version a model directory, and executes `run` again for it.
@@ -178,10 +189,15 @@ fn is_elsewhere(cache: &UrlCache, dir: &VersionDir) -> bool {
 struct Versions<'a> {
     spec: &'a LoadSpec,
     cache: &'a UrlCache,
+    if_incomplete: IfIncomplete,
 }
 
 impl CachedVersions for Versions<'_> {
-    fn newest_complete(&self) -> Option<(PathBuf, Vec<Object>)> {
+    fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)> {
+        if basis == Basis::IncompleteSource && self.if_incomplete == IfIncomplete::Fail {
+            return None;
+        }
+
         let cached = candidates(self.cache).filter_map(|dir| Some((dir.path.clone(), dir.objects()?)));
         let on_disk = self.spec.copy_dir.iter();
         let on_disk =
@@ -204,7 +220,7 @@ fn plan_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
         // Process 1 of a container has no default actions.
         let mut stop = StopSignals::listen()?;
         let listed = tokio::select! {
-            listed = plan(config, config, cache) => Some(listed),
+            listed = plan(config, config, cache, IfIncomplete::UseCopy) => Some(listed),
             _ = stop.next_demand() => None,
         };
         match (stop.finish().await, listed) {
@@ -215,8 +231,14 @@ fn plan_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Err
 }
 
 /// Plans which version of `spec` the program gets. `config` has the audit log.
-pub(super) async fn plan(config: &Config, spec: &LoadSpec, cache: &UrlCache) -> Result<Version, LoadError> {
-    let (mut telemetry, versions) = (Telemetry::default(), Versions { spec, cache });
+pub(super) async fn plan(
+    config: &Config,
+    spec: &LoadSpec,
+    cache: &UrlCache,
+    if_incomplete: IfIncomplete,
+) -> Result<Version, LoadError> {
+    let versions = Versions { spec, cache, if_incomplete };
+    let mut telemetry = Telemetry::default();
     // The load reports an audit log that cannot be opened.
     telemetry.open_audit_log(config).ok();
     let Plan { listing, basis, destination, .. } =
@@ -253,6 +275,16 @@ fn reserve(
         dir.remove().ok();
         return Ok(copy);
     }
+    if missing_bytes > 0
+        && let Some((copy, files)) = find_unlinked_files(cache, &dir, version)
+    {
+        // The copy must not be removed to make room: it has the model if the further files cannot be loaded.
+        copy.reserve_for_program().ok();
+        if FreeSpace::has_room(&cache.folder, missing_bytes) {
+            copy_equal_files(&dir.path, &files, &copy.path).inspect_err(|_| drop(dir.remove()))?;
+            missing_bytes = missing_bytes.saturating_sub(total_size(&files));
+        }
+    }
     if is_new {
         dir.set_version(&name).map_err(failed)?;
     } else if !version.is_offline() {
@@ -265,6 +297,28 @@ fn reserve(
         dirs.remove_unused();
     }
     Ok(dir)
+}
+
+/// For a new directory with all files: the copy for engines of the same version, and its files that could not be linked. Such a copy
+/// is in an image, on another file system, or of another user.
+fn find_unlinked_files(
+    cache: &UrlCache,
+    dir: &VersionDir,
+    version: &Version,
+) -> Option<(VersionDir, Vec<Object>)> {
+    let for_engines = cache.for_engines()?;
+    let listed: HashSet<_> = version.objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+
+    all_dirs(cache).into_iter().filter(|copy| copy.has_prefix(&for_engines.dir_prefix)).find_map(|copy| {
+        let mut files = copy.objects()?;
+        if !files.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str()))) {
+            return None;
+        }
+
+        files.retain(|file| !dir.path.join(&file.name).exists());
+        let is_useful = !files.is_empty() && compare_read_only(&copy.path, &files).is_some();
+        is_useful.then_some((copy, files))
+    })
 }
 
 /// Whether these bytes, in at most so many files, fit only without the unused versions. Otherwise those stay for an outage.

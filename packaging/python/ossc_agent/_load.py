@@ -203,7 +203,7 @@ def start(
         progress: Whether `Load.wait` draws a bar. By default, it does in a terminal and in a notebook.
     """
     command = [find_program(), "download", url, "--json", "--log-format=json"]
-    command += ["--cache", "--all-files"] if local_dir is None else [f"--model-dir={os.fspath(local_dir)}"]
+    command += ["--cache", "--try-all-files"] if local_dir is None else [f"--model-dir={os.fspath(local_dir)}"]
     for option, patterns in [("--include", include), ("--exclude", exclude)]:
         command += [f"{option}={pattern}" for pattern in ([patterns] if isinstance(patterns, str) else patterns)]
     if endpoint is not None:

@@ -19,6 +19,7 @@ mod monitoring;
 mod nodes;
 mod numa;
 mod offline;
+mod optional_files;
 mod outages;
 mod partial_files;
 mod preload;

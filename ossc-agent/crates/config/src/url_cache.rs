@@ -68,6 +68,19 @@ impl UrlCache {
         folder.symlink_metadata().is_ok_and(|about| about.is_dir() && users().contains(&about.uid()))
     }
 
+    /// For the choice of all files, the same URL with the choice of `download --cache`. `None` if `--include` replaces both.
+    #[must_use]
+    pub fn for_engines(&self) -> Option<Self> {
+        let (Weights::All, [prefix]) = (&self.weights, &self.superset_prefixes[..]) else { return None };
+
+        Some(Self {
+            dir_prefix: prefix.clone(),
+            superset_prefixes: vec![self.all_files_prefix.clone()],
+            weights: Self::WEIGHTS,
+            ..self.clone()
+        })
+    }
+
     /// A hash keeps users, servers and similar URLs apart.
     pub(crate) fn of(
         source: &ossc_origin::Config,

@@ -58,8 +58,8 @@ pub struct Agent<'a> {
 
 /// The model directories that a cache has for one URL.
 pub trait CachedVersions: std::fmt::Debug {
-    /// The newest directory whose files are all complete, and its objects.
-    fn newest_complete(&self) -> Option<(PathBuf, Vec<Object>)>;
+    /// The newest directory whose files are all complete, and its objects, if a start may get it on this basis.
+    fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)>;
     /// The directories whose place a new version would take.
     fn replaced(&self) -> Vec<PathBuf>;
 }
@@ -342,7 +342,7 @@ impl<'a> Planner<'a> {
             (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
             (_, Basis::Immutable | Basis::Current) => None,
             (Purpose::Cache(cache), _) => {
-                return Ok(cache.newest_complete().map(|(model_dir, objects)| Candidate {
+                return Ok(cache.newest_complete(basis).map(|(model_dir, objects)| Candidate {
                     listing: Listing::recorded(objects),
                     destination: Destination::Directory(model_dir),
                     needs_rollback: false,

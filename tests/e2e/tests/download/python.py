@@ -61,6 +61,15 @@ class Functions(unittest.TestCase):
         for name in ["onnx/model.onnx", "checkpoint-500/model.safetensors", "optimizer.pt", "model.safetensors"]:
             self.assertEqual((folder / name).read_text(), f"trained/{name}")
 
+    def test_an_unreadable_checkpoint_gives_a_warning_unless_all_files_are_required(self):
+        url = f"{BUCKET}/archived/"
+        with self.assertLogs("ossc_agent", "WARNING") as logs:
+            folder = pathlib.Path(ossc_agent.start(url).wait())
+        self.assertEqual([path.name for path in folder.glob("[!.]*")], ["model.safetensors"])
+        self.assertIn("without checkpoint-1/", logs.output[-1])
+
+        self.assertRaises(ossc_agent.IncompleteError, ossc_agent.download, url, args=["--all-files"])
+
     def test_a_handle_returns_at_once_and_can_be_cancelled(self):
         load = ossc_agent.start(STALLED)
         wait_until(lambda: load.progress.ready > 0)

@@ -58,6 +58,9 @@ fn pip_installs_the_program_and_the_functions_slow() -> anyhow::Result<()> {
         let key = format!("trained/{name}");
         server.put(&key, Object::bytes(key.clone()));
     }
+    for name in ["archived/model.safetensors", "archived/checkpoint-1/broken.bin"] {
+        server.put(name, Object::bytes(name));
+    }
     let on_get = |fault, key| server.faults().add(Rule::new(fault).operation(Operation::Get).key(key));
     on_get(Fault::Stall { after: None, time: None }, "*never.bin");
     on_get(Fault::Error { status: 403, code: "AccessDenied".into() }, "*broken.bin");
