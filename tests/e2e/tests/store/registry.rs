@@ -228,6 +228,24 @@ fn keys_come_from_the_first_file_with_a_login_for_the_repository() -> anyhow::Re
 }
 
 #[test]
+fn a_login_for_another_namespace_is_used_only_for_a_private_repository() -> anyhow::Result<()> {
+    // A mirror asks for the password itself, and other registries for a token.
+    for mirror in [false, true] {
+        for (public, password) in [(false, ACCESS_KEY_SECRET), (true, "expired")] {
+            let hub = HubConfig { mirror, ..HubConfig::default() };
+            let site = site(Config { public, hub, ..Config::default() })?;
+
+            let namespace = format!("{}/other", site.server.address());
+            let login = json!({"auths": {namespace: {"username": ACCESS_KEY_ID, "password": password}}});
+            site.write(".docker/config.json", &login.to_string())?;
+
+            site.expect_loaded(&anonymous(&site))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_redirect_without_a_path_is_followed() -> anyhow::Result<()> {
     let hub = HubConfig { storage_address: StorageAddress::QueryOnly, ..HubConfig::default() };
     let site = site(Config { hub, ..Config::default() })?;

@@ -25,9 +25,31 @@ pub(super) const REFRESH_TOKEN: &str = "<token>";
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     keys: Option<Credentials>,
+    /// The first keys for another namespace of the same host.
+    other_namespace: Option<Credentials>,
     pub(crate) helper: Option<String>,
     /// It has keys, or names the registry for its helper. A `credsStore` alone does not tell.
     has_login: bool,
+}
+
+/// The keys that a configuration offers for a repository.
+pub(super) enum Keys {
+    None,
+    /// A login for the repository, a namespace above it, or its host.
+    Own(Credentials),
+    /// A login for another namespace of the same host. It may have expired, so a public repository is read without it.
+    OtherNamespace(Credentials),
+}
+
+impl Entry {
+    /// The keys that stand in the configuration itself.
+    fn stored_keys(self) -> Keys {
+        match (self.keys, self.other_namespace) {
+            (Some(keys), _) => Keys::Own(keys),
+            (None, Some(keys)) => Keys::OtherNamespace(keys),
+            (None, None) => Keys::None,
+        }
+    }
 }
 
 /// A refresh token, or credentials of the scheme `Basic`.
@@ -45,27 +67,28 @@ pub(super) fn has_login(path: &Path, repository: &str) -> bool {
             .is_ok_and(|file| parse(&file.text, repository).is_ok_and(|entry| entry.has_login))
 }
 
-/// The keys for `HOST[:PORT]/NAME`; None if there are none. Only a file can name a helper, because a pod's secret sets the variable.
+/// The keys for `HOST[:PORT]/NAME`. Only a file can name a helper, because a pod's secret sets the variable.
 pub(super) async fn find(
     source: &CredentialSource,
     repository: &str,
     shell: &UserShell,
-) -> Result<Option<Credentials>, String> {
+) -> Result<Keys, String> {
     let file = match source {
-        CredentialSource::Token(text, _) => return Ok(parse(text.expose(), repository)?.keys),
+        CredentialSource::Token(text, _) => return Ok(parse(text.expose(), repository)?.stored_keys()),
         CredentialSource::File(path) => UserFile::read(path).map_err(|error| error.to_string())?,
-        _ => return Ok(None),
+        _ => return Ok(Keys::None),
     };
-    let Entry { keys: stored, helper, .. } = parse(&file.text, repository)?;
-    let Some(helper) = helper else { return Ok(stored) };
+    let entry = parse(&file.text, repository)?;
+    let Some(helper) = &entry.helper else { return Ok(entry.stored_keys()) };
+
     let (host, _) = split(repository);
     let server = if host == split(DOCKER_HUB).0 { DOCKER_HUB } else { host };
     let command = format!("printf %s '{server}' | docker-credential-{helper} get");
     let (output, status) = shell.output(&command, file.user()?).await.map_err(|error| error.to_string())?;
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
-        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Some(of_user(user, secret))),
-        _ if status == "0" || output.starts_with(b"credentials not found") => Ok(stored),
+        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(of_user(user, secret))),
+        _ if status == "0" || output.starts_with(b"credentials not found") => Ok(entry.stored_keys()),
         _ => Err(format!("docker-credential-{helper} has failed with status {status}")),
     }
 }
@@ -91,12 +114,35 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
                 .to_owned(),
         );
     }
-    let field = |name| auth?.get(name)?.as_str().filter(|value| !value.is_empty());
-    let keys = (field("identitytoken").map(|token| of_user(REFRESH_TOKEN, token)))
-        .or_else(|| Some(Credentials::new("Basic", field("auth")?)))
-        .or_else(|| Some(of_user(field("username")?, field("password")?)));
+
+    let keys = auth.and_then(keys_in);
     let has_login = keys.is_some() || helper.is_some() && auth.or(own_helper).is_some();
-    Ok(Entry { keys, helper: helper.map(str::to_owned), has_login })
+    let other_namespace = keys_of_other_namespace(&config, repository);
+    Ok(Entry { keys, other_namespace, helper: helper.map(str::to_owned), has_login })
+}
+
+/// The keys in one entry of `auths`.
+fn keys_in(auth: &Json) -> Option<Credentials> {
+    let field = |name| auth.get(name)?.as_str().filter(|value| !value.is_empty());
+
+    if let Some(token) = field("identitytoken") {
+        return Some(of_user(REFRESH_TOKEN, token));
+    }
+    if let Some(encoded) = field("auth") {
+        return Some(Credentials::new("Basic", encoded));
+    }
+    Some(of_user(field("username")?, field("password")?))
+}
+
+/// The first keys in `auths` that are for the host of a repository, but for another namespace.
+fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credentials> {
+    let Json::Object(entries) = config.get("auths")? else { return None };
+    let (host, _) = split(repository);
+
+    entries
+        .iter()
+        .filter(|(key, _)| split(key).0 == host && closeness(key, repository).is_none())
+        .find_map(|(_, auth)| keys_in(auth))
 }
 
 /// How well a key of the configuration fits a repository; None if it is for another one.
@@ -147,7 +193,8 @@ mod tests {
             ("ghcr.io", None, "pass"),
             ("gcr.io", None, "gcloud"),
         ] {
-            let wanted = Entry { keys, helper: Some(helper.to_owned()), has_login: host != "r.io" };
+            let helper = Some(helper.to_owned());
+            let wanted = Entry { keys, other_namespace: None, helper, has_login: host != "r.io" };
             assert_eq!(parse(text, &format!("{host}/org/m")), Ok(wanted), "{host}");
         }
         assert_eq!(parse("\n", "r.io"), Ok(Entry::default()));

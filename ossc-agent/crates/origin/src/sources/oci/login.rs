@@ -5,8 +5,9 @@
 use async_trait::async_trait;
 use hyper::Method;
 
-use super::keys::{self, REFRESH_TOKEN};
+use super::keys::{self, Keys, REFRESH_TOKEN};
 use super::manifest::MEDIA_TYPES;
+use crate::credentials::Credentials;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::credentials::token_client::TokenClient;
 use crate::credentials::user_shell::UserShell;
@@ -59,6 +60,39 @@ impl Login {
         let repository = format!("{host}/{}", self.name);
         let keys =
             keys::find(&self.keys, &repository, &self.shell).await.map_err(CredentialsError::permanent)?;
+
+        match keys {
+            Keys::None => self.answer(client, challenge, None).await,
+            Keys::Own(keys) => self.answer(client, challenge, Some(keys)).await,
+            Keys::OtherNamespace(keys) => match self.anonymous_token(client, challenge).await? {
+                Some(token) => Ok(Some(token)),
+                None => self.answer(client, challenge, Some(keys)).await,
+            },
+        }
+    }
+
+    /// A token that was issued without keys, if it opens the repository. Registries also issue one for a private repository.
+    async fn anonymous_token(&self, client: TokenClient<'_>, challenge: &str) -> Fetched {
+        let token = match self.answer(client, challenge, None).await {
+            Ok(Some(token)) => token,
+            Err(error) if error.is_retryable() => return Err(error),
+            Ok(None) | Err(_) => return Ok(None),
+        };
+
+        let (name, value) = token.authorization();
+        let headers = [("accept", MEDIA_TYPES), (name, value.as_str())];
+        let response = client.send(Method::HEAD, &self.manifest, &headers, "").await?;
+        match response.status {
+            // Some registries hide a private repository behind 404.
+            401 | 403 | 404 => Ok(None),
+            status @ (429 | 500..) => Err(format!("the registry answered {status}; try again later").into()),
+            _ => Ok(Some(token)),
+        }
+    }
+
+    /// The authorization that answers a challenge: a token for these keys, or for the scheme `Basic` the keys themselves.
+    async fn answer(&self, client: TokenClient<'_>, challenge: &str, keys: Option<Credentials>) -> Fetched {
+        let host = self.server.host_header();
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
         let is_bearer = challenge.to_ascii_lowercase().starts_with("bearer");
         let (Some(realm), true) = (parameter("realm"), is_bearer) else {
