@@ -75,11 +75,21 @@ fn the_profile_of_the_shell_counts_only_with_an_hmac_key() -> anyhow::Result<()>
          [hmac]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n"
     );
     site.write(".aws/credentials", &profiles)?;
-    site.write(".aws/config", "[profile tool]\ncredential_process = false\n")?;
+    let printed = json!({"Version": 1, "AccessKeyId": id, "SecretAccessKey": secret});
+    let printed = site.write("hmac.json", &printed.to_string())?;
+    let processes = format!(
+        "[profile tool]\ncredential_process = false\n\
+         [profile vault]\ncredential_process = /bin/cat {}\nendpoint_url = https://storage.googleapis.com\n",
+        printed.display()
+    );
+    site.write(".aws/config", &processes)?;
     let with_key = with_key(&site, &login(&site, "authorized_user", ("token_uri", "/token")))?;
-    for (variable, profile, tokens) in
-        [("AWS_PROFILE", "work", 1), ("AWS_DEFAULT_PROFILE", "tool", 1), ("AWS_PROFILE", "hmac", 0)]
-    {
+    for (variable, profile, tokens) in [
+        ("AWS_PROFILE", "work", 1),
+        ("AWS_DEFAULT_PROFILE", "tool", 1),
+        ("AWS_PROFILE", "hmac", 0),
+        ("AWS_PROFILE", "vault", 0),
+    ] {
         expect_tokens(&site, &with_key.clone().env(variable, profile), tokens)?;
     }
     let without_key = download(&site, "").env("AWS_PROFILE", "work");

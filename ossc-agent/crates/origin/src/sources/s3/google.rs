@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 
 use self::key::Key;
+use super::profile::Section;
 use super::stores::{GOOGLE, GOOGLE_ENDPOINT, Store};
 use crate::config::Config;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
@@ -64,14 +65,23 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
-/// Whether the profile is that of the shell's work with AWS, and so not for this `gs://` URL. `key_id` is that of the profile.
-pub(super) fn is_profile_for_aws(settings: &Settings<'_>, key_id: Option<&str>) -> bool {
+/// Whether the profile is that of the shell's work with AWS, and so not for this `gs://` URL.
+pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
     let of_shell = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
     let is_given =
         settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != of_shell;
-    settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT)
-        && !is_given
-        && key_id.is_none_or(is_of_aws)
+
+    settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) && !is_given && !has_hmac_key(profile)
+}
+
+/// Whether a profile has a key for Google.
+///
+/// A `credential_process` is not run to find out, because one for AWS may ask for a login. The profile's endpoint tells instead.
+fn has_hmac_key(profile: Section<'_>) -> bool {
+    if let Some(id) = profile.get("aws_access_key_id") {
+        return !is_of_aws(&id);
+    }
+    profile.get("credential_process").is_some() && profile.endpoint_of("s3").is_some_and(|url| is_at(&url))
 }
 
 /// Whether AWS has issued the key with this id (docs.aws.amazon.com "IAM identifiers").

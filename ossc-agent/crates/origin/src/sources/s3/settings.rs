@@ -53,7 +53,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     }
     let name = profile.name.clone();
     let section = Section { name: &name, files };
-    if google::is_profile_for_aws(settings, section.get("aws_access_key_id").as_deref()) {
+    if google::is_profile_for_aws(settings, section) {
         settings.profile = None;
     }
     if settings.profile.is_some() && !section.exists() {
