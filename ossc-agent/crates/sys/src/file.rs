@@ -58,7 +58,7 @@ pub enum FileSystem {
 
 /// Unsupported file systems by magic number (statfs(2), include/uapi/linux/magic.h), to name them in errors; nix lacks
 /// some.
-const UNSUPPORTED_MAGICS: [(FsType, &str); 14] = [
+const UNSUPPORTED_MAGICS: [(FsType, &str); 17] = [
     (statfs::OVERLAYFS_SUPER_MAGIC, "overlayfs"),
     (statfs::NFS_SUPER_MAGIC, "nfs"),
     (statfs::FUSE_SUPER_MAGIC, "fuse"),
@@ -73,6 +73,10 @@ const UNSUPPORTED_MAGICS: [(FsType, &str); 14] = [
     (FsType(0x00c3_6400), "ceph"),
     (FsType(0x2fc1_2fc1), "zfs"),
     (FsType(0x8584_58f6), "ramfs"),
+    // The kernel's tree lacks these. Their numbers are in src/stat.c of GNU coreutils, which calls BeeGFS fhgfs.
+    (FsType(0x0bd0_0bd0), "lustre"),
+    (FsType(0x4750_4653), "gpfs"),
+    (FsType(0x1983_0326), "beegfs"),
 ];
 
 impl FileSystem {
@@ -109,6 +113,12 @@ impl FileSystem {
     #[must_use]
     pub fn is_disk(self) -> bool {
         matches!(self, Self::Ext4 | Self::Xfs | Self::Btrfs)
+    }
+
+    /// Whether other machines can mount the same files. FUSE counts, because the clients of many such file systems use it.
+    #[must_use]
+    pub fn is_shared(self) -> bool {
+        matches!(self, Self::Other("nfs" | "smb" | "cifs" | "ceph" | "lustre" | "gpfs" | "beegfs" | "fuse"))
     }
 }
 
