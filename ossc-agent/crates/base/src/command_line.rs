@@ -11,6 +11,8 @@ pub enum Wrapper {
     Local(&'static [&'static str]),
     /// Here, as another user, with the same variables but `HOME`.
     OtherUser,
+    /// As a job, here or on another machine of the cluster.
+    Scheduler,
     /// In a container, on another machine, or with another environment.
     Elsewhere,
 }
@@ -24,7 +26,8 @@ const WRAPPERS: &[(Wrapper, &[&str])] = &[
         &["exec", "nice", "ionice", "nohup", "setsid", "taskset", "time", "tini", "dumb-init"],
     ),
     (Wrapper::OtherUser, &["runuser", "gosu", "su-exec"]),
-    (Wrapper::Elsewhere, &["sudo", "setpriv", "systemd-run", "ssh", "srun", "ray job submit"]),
+    (Wrapper::Scheduler, &["srun", "ray job submit", "systemd-run"]),
+    (Wrapper::Elsewhere, &["sudo", "setpriv", "ssh"]),
     (Wrapper::Elsewhere, &["docker", "podman", "nerdctl", "crictl", "kubectl"]),
 ];
 /// With these, a line of a shell may have several commands, or words that only the shell knows.

@@ -12,18 +12,18 @@ mod preload;
 pub(super) mod script;
 #[cfg(test)]
 mod tests;
+mod wrappers;
 
 use std::path::Path;
-
-use nix::unistd::User;
 
 use self::arguments::Arguments;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
 pub(super) use self::local_copy::LocalCopy;
 use self::nodes::Nodes;
 pub use self::preload::Preload;
+use self::wrappers::with_home;
 use super::{Environment, Flags, source_url};
-use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
+use ossc_base::command_line::{self, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_origin::Variables as _;
 use ossc_spec::{ProgramMemory, Weights};
@@ -143,30 +143,6 @@ fn environment(wrappers: &[String], env: &Environment) -> Environment {
     env
 }
 
-/// The user that the arguments of a wrapper such as gosu name.
-fn user_of(arguments: &[String]) -> Option<User> {
-    let options = Arguments::new(arguments);
-    let named =
-        options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional(false))?;
-    let name = named.split(':').next()?;
-    name.parse().map_or_else(|_| User::from_name(name), |id: u32| User::from_uid(id.into())).ok()?
-}
-
-/// The environment with the home directory that the words set, if they begin with such a wrapper.
-fn with_home(words: &[String], env: Environment) -> Environment {
-    let is_of_other = matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)));
-    match is_of_other.then(|| user_of(&words[1..])).flatten() {
-        Some(user) => env.with("HOME", &user.dir.to_string_lossy()),
-        None => env,
-    }
-}
-
-/// Whether an engine that this user runs finds the models of the environment's cache.
-fn has_cache_of(user: Option<User>, env: &Environment) -> bool {
-    let is_named = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"].iter().any(|name| env.get(name).is_some());
-    is_named || user.is_some_and(|user| env.home_dir() == Some(user.dir))
-}
-
 impl<'a> Start<'a> {
     /// Finds the engine behind any programs, because an unknown one, such as `uv run`, usually starts it here.
     fn find(words: &'a [String], is_of_run: bool, env: &Environment) -> Option<Self> {
@@ -176,20 +152,10 @@ impl<'a> Start<'a> {
                 let (program, rest) =
                     engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
                 let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
-                let (arguments, env) = (Arguments::with_config_file(rest), environment(wrappers, env));
+                let arguments = Arguments::with_config_file(rest);
+                let env = wrappers::engine_environment(wrappers, env, is_of_run);
                 Some(Self { words, wrappers, is_of_run, program, engine, arguments, env }.with_variables())
             })
-        })
-    }
-
-    /// The wrapper after which the engine may not find, or not own, the files of the load. Those of a service are root's anyway.
-    fn foreign_wrapper(&self) -> Option<&'static str> {
-        (0..self.wrappers.len()).find_map(|at| match command_line::wrapper(&self.wrappers[at..])? {
-            (Wrapper::Local(_), _) => None,
-            (Wrapper::OtherUser, name) if !self.is_of_run => {
-                (!has_cache_of(user_of(&self.wrappers[at + 1..]), &self.env)).then_some(name)
-            }
-            (Wrapper::OtherUser | Wrapper::Elsewhere, name) => Some(name),
         })
     }
 
@@ -283,7 +249,7 @@ impl<'a> Start<'a> {
 
     /// The model with this name, at the revision that one of these settings has.
     fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
-        let Self { program, engine, env, .. } = self;
+        let Self { program, engine, .. } = self;
         let fail = |reason: String, is_of_hub| NoModel {
             reason: escape_control(&reason),
             is_of_hub,
@@ -302,8 +268,7 @@ impl<'a> Start<'a> {
         if let Some(reason) = self.other_place() {
             return Err(fail(reason, true));
         }
-        let (variable, values) = engine.modelscope;
-        let is_modelscope = env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()));
+        let is_modelscope = self.uses_modelscope();
         if is_modelscope && self.arguments.has("--download-dir") {
             return Err(fail(
                 "with --download-dir, the client of ModelScope does not read its cache".to_owned(),
@@ -317,6 +282,12 @@ impl<'a> Start<'a> {
             return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
         }
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
+    }
+
+    /// Whether the engine takes a model's name for one of ModelScope.
+    fn uses_modelscope(&self) -> bool {
+        let (variable, values) = self.engine.modelscope;
+        self.env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()))
     }
 
     fn has_ray_workers(&self) -> bool {
@@ -344,6 +315,10 @@ impl<'a> Start<'a> {
             return Err(format!(
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
+        }
+        // The folder of a URL is private to this user and this machine, whatever cache the engine has.
+        if let Some(wrapper) = self.nonlocal_wrapper() {
+            return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }
         self.other_place().map_or(Ok(()), Err)?;
         source_url::parse(url).map_err(|error| error.to_string())?;

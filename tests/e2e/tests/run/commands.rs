@@ -2,10 +2,13 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, exit};
 use e2e::eventually::eventually;
+use e2e::scratch::{run, unmount};
+use e2e::user;
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
 
@@ -100,9 +103,9 @@ fn each_model_of_the_command_goes_into_the_cache_slow() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_engine_on_another_machine_or_of_another_user_gets_no_load() -> anyhow::Result<()> {
-    let machine = with_programs(&["srun", "ray", "systemd-run", "gosu"])?;
-    for wrapper in ["srun", "ray job submit", "systemd-run", "gosu"] {
+fn an_engine_that_may_have_another_cache_gets_no_load() -> anyhow::Result<()> {
+    let machine = with_programs(&["srun", "ray", "systemd-run", "ssh"])?;
+    for wrapper in ["srun", "ray job submit", "systemd-run", "ssh"] {
         let ended = machine.run().command(wrapper.split(' ').chain(super::VLLM)).run()?;
         ended.expect_status(exit::OK)?;
         machine.wait_until_idle()?;
@@ -110,4 +113,42 @@ fn an_engine_on_another_machine_or_of_another_user_gets_no_load() -> anyhow::Res
         ensure!(requests.is_empty() && log.contains(&format!("{wrapper} may start")), "{wrapper}: {log}");
     }
     Ok(())
+}
+
+#[test]
+fn the_model_of_a_job_goes_into_a_shared_cache() -> anyhow::Result<()> {
+    let machine = with_programs(&["srun"])?;
+    let on_server = machine.home().join("server");
+    let share = machine.home().join("share");
+    for folder in [&on_server, &share] {
+        fs::create_dir(folder)?;
+        std::os::unix::fs::chown(folder, Some(user::ID), Some(user::ID))?;
+    }
+    run(Command::new("bindfs").arg(&on_server).arg(&share))?;
+
+    // A compute node without internet cannot fetch the model by itself.
+    let cache = share.join("hub");
+    let job = ["srun", "--export=ALL,HF_HUB_OFFLINE=1", "vllm", "serve", "org/name"];
+    let ended = machine.run().env("HF_HUB_CACHE", &cache).command(job).run();
+    let idle = machine.wait_until_idle();
+    unmount(&share)?;
+    idle?;
+    ended?.expect_status(exit::OK)?;
+
+    let model = on_server.join("hub/models--org--name");
+    let commit = fs::read_to_string(model.join("refs/main")).context("the job finds no model")?;
+    for shard in SHARDS {
+        ensure!(model.join("snapshots").join(&commit).join(shard).exists(), "{shard} is missing");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_model_of_an_engine_behind_gosu_goes_into_its_cache() -> anyhow::Result<()> {
+    let machine = with_programs(&["gosu"])?;
+    let cache = machine.home().join("weights");
+
+    let command = ["gosu", "nobody", "vllm", "serve", "org/name"];
+    let start = machine.run_as_root().env("HF_HUB_CACHE", &cache).command(command);
+    expect_load(&machine, start, &cache)
 }

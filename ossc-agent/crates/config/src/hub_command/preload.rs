@@ -37,7 +37,10 @@ impl Preload {
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
         let (wrappers, rest) = command_line::split_wrappers(words);
         let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
-        if matches!(command_line::wrapper(rest), Some((Wrapper::OtherUser | Wrapper::Elsewhere, _))) {
+        if matches!(
+            command_line::wrapper(rest),
+            Some((Wrapper::OtherUser | Wrapper::Scheduler | Wrapper::Elsewhere, _))
+        ) {
             return Self::Impossible(
                 "the program may run in a container, on another machine or as another user",
             );

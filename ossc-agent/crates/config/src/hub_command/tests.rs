@@ -185,8 +185,7 @@ fn a_command_without_a_model_has_a_reason() {
         ("docker run --gpus all image vllm serve a/b", "docker may start", true),
         ("sudo -u me vllm serve a/b", "sudo may start", true),
         ("runuser -u nobody -- vllm serve a/b", "another user", true),
-        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", "runuser may start", true),
-        ("env HF_HOME=/h gosu nobody vllm serve a/b", "gosu may start", true),
+        ("env HF_HOME=/h gosu nobody vllm serve s3://abc/b", "gosu may start", false),
         ("su-exec nobody sh -c `vllm serve a/b`", "su-exec may start", true),
         ("setpriv --reuid 1 vllm serve a/b", "setpriv may start", true),
         ("srun -N 1 vllm serve a/b", "srun may start", true),
@@ -199,16 +198,36 @@ fn a_command_without_a_model_has_a_reason() {
 }
 
 #[test]
-fn a_service_loads_for_another_user_who_has_its_cache() {
-    for (line, has_model) in [
-        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", true),
-        ("env HF_HOME=/h gosu nobody vllm serve a/b", true),
-        ("runuser -u nobody -- vllm serve a/b", false),
-        ("runuser vllm serve a/b", false),
-        ("gosu nobody vllm serve a/b", false),
-    ] {
-        let flags = Flags { command: line.split(' ').map(Into::into).collect(), ..Flags::default() };
-        assert_eq!(find(&flags, &[("HOME", "/root")].into()).1.is_ok(), has_model, "{line}");
+fn a_model_is_loaded_for_another_user_who_has_a_cache() {
+    for subcommand in [crate::Subcommand::Service, crate::Subcommand::Run] {
+        for (line, has_model) in [
+            ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", true),
+            ("env HF_HOME=/h gosu nobody vllm serve a/b", true),
+            ("gosu root vllm serve a/b", true),
+            ("runuser -u nobody -- vllm serve a/b", false),
+            ("runuser vllm serve a/b", false),
+            ("gosu nobody vllm serve a/b", false),
+        ] {
+            let command = line.split(' ').map(Into::into).collect();
+            let flags = Flags { command, subcommand, ..Flags::default() };
+
+            let (_, models) = find(&flags, &[("HOME", "/home/u")].into());
+            assert_eq!(models.is_ok(), has_model, "{subcommand:?}: {line}");
+        }
+    }
+
+    let (program, _) = parse("gosu root vllm serve a/b", &[("HOME", "/home/u")]);
+    assert_eq!(program.env.get("HOME"), Some("/root"));
+}
+
+#[test]
+fn a_service_loads_the_model_of_a_job() {
+    for wrapper in ["srun -N 1", "ray job submit --", "systemd-run --scope"] {
+        let command = format!("{wrapper} vllm serve a/b").split(' ').map(Into::into).collect();
+        let flags = Flags { command, ..Flags::default() };
+
+        let (_, models) = find(&flags, &[("HOME", "/root")].into());
+        assert!(models.is_ok(), "{wrapper}");
     }
 }
 

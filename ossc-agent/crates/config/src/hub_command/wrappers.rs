@@ -1,0 +1,123 @@
+//! Decides whether an engine behind a wrapper such as gosu or srun finds a load.
+//!
+//! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the cache of
+//! its user. Behind a scheduler, it is a cache on a shared file system. `hub_command` asks, and `ossc_base::command_line`
+//! has the table of wrappers.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+
+use nix::unistd::User;
+
+use super::arguments::Arguments;
+use super::{Start, environment};
+use crate::Environment;
+use ossc_base::command_line::{self, Wrapper};
+use ossc_origin::{HUGGING_FACE, MODELSCOPE};
+use ossc_sys::file::FileSystem;
+
+/// Variables that give huggingface_hub a cache outside of the home directory.
+const CACHE_VARIABLES: [&str; 3] = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
+
+impl Start<'_> {
+    /// The first wrapper after which the engine may not find the cache that a load would fill.
+    pub(super) fn foreign_wrapper(&self) -> Option<&'static str> {
+        known_wrappers(self.wrappers).find_map(|(wrapper, name, arguments)| {
+            let finds_cache = match wrapper {
+                Wrapper::Local(_) => true,
+                Wrapper::OtherUser => has_cache_of(user_of(arguments), &self.env),
+                // `run` can start the engine without a load. A service can only load the model or fail.
+                Wrapper::Scheduler => !self.is_of_run || self.has_shared_cache(),
+                Wrapper::Elsewhere => false,
+            };
+            (!finds_cache).then_some(name)
+        })
+    }
+
+    /// The first wrapper that may start the engine as another user or on another machine.
+    pub(super) fn nonlocal_wrapper(&self) -> Option<&'static str> {
+        let (_, name, _) =
+            known_wrappers(self.wrappers).find(|(wrapper, ..)| !matches!(wrapper, Wrapper::Local(_)))?;
+        Some(name)
+    }
+
+    /// Whether the engine's cache is on a file system that other machines can mount.
+    fn has_shared_cache(&self) -> bool {
+        let kind = if self.uses_modelscope() { &MODELSCOPE } else { &HUGGING_FACE };
+        let home = self.env.home_dir();
+
+        // The folders of all models are in the same cache, so any name will do.
+        let folder = kind.hub.and_then(|clients| (clients.folder)("org/name", &self.env, home.as_deref()));
+        let Some(folder) = folder.and_then(|folder| std::path::absolute(folder).ok()) else {
+            return false;
+        };
+
+        // The cache may not exist yet.
+        let Some(existing) = folder.ancestors().find(|path| path.is_dir()) else {
+            return false;
+        };
+        File::open(existing).and_then(FileSystem::of).is_ok_and(FileSystem::is_shared)
+    }
+}
+
+/// The environment that the engine gets from its wrappers: env(1) changes variables, and gosu sets `HOME`.
+pub(super) fn engine_environment(
+    wrappers: &[String],
+    inherited: &Environment,
+    is_of_run: bool,
+) -> Environment {
+    let env = environment(wrappers, inherited);
+    if env.get("HOME") != inherited.get("HOME") {
+        return env;
+    }
+
+    let change_of_user =
+        known_wrappers(wrappers).filter(|(wrapper, ..)| *wrapper == Wrapper::OtherUser).last();
+    let Some(user) = change_of_user.and_then(|(_, _, arguments)| user_of(arguments)) else {
+        return env;
+    };
+
+    // Beside a named cache, `HOME` only locates the token. A service uses its own, and `run` that of the engine.
+    let takes_home = if names_cache(&env) { is_of_run } else { owns_home(&user) };
+    if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
+}
+
+/// The environment with the home directory that the words set, if they begin with a wrapper such as gosu.
+pub(super) fn with_home(words: &[String], env: Environment) -> Environment {
+    let is_of_other = matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)));
+    match is_of_other.then(|| user_of(&words[1..])).flatten() {
+        Some(user) => env.with("HOME", &user.dir.to_string_lossy()),
+        None => env,
+    }
+}
+
+/// Each known wrapper among these words, with its name and the words that follow its program.
+fn known_wrappers(words: &[String]) -> impl Iterator<Item = (Wrapper, &'static str, &[String])> {
+    (0..words.len()).filter_map(|at| {
+        let (wrapper, name) = command_line::wrapper(&words[at..])?;
+        Some((wrapper, name, &words[at + 1..]))
+    })
+}
+
+/// The user that the arguments of a wrapper such as gosu name.
+fn user_of(arguments: &[String]) -> Option<User> {
+    let options = Arguments::new(arguments);
+    let named =
+        options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional(false))?;
+    let name = named.split(':').next()?;
+    name.parse().map_or_else(|_| User::from_name(name), |id: u32| User::from_uid(id.into())).ok()?
+}
+
+/// Whether an engine that this user runs finds the models of the environment's cache.
+fn has_cache_of(user: Option<User>, env: &Environment) -> bool {
+    names_cache(env) || user.is_some_and(|user| env.home_dir() == Some(user.dir))
+}
+
+fn names_cache(env: &Environment) -> bool {
+    CACHE_VARIABLES.iter().any(|name| env.get(name).is_some())
+}
+
+/// False for a system account such as nobody, whose home directory is missing or belongs to root.
+fn owns_home(user: &User) -> bool {
+    user.dir.metadata().is_ok_and(|home| home.is_dir() && home.uid() == user.uid.as_raw())
+}
