@@ -11,7 +11,7 @@ use super::flags::VARIABLES;
 use super::hub_command::{self, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
-use super::{Environment, Error, Flags, Volume, lenient};
+use super::{Environment, Error, Flags, RunProcess, Subcommand, Volume, lenient};
 use ossc_base::Json;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
@@ -69,6 +69,9 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         keep_machine_keys(&mut file);
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
+    if is_beside_service(flags, &urls, &of_file) {
+        take(&mut file, "http");
+    }
     urls = urls.over(of_file.clone());
     let mut merged = Merged { program, model_count: 1, ..Merged::default() };
     let has_model_dir = flags.model_dir.is_some()
@@ -115,6 +118,25 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
     Ok(merged)
+}
+
+/// Whether this is a download of another model than the one that the default file gives to the node's service.
+///
+/// It must leave that service its port: the service cannot start without it, and its monitors would get the wrong model's status.
+fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bool {
+    let is_download = match flags.subcommand {
+        Subcommand::Service => false,
+        Subcommand::Download => true,
+        Subcommand::Run => !matches!(flags.process, RunProcess::Agent | RunProcess::ElevatedAgent),
+    };
+    if !is_download || flags.config.is_some() {
+        return false;
+    }
+
+    match (urls.first(), file_urls.first()) {
+        (Some(url), Some(file_url)) => !source_url::is_same(url, file_url),
+        _ => false,
+    }
 }
 
 /// The model with the index of the flags. The `--config` file of an engine may have changed since its models were counted.

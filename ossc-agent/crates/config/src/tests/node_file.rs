@@ -1,8 +1,8 @@
-//! Tests of the default configuration file beside a model of a hub.
+//! Tests of the default configuration file beside the loads of other models.
 
 use std::path::Path;
 
-use crate::{Config, Environment, Error, Flags, Subcommand, config_file, merge, resolve};
+use crate::{Config, Environment, Error, Flags, RunProcess, Subcommand, config_file, merge, resolve};
 
 const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
 const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio", "modelDir": "/srv/x", "http": 9464,
@@ -59,4 +59,24 @@ fn under_run_a_model_of_a_hub_replaces_that_of_the_node() {
     for (is_run, command) in [(false, "vllm serve a/b"), (true, "vllm serve /srv/x"), (true, "python x.py")] {
         assert_eq!(resolved(OF_SERVICE, is_run, command, "").unwrap().url(), "s3://node/x/", "{command}");
     }
+}
+
+#[test]
+fn a_download_of_another_model_leaves_the_service_its_port() {
+    let has_port = |flags: Flags, url: &str| {
+        let flags = Flags { from: vec![url.to_owned()], ..flags };
+        let env = Environment::from([("HOME", "/home/u")]);
+        let file = config_file::parse(OF_SERVICE).unwrap();
+        merge::merge(&flags, &env, file, Path::new("config.json")).unwrap().settings.http.is_some()
+    };
+    let download = Flags { subcommand: Subcommand::Download, ..Flags::default() };
+    let run = Flags { subcommand: Subcommand::Run, ..Flags::default() };
+
+    assert!(!has_port(download.clone(), "s3://node/y/"));
+    assert!(!has_port(run.clone(), "s3://node/y/"));
+
+    assert!(has_port(download.clone(), "s3://node/x"));
+    assert!(has_port(Flags { config: Some("config.json".into()), ..download }, "s3://node/y/"));
+    assert!(has_port(Flags { process: RunProcess::Agent, ..run }, "s3://node/y/"));
+    assert!(has_port(Flags::default(), "s3://node/y/"));
 }
