@@ -3,7 +3,7 @@ image:
   repository: ""
   tag: ""
 pullSecrets: [] # names of secrets
-# The account that the chart makes for the driver. No other pod may use it. Without a name it is RELEASE, or RELEASE-ossc in a subchart.
+# The account that the chart makes for the driver. No other pod may use it. Without a name it is RELEASE, or RELEASE-ossc in a new subchart.
 serviceAccountName: ""
 
 # Volumes in which a pod names its model: `csi: {driver: ossc, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}`.
@@ -75,6 +75,7 @@ peers:
 metrics:
   enabled: false
   namespace: monitoring # of Prometheus. Only its pods reach the port
+  # With labels, `helm template` renders the operator's objects without --api-versions.
   labels: {} # by which Prometheus selects monitors and rules, such as {release: kube-prometheus-stack}
 
 # Deletes the models from all nodes when the chart is uninstalled. It is a hook of Helm: leave it false if the chart is only rendered.

@@ -11,7 +11,28 @@
 
 {{/* The service account of the driver and the keeper. Roles of clouds trust it by its name. */}}
 {{- define "ossc.serviceAccount" -}}
-{{- .Values.serviceAccountName | default (include "ossc.fullname" .) -}}
+{{- .Values.serviceAccountName | default (include "ossc.installedAccount" .) | default (include "ossc.fullname" .) -}}
+{{- end }}
+
+{{/* The name of the release, if a subchart is installed with an account of that name. An upgrade keeps it, because a cloud's role may
+trust it. Empty if a pod of another program uses that account, because that pod must not have the driver's rights. */}}
+{{- define "ossc.installedAccount" -}}
+{{- $name := .Release.Name }}
+{{- $fullname := include "ossc.fullname" . }}
+{{- if ne $name $fullname }}
+{{- $account := lookup "v1" "ServiceAccount" .Release.Namespace $name }}
+{{- $isOwn := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $account) "ossc" }}
+{{- $isRenamed := lookup "v1" "ServiceAccount" .Release.Namespace $fullname }}
+{{- if and $isOwn (not $isRenamed) }}
+{{- $isShared := false }}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $isOfChart := or (eq (get $labels "app.kubernetes.io/name") "ossc") (hasKey $labels "ossc/keeper") }}
+{{- if and (eq (dig "spec" "serviceAccountName" "" .) $name) (not $isOfChart) }}{{ $isShared = true }}{{ end }}
+{{- end }}
+{{- if not $isShared }}{{ $name }}{{ end }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/* Labels of all objects of the release. Selectors use them, too. */}}
@@ -101,6 +122,14 @@ claim is deleted, as with its namespace, so the next claim gets a volume with an
 {{/* Not empty if the cluster has the Prometheus operator. `helm template` learns that from --api-versions. */}}
 {{- define "ossc.hasOperator" -}}
 {{- if .Capabilities.APIVersions.Has "monitoring.coreos.com/v1" }}true{{ end -}}
+{{- end }}
+
+{{/* Not empty if the chart makes the objects of the Prometheus operator. Plain `helm template` cannot know whether the cluster has
+the operator. There `metrics.labels` asks for the objects, because it has no other use. Only the API versions of a real cluster,
+which Argo CD passes too, include kinds such as apps/v1/Deployment. */}}
+{{- define "ossc.makesOperatorObjects" -}}
+{{- $knowsCluster := .Capabilities.APIVersions.Has "apps/v1/Deployment" }}
+{{- if or (include "ossc.hasOperator" .) (and .Values.metrics.labels (not $knowsCluster)) }}true{{ end -}}
 {{- end }}
 
 {{/* The values of `volumes`. `helm upgrade --reuse-values` of chart 0.1.0 has none, not even the defaults. */}}

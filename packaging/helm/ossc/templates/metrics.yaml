@@ -1,5 +1,5 @@
 {{- if .Values.metrics.enabled }}
-{{- if include "ossc.hasOperator" . }}
+{{- if include "ossc.makesOperatorObjects" . }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -1,5 +1,7 @@
 """Renders the Helm chart."""
 
+import json
+import re
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,6 +23,26 @@ def for_version(version, load=Chart.load):
         for template in Path(folder, "templates").iterdir():
             text = template.read_text().replace(".Capabilities.KubeVersion.Version", f'"{version}.0"')
             template.write_text(text.replace('.Capabilities.APIVersions.Has "monitoring.coreos.com/v1"', "true"))
+        return load(folder)
+
+
+def in_cluster(objects, load=Chart.load):
+    """The chart as it sees a cluster without the Prometheus operator, whose namespace has these accounts and pods."""
+    # The library renders without a cluster, so each `lookup` becomes a search in a table.
+    table = {f"{each['kind']}/{each['metadata']['name']}": each for each in objects}
+    table["Pod/"] = {"items": [each for each in objects if each["kind"] == "Pod"]}
+    literal = json.dumps(json.dumps(table))
+
+    def search(call):
+        kind, name = call.groups()
+        return f'(get (fromJson {literal}) (print "{kind}/" {name}) | default dict)'
+
+    with TemporaryDirectory() as folder:
+        shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
+        for template in Path(folder, "templates").iterdir():
+            text = template.read_text().replace('.Capabilities.APIVersions.Has "apps/v1/Deployment"', "true")
+            text = re.sub(r'lookup "v1" "(ServiceAccount|Pod)" \.Release\.Namespace (\$\w+|"")', search, text)
+            template.write_text(text)
         return load(folder)
 
 

@@ -9,7 +9,7 @@ from functools import cache
 import base
 import kubernetes_validate
 import yaml
-from chart import CHART, NAMESPACE, ROOT, as_dependency, for_version, render
+from chart import CHART, NAMESPACE, ROOT, as_dependency, for_version, in_cluster, render
 from helm_python import HelmError
 
 # The oldest that Chart.yaml allows, the last one without the field `appArmorProfile`, the next, and the newest with a schema.
@@ -255,6 +255,43 @@ def check_rendering():
         assert set(find(render(values(image={"repository": name + end, "tag": tag})), "image")) == {name + expected}
 
 
+def check_operator_objects():
+    """Labels for Prometheus ask for the operator's objects, unless the cluster is known to lack the operator."""
+    labelled = values(metrics={"enabled": True, "labels": {"release": "prometheus"}})
+
+    rendered = {each["kind"] for each in render(labelled)}
+    assert FOREIGN.issubset(rendered)
+
+    installed = {each["kind"] for each in render(labelled, in_cluster([]))}
+    assert FOREIGN.isdisjoint(installed)
+
+
+def check_installed_account():
+    """The upgrade of a subchart keeps an account with the name of the release, unless the parent shares it."""
+
+    def account(name, program="ossc"):
+        return {"kind": "ServiceAccount", "metadata": {"name": name, "labels": {"app.kubernetes.io/name": program}}}
+
+    def pod(name, account_name, labels):
+        return {"kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": {"serviceAccountName": account_name}}
+
+    driver = pod("driver", "ossc", {"app.kubernetes.io/name": "ossc"})
+    keeper = pod("keeper", "ossc", {"ossc/keeper": "ossc"})
+    for installed, expected in [
+        ([], "ossc-ossc"),
+        ([account("ossc"), driver, keeper, pod("parent", "default", None)], "ossc"),
+        ([account("ossc"), driver, keeper, pod("parent", "ossc", None)], "ossc-ossc"),
+        ([account("ossc", program="platform")], "ossc-ossc"),
+        ([account("ossc"), account("ossc-ossc")], "ossc-ossc"),
+    ]:
+        objects = render({"ossc": values()}, in_cluster(installed, as_dependency))
+        lasting = [each for each in objects if "helm.sh/hook" not in json.dumps(each)]
+
+        accounts = [each["metadata"]["name"] for each in lasting if each["kind"] == "ServiceAccount"]
+        assert accounts == [expected], (installed, accounts)
+        assert set(find(lasting, "serviceAccountName")) == {expected}
+
+
 def check_subchart():
     """A subchart leaves the name of the release to its parent. Its role binding keeps its name, so an upgrade replaces the subject."""
     own = values(metrics={"enabled": True}, peers={"existingSecret": "peers"})
@@ -338,6 +375,8 @@ check_endpoints()
 check_key()
 check_keeper()
 check_rendering()
+check_operator_objects()
+check_installed_account()
 check_subchart()
 check_pod_identity()
 check_shares()
