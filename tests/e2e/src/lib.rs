@@ -15,6 +15,7 @@ pub mod fake_systemd;
 pub mod forward_proxy;
 pub mod gpu;
 pub mod io_cgroup;
+pub mod isolation;
 pub mod malicious_peer;
 pub mod memory_cgroup;
 pub mod origin;

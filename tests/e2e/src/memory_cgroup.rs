@@ -36,7 +36,7 @@ impl MemoryCgroup {
             fs::write(root.join("cgroup.subtree_control"), "+memory").context("the memory controller")?;
             (root.to_owned(), &CGROUP_V2)
         };
-        let path = parent.join(format!("ossc-e2e-{}", std::process::id()));
+        let path = parent.join(format!("ossc-e2e-{}", nix::unistd::gettid()));
         fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
         let cgroup = Self { path, files };
         fs::write(cgroup.path.join(files.limit), bytes.to_string())?;

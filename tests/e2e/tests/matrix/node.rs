@@ -1,8 +1,6 @@
 //! The machine of one cell: a disk, the installed programs, and namespaces of its own.
-//!
-//! The network namespace keeps the loads of other cells out of `status`, and tells which processes belong to this cell.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
@@ -11,12 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use e2e::agent::Build;
 use e2e::events::{EventLog, text};
-use e2e::process::{Process, kill_together, wait_for_exiting};
-use e2e::scratch::{FileSystem, Scratch, hide_bpf_file_system, run};
+use e2e::isolation::{Isolated, isolate};
+use e2e::process::{Process, wait_for_exiting};
+use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::{python, user};
 use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, setns, unshare};
-use nix::unistd::Pid;
 
 use super::cell::{SourceKind, User};
 use super::source::Source;
@@ -36,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A machine with a source. The thread that has created it must use and drop it.
 pub(super) struct Node {
     pub(super) source: Source,
+    machine: Isolated,
     disk: Scratch,
     /// The commands so far, with their standard error.
     logs: std::cell::RefCell<Vec<(String, EventLog)>>,
@@ -60,10 +58,10 @@ impl Node {
         let own_package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
         let package = std::env::var_os(PACKAGE_VARIABLE).map_or(own_package, PathBuf::from).canonicalize()?;
         let needed = [agent.parent().context("the agent has no folder")?.to_owned(), package.clone()];
-        isolate(&[&python::directories()[..], &needed].concat())?;
+        let machine = isolate(&[&python::directories()[..], &needed].concat())?;
         install(&agent, &package)?;
         let disk = Scratch::mounted(FileSystem::Ext4, 96 * MIB)?;
-        let node = Self { source: Source::start(source)?, disk, logs: Default::default() };
+        let node = Self { source: Source::start(source)?, machine, disk, logs: Default::default() };
         for folder in [home(User::Ordinary), &node.models()] {
             fs::create_dir_all(folder)?;
             chown(folder, Some(user::ID), Some(user::ID))?;
@@ -177,31 +175,14 @@ impl Node {
         Vec::from_iter(self.logs.borrow().iter().map(describe)).join("\n")
     }
 
-    /// The processes of this machine, with their names.
-    pub(super) fn processes(&self) -> anyhow::Result<Vec<(Pid, String)>> {
-        let network = fs::read_link("/proc/thread-self/ns/net")?;
-        let of_node = |entry: fs::DirEntry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
-            let is_of_node = fs::read_link(entry.path().join("ns/net")).ok()? == network;
-            is_of_node.then(|| Some((pid, fs::read_to_string(entry.path().join("comm")).ok()?)))?
-        };
-        Ok(fs::read_dir("/proc")?.flatten().filter_map(of_node).collect())
-    }
-
     /// Kills the processes of this machine whose names begin with `start`, so that none sees the end of another.
     pub(super) fn kill(&self, start: &str) -> anyhow::Result<()> {
-        loop {
-            let named = self.processes()?.into_iter().filter(|(_, name)| name.starts_with(start));
-            match &Vec::from_iter(named.map(|(pid, _)| pid))[..] {
-                [] => return wait_for_exiting(),
-                pids => kill_together(pids)?,
-            }
-        }
+        self.machine.kill(start)
     }
 
     pub(super) fn wait_until_idle(&self) -> anyhow::Result<()> {
         retry(TIME_LIMIT, || {
-            let left = self.processes()?;
+            let left = self.machine.processes()?;
             ensure!(left.is_empty(), "processes are left: {left:?}");
             Ok(())
         })?;
@@ -231,21 +212,6 @@ pub(super) fn retry<T>(limit: Duration, mut check: impl FnMut() -> anyhow::Resul
 
 fn home(user: User) -> &'static Path {
     Path::new(if user == User::Root { "/run/home/root" } else { "/run/home/user" })
-}
-
-/// Moves this thread to a machine with only a loopback interface and no state, on which all users reach these
-/// directories.
-fn isolate(directories: &[PathBuf]) -> anyhow::Result<()> {
-    hide_bpf_file_system()?;
-    let mut holder = Command::new("sleep");
-    user::expose(holder.arg("infinity"), directories)?;
-    let holder = Process::spawn(&mut holder)?;
-    setns(File::open(format!("/proc/{}/ns/mnt", holder.pid()?))?, CloneFlags::CLONE_NEWNS)?;
-    unshare(CloneFlags::CLONE_NEWNET)?;
-    for point in ["/run", "/var/lib"] {
-        mount(Some("state"), point, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
-    }
-    run(Command::new("ip").args(["link", "set", "lo", "up"]))
 }
 
 /// Installs ossc, its Python package, and the program as the engine `vllm` and as `server`, which ossc does not know.
