@@ -5,6 +5,7 @@
 //! with `readers`, which tests the most important promise.
 
 mod cli;
+mod contracts;
 mod download;
 mod helm;
 mod hub;
