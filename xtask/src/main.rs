@@ -9,6 +9,7 @@ mod bench_pages;
 mod build;
 mod cluster;
 mod cmd;
+mod contract;
 mod demo;
 mod deny;
 mod dist;
@@ -18,6 +19,7 @@ mod kubernetes;
 mod lint;
 mod manual;
 mod plot;
+mod releases;
 mod server;
 mod setup;
 mod soak;
@@ -47,6 +49,8 @@ enum Command {
     Demo(demo::Args),
     /// Set up, build, lint and run the tests (root; continuous integration runs this)
     Test(test::Args),
+    /// Build an earlier release, and run its contract on it (root; `test` runs the contracts on today's program)
+    Contract(contract::Args),
     /// Build packages of the release agent in target/dist: .deb, .rpm and .tar.gz
     Dist(dist::Args),
     /// Build packages, wheels, the chart and the image of a tag for both architectures, and print or run the uploads (root)
@@ -80,6 +84,7 @@ fn main() -> ExitCode {
         Command::Ebpf => ebpf::ebpf(),
         Command::Demo(args) => demo::demo(&args),
         Command::Test(args) => test::test(&args),
+        Command::Contract(args) => contract::contract(&args),
         Command::Dist(args) => dist::dist(&args),
         Command::Release(args) => dist::release::release(&args),
         Command::Deny => deny::deny(),

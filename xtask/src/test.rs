@@ -12,7 +12,8 @@ mod changed;
 mod slowest;
 
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
@@ -117,6 +118,18 @@ fn release_agent() -> PathBuf {
     cmd::root().join("target/release/ossc-agent")
 }
 
+/// The command that runs the tests of a profile in `.config/nextest.toml` with this agent.
+pub(crate) fn nextest(profile: &str, agent: &Path) -> Result<Command> {
+    let mut command = cmd::like_cargo(setup::nextest()?, &["nextest", "run", "--profile", profile]);
+    command.args(build::WORKSPACE_PACKAGES);
+    command
+        .env("OSSC_AGENT", agent)
+        .env("OSSC_AGENT_DEBUG", cmd::root().join("target/debug/ossc-agent"))
+        .env("OSSC_TEST_PYTHON", toolchain::venv_python()?)
+        .env("OSSC_TEST_MODEL", toolchain::test_model());
+    Ok(command)
+}
+
 /// Runs tests with cargo-nextest.
 struct Runner {
     /// Profile in `.config/nextest.toml`.
@@ -140,14 +153,9 @@ impl Runner {
     fn run(&mut self, threads_per_processor: usize, filter: &str, selection: &[&str]) -> Result<()> {
         let target = cmd::root().join("target");
         let threads = threads_per_processor * thread::available_parallelism().map_or(1, NonZero::get);
-        let mut command = cmd::like_cargo(setup::nextest()?, &["nextest", "run", "--profile", self.profile]);
-        command.arg(format!("--test-threads={threads}")).args(build::WORKSPACE_PACKAGES);
+        let mut command = nextest(self.profile, &target.join(self.agent).join("ossc-agent"))?;
+        command.arg(format!("--test-threads={threads}"));
         command.arg(format!("--filterset={filter}")).args(selection);
-        command
-            .env("OSSC_AGENT", target.join(self.agent).join("ossc-agent"))
-            .env("OSSC_AGENT_DEBUG", target.join("debug/ossc-agent"))
-            .env("OSSC_TEST_PYTHON", toolchain::venv_python()?)
-            .env("OSSC_TEST_MODEL", toolchain::test_model());
         // A run that fails before its first test writes no report, and must not show that of an earlier run.
         let path = target.join("nextest").join(self.profile).join("junit.xml");
         fs::remove_file(&path).ok();
