@@ -80,8 +80,8 @@ impl ShardCheck {
             file.read_at(0, &mut bytes).ok().map(|_| bytes)
         };
         let mut indexed = Names::new();
+        let mut names = self.names.clone();
         for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {
-            let mut names = self.names.clone();
             let is_there =
                 |shard: &&String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
             let shards = shards_of(index, &bytes);
@@ -139,7 +139,7 @@ pub(super) fn is_uploaded(object: &&Object) -> bool {
     object.size > 0 || !is_weights(&object.name, 0)
 }
 
-pub(super) fn is_index(object: &Object) -> bool {
+fn is_index(object: &Object) -> bool {
     FileRole::of(&object.name) == FileRole::Index && object.size <= MAX_INDEX_BYTES
 }
 
@@ -151,12 +151,16 @@ pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
     valid.map(|leaf| format!("{}{leaf}", split_folder(index).0)).collect()
 }
 
-/// `None` also if the folder has the unsplit file that the index stands for, which engines prefer.
+/// Whether the folder has the unsplit file that the index stands for, which engines prefer.
+pub(super) fn has_unsplit_file(index: &str, names: &Names) -> bool {
+    index.rsplit_once(".index.").is_some_and(|(unsplit, _)| names.contains(unsplit))
+}
+
+/// The shards of an index that `names` lacks. `None` also if the folder has the unsplit file.
 pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> {
     let shards = shards_of(index, bytes);
     let missing: Vec<_> = shards.difference(names).cloned().collect();
-    if missing.is_empty() || index.rsplit_once(".index.").is_some_and(|(unsplit, _)| names.contains(unsplit))
-    {
+    if missing.is_empty() || has_unsplit_file(index, names) {
         return None;
     }
     let description =

@@ -11,10 +11,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use self::rules::{PIPELINE_INDEX, Update};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use self::rules::{Update, is_any_index, is_readable_index};
 use crate::destination::Destination;
 use crate::error::{Error, Result};
-use crate::listing::{self, Listing};
+use crate::listing::{self, Listing, MAX_PARALLEL_REQUESTS};
 use crate::other_users::has_earlier_weights;
 use crate::{recorded, shards};
 use ossc_base::Object;
@@ -23,6 +25,7 @@ use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of}
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
+use ossc_sys::small_file;
 
 /// Sizes of the text that git has in place of a large file (the specification of Git LFS): 124 bytes, and the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
@@ -45,6 +48,8 @@ pub(crate) enum Loader {
 pub(super) struct Comparison {
     update: Update,
     directory: PathBuf,
+    /// The folder with the loaded files, if they are in the cache of a hub.
+    snapshot: Option<PathBuf>,
     /// The paths at which this machine has the bytes of listed files.
     intact: HashMap<String, PathBuf>,
     /// Files that patterns leave out, and that stay at an earlier version.
@@ -62,6 +67,70 @@ impl Comparison {
     /// The names of the files that the load fetches. Empty unless an earlier load has left weights.
     pub(super) fn replacing(self) -> BTreeSet<String> {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
+    }
+
+    /// Reads the listed files whose bytes may be a proof: indexes, and weights that are as small as a pointer.
+    async fn read_contents(&mut self, client: &Client, listing: &Listing, model_dir: &Path) -> Result<()> {
+        let is_replacement = self.update.is_replacement();
+        let is_needed = |object: &&Object| {
+            let is_fetched = self.update.fetched.contains(&object.name);
+            if is_any_index(&object.name) {
+                let is_affected = is_fetched || is_replacement;
+                return is_affected && !self.update.names_objects && object.size <= shards::MAX_INDEX_BYTES;
+            }
+            is_fetched
+                && is_replacement
+                && POINTER_BYTES.contains(&object.size)
+                && is_weights(&object.name, 0)
+        };
+
+        let reads: Vec<_> = listing
+            .all_objects()
+            .filter(is_needed)
+            .map(|object| self.read_listed(client, object, model_dir))
+            .collect();
+        let contents: Vec<_> = stream::iter(reads).buffered(MAX_PARALLEL_REQUESTS).try_collect().await?;
+
+        self.update.contents.extend(contents.into_iter().flatten());
+        Ok(())
+    }
+
+    /// The name and the bytes of a listed file. `None` if it is part of a layer, and this machine lacks it.
+    async fn read_listed(
+        &self,
+        client: &Client,
+        object: &Object,
+        model_dir: &Path,
+    ) -> Result<Option<(String, Vec<u8>)>> {
+        let bytes = match self.intact.get(&object.name).map(fs::read) {
+            Some(Ok(bytes)) => Some(bytes),
+            _ if object.is_unpacked() => ossc_modeldir::read_unpacked(model_dir, object),
+            _ => Some(client.read(object).await?),
+        };
+        Ok(bytes.map(|bytes| (object.name.clone(), bytes)))
+    }
+
+    /// Finds out which of the loaded indexes that unreadable ones would replace are readable.
+    fn read_predecessors(&mut self) {
+        let predecessors: BTreeSet<_> =
+            self.update.unreadable_indexes().flat_map(|index| self.update.predecessors(index)).collect();
+
+        let readable = predecessors
+            .into_iter()
+            .filter(|name| self.read_loaded_index(name).is_some_and(|bytes| is_readable_index(name, &bytes)))
+            .cloned()
+            .collect();
+        self.update.readable_before = readable;
+    }
+
+    /// The bytes of an index of the loaded version. `None` if it is too large, or cannot be read.
+    fn read_loaded_index(&self, name: &str) -> Option<Vec<u8>> {
+        let file = match &self.snapshot {
+            Some(snapshot) => fs::File::open(snapshot.join(name)).ok()?,
+            None => ossc_modeldir::open_loaded(&self.directory, name)?,
+        };
+        let bytes = small_file::read_open(&file, shards::MAX_INDEX_BYTES).ok()?;
+        Some(bytes.to_vec())
     }
 }
 
@@ -91,29 +160,15 @@ pub(crate) async fn check(
     }
     let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
     let mut found = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
-    let Some(Comparison { mut update, directory, intact, outdated, .. }) =
-        found.find(|it| it.update.has_weights())
-    else {
+    let Some(mut comparison) = found.find(|it| it.update.has_weights()) else {
         return Ok(());
     };
+
+    comparison.read_contents(client, listing, destination.model_dir()).await?;
+    comparison.read_predecessors();
+
+    let Comparison { update, directory, outdated, .. } = comparison;
     let is_replacement = update.is_replacement();
-    for object in listing.all_objects() {
-        let is_fetched = update.fetched.contains(&object.name);
-        let is_pipeline = object.name.ends_with(PIPELINE_INDEX) && object.size <= shards::MAX_INDEX_BYTES;
-        let is_index = shards::is_index(object) || is_pipeline;
-        let may_name_files = is_index && !update.names_objects && (is_fetched || is_replacement);
-        let may_be_pointer = POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0);
-        if may_name_files || may_be_pointer && is_fetched && is_replacement {
-            let bytes = match intact.get(&object.name).map(fs::read) {
-                Some(Ok(bytes)) => bytes,
-                _ if object.is_unpacked() => {
-                    ossc_modeldir::read_unpacked(destination.model_dir(), object).unwrap_or_default()
-                }
-                _ => client.read(object).await?,
-            };
-            update.contents.insert(object.name.clone(), bytes);
-        }
-    }
     if !spec.force_update {
         let mut fault = update.find_fault();
         if fault.is_none() && is_replacement && !is_share {
@@ -210,9 +265,10 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     let (mut intact, mut outdated) = (HashMap::new(), Vec::new());
     if let Some(hub) = &listing.hub {
         let commit = ossc_hub_cache::cached_commit(&hub.cache).filter(|_| loader != Loader::Takeover);
-        if let Some(snapshot) = commit.map(|commit| ossc_hub_cache::snapshot_dir(&hub.cache, &commit)) {
+        let snapshot = commit.map(|commit| ossc_hub_cache::snapshot_dir(&hub.cache, &commit));
+        if let Some(snapshot) = &snapshot {
             let with_size = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
-            let names = ossc_hub_cache::replaceable_files(&hub.cache, &snapshot);
+            let names = ossc_hub_cache::replaceable_files(&hub.cache, snapshot);
             update.loaded = names.into_iter().filter_map(with_size).collect();
         }
         update.kept.extend(update.excluded.keys().cloned());
@@ -223,6 +279,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
         return Comparison {
             update,
             directory: hub.cache.folder.clone(),
+            snapshot,
             intact,
             outdated,
             mixed: Vec::new(),
@@ -256,8 +313,10 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     let series: BTreeSet<_> = fetched.filter_map(|object| series_of(&object.name)).collect();
     let (mixed, outdated): (Vec<_>, _) =
         outdated.into_iter().partition(|name| series_of(name).is_some_and(|own| series.contains(&own)));
-    update.kept.retain(|name| !mixed.contains(name));
-    Comparison { update, directory: model_dir.to_owned(), intact, outdated, mixed }
+    for name in &mixed {
+        update.kept.remove(name);
+    }
+    Comparison { update, directory: model_dir.to_owned(), snapshot: None, intact, outdated, mixed }
 }
 
 /// Whether a load of these objects replaces no version that programs could use.

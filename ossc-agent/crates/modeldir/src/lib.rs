@@ -80,7 +80,7 @@ pub use needed_checksums::objects_needing_checksum;
 pub use object_path::STATE_DIR;
 pub use open::{Config, check_unlocked, hide_incomplete, hide_incomplete_with};
 pub use placeholder::{admit_group, enable_placeholders, has_placeholders, remove_placeholders};
-pub use previous_version::{NewFiles, reader_of_update, roll_back_update};
+pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
 pub use staging::{Condition, FileRecord, Staging, file_records};

@@ -5,6 +5,7 @@
 //! load continues the update.
 
 use std::collections::{HashMap, HashSet};
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,6 +72,25 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
 pub(super) fn identities(model: &ModelDir) -> Inodes {
     let named = |file: PreviousFile| Some((model.parse_name(&file.name)?, file.identity));
     read(model).into_iter().filter_map(named).collect()
+}
+
+/// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock. `None` if the file is gone or closed
+/// to this user, or if it is incomplete, because a gate may hold its readers.
+#[must_use]
+pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
+    let model = ModelDir::open_existing(model_dir).ok()?;
+    let name = model.parse_name(name)?;
+    let visible = model.identity_of(&name);
+
+    if identities(&model).get(&name).is_some_and(|previous| visible != Some(*previous)) {
+        return state_dir::open_earlier_unlocked(&model, &name).ok();
+    }
+
+    let current = state_dir::read_current(&model, &name);
+    if current.is_some_and(|record| record.completion.is_none() && visible == Some(record.identity)) {
+        return None;
+    }
+    model.open_read_only(&name).ok()
 }
 
 /// Records a whole model before a start changes it. If an update is unfinished instead, keeps the start from losing the previous

@@ -466,6 +466,11 @@ pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<Ready
     read_record(&open_ready(model).ok()?, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
 
+/// Reads the current ready file of one name. Needs no lock.
+pub(super) fn read_current(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
+    read_record(&open_ready(model).ok()?, &name.hash(), model.path_len()).ok()
+}
+
 fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> {
     let (mut records, model_path_len) = (Records::default(), model.path_len());
     let names = file_names(ready).context("list", path)?;
@@ -547,6 +552,12 @@ pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<
     let relative = hidden_path(model, name);
     Entry::find(model.root(), &relative, name, model.own_files())
         .context("examine", &model.path().join(relative))
+}
+
+/// Opens the hidden earlier version of a name for reading, without the lock.
+pub(super) fn open_earlier_unlocked(model: &ModelDir, name: &ObjectPath) -> io::Result<File> {
+    let path = Path::new(STATE_DIR).join(INCOMING_DIR).join(earlier_name(&name.hash()));
+    open_for_reading(model.root(), path)
 }
 
 /// Path of the hidden data file of a name, below the model directory.

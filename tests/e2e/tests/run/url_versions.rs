@@ -193,6 +193,20 @@ fn the_copy_stands_in_for_an_unfinished_upload_but_not_for_a_refusal() -> anyhow
 }
 
 #[test]
+fn the_copy_stands_in_for_an_upload_with_an_empty_index() -> anyhow::Result<()> {
+    const INDEX: &str = "model.safetensors.index.json";
+
+    let machine = machine()?;
+    let start = serve(&machine, machine.run());
+    put(&machine, INDEX, &serde_json::json!({"weight_map": {"a": SHARDS[0], "b": SHARDS[1]}}).to_string());
+    load(&machine, &start, "v1")?;
+
+    upload(&machine, "v2");
+    put(&machine, INDEX, "");
+    load(&machine, &start, "v1").map(drop)
+}
+
+#[test]
 fn offline_starts_only_on_a_complete_version() -> anyhow::Result<()> {
     let machine = machine()?;
     let faults = machine.site.origin().server().faults();

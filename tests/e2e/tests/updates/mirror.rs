@@ -4,14 +4,17 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::exit;
+use e2e::agent::{FILES_VISIBLE, exit};
 use e2e::scratch::run;
 use e2e::user;
-use oss_server::Dialect;
+use nix::sys::signal::Signal;
+use oss_server::{Dialect, Fault, Operation, Rule};
 
 use super::shares::expect_error;
 use super::versions::named;
-use super::{CONFIG, Files, INDEX, SINGLE, Site, checkpoint, only, shard, with, without};
+use super::{
+    CONFIG, Files, INDEX, SINGLE, Site, UNCHECKED, checkpoint, expect_in, only, shard, with, without,
+};
 use crate::MIB;
 use crate::download::MISSING;
 use crate::recovery::keeper::wait_keeper_exit;
@@ -157,6 +160,89 @@ fn each_proof_refuses_an_update_from_a_bucket_and_from_a_share() -> anyhow::Resu
         site.expect(&short)?;
     }
     Ok(())
+}
+
+/// A checkpoint whose shards have no numbers, so that only its index tells how many there are.
+fn unnumbered(version: &str) -> Files {
+    let index = serde_json::json!({"weight_map": {"a": "a.safetensors", "b": "b.safetensors"}});
+    with(&named(version, "config.json a.safetensors b.safetensors"), INDEX, &index.to_string())
+}
+
+/// What a failed export leaves of it: one shard, and this text as the index.
+fn failed_export(version: &str, index: &str) -> Files {
+    with(&without(&unnumbered(version), &["b.safetensors"]), INDEX, index)
+}
+
+#[test]
+fn an_unreadable_index_does_not_replace_a_readable_one() -> anyhow::Result<()> {
+    let old = unnumbered("v1");
+    let mut site = Site::with_download(&old)?;
+
+    for index in ["", r#"{"weight_map": {"a": "a.safet"#, "<html>"] {
+        site.upload(&failed_export("v2", index));
+        expect_error(&site.download(), MISSING, &[INDEX, "empty, truncated or invalid", "--force-update"])?;
+        site.expect(&old)?;
+    }
+
+    let [_, run_as_user, agent, run_as_root] = site.ways(&site.url());
+    for start in [run_as_user, run_as_root] {
+        start.run()?.expect_event("incomplete_update_skipped", &[INDEX])?;
+        site.expect(&old)?;
+        wait_keeper_exit(&site.node)?;
+    }
+
+    expect_error(&agent, MISSING, &["empty, truncated or invalid"])?;
+    site.expect(&old)
+}
+
+#[test]
+fn an_unreadable_index_of_a_pipeline_does_not_replace_a_readable_one() -> anyhow::Result<()> {
+    let old = pipeline("v1", &["unet", "vae"]);
+    let mut site = Site::with_download(&old)?;
+
+    site.upload(&with(&pipeline("v2", &["unet"]), PIPELINE, ""));
+    expect_error(&site.download(), MISSING, &[PIPELINE, "empty, truncated or invalid"])?;
+    site.expect(&old)
+}
+
+#[test]
+fn an_unreadable_index_does_not_replace_a_readable_one_in_the_cache_of_a_hub() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::ModelScope)?;
+    let start = site.node.agent().env_remove("MODEL_DIR").env("MODELSCOPE_CACHE", site.node.model_dir());
+    let download = start.subcommand("download").arg(site.node.origin().path());
+    let old = unnumbered("v1");
+    site.upload(&old);
+    download.run()?.expect_status(exit::OK)?;
+
+    site.upload(&failed_export("v2", ""));
+    expect_error(&download, MISSING, &["empty, truncated or invalid"])?;
+    expect_in(&site.node.model_dir().join("models/org--name/snapshots/master"), &old)
+}
+
+#[test]
+fn an_unreadable_index_is_proof_while_a_killed_update_hides_the_readable_one() -> anyhow::Result<()> {
+    let old = unnumbered("v1");
+    let mut site = Site::with_download(&old)?;
+    site.upload(&with(&unnumbered("v2"), INDEX, &format!("{}\n", old[INDEX])));
+
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let held = site.node.origin().server().faults().add(stall.key("*b.safetensors"));
+    let mut agent = site.agent().arg(UNCHECKED).option("--takeover-deadline", "0").spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    agent.process().signal(Signal::SIGKILL)?;
+    agent.wait()?;
+    held.remove();
+    wait_keeper_exit(&site.node)?;
+
+    site.upload(&failed_export("v3", ""));
+    let as_root = site.download().wrapped_by([""; 0]);
+    expect_error(&as_root, MISSING, &["empty, truncated or invalid"])
+}
+
+#[test]
+fn an_index_that_was_unreadable_before_proves_nothing() -> anyhow::Result<()> {
+    let old = with(&unnumbered("v1"), INDEX, "another format");
+    expect_mirror(&old, &failed_export("v2", ""), 0, false)
 }
 
 #[test]

@@ -5,17 +5,22 @@
 //!
 //! Files that patterns leave out count as present, and prove nothing themselves. An index proves nothing if its folder
 //! has the single file that it stands for. A new file of an unknown kind may be weights in another format.
+//!
+//! An index that cannot be parsed is proof only if it replaces one that could, because other tools use such names for other formats.
 
 use std::collections::BTreeMap;
 
-use crate::shards::{Names, find_gap, find_numbering_gap, shards_of};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::shards::{Names, find_gap, find_numbering_gap, has_unsplit_file, shards_of};
 use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder};
 use ossc_origin::may_be_weights;
 
 /// The beginning of the text that git has in place of a large file (the specification of Git LFS).
 const POINTER: &[u8] = b"version https://git-lfs";
 /// Names the components of a pipeline of diffusers, each of which has a folder.
-pub(super) const PIPELINE_INDEX: &str = "model_index.json";
+const PIPELINE_INDEX: &str = "model_index.json";
 /// Formats that make a folder a model even without a configuration. Data and compiled kernels also come as `.bin` or `.npz`.
 const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "ckpt"];
 
@@ -37,6 +42,8 @@ pub(super) struct Update {
     pub(super) kept: Names,
     /// The bytes of listed indexes, and of weights that are as small as a pointer.
     pub(super) contents: BTreeMap<String, Vec<u8>>,
+    /// The loaded indexes that are known to be readable. Only the [`Self::predecessors`] of unreadable ones are examined.
+    pub(super) readable_before: Names,
     /// Each source is a single object, so the listing says nothing about the files beside it.
     pub(super) names_objects: bool,
 }
@@ -63,6 +70,27 @@ impl Update {
         self.removed().chain(replaced).map(|(_, size)| *size)
     }
 
+    /// The listed indexes that cannot be parsed.
+    pub(super) fn unreadable_indexes(&self) -> impl Iterator<Item = &String> {
+        self.contents
+            .iter()
+            .filter(|(name, bytes)| is_any_index(name) && !is_readable_index(name, bytes))
+            .map(|(name, _)| name)
+    }
+
+    /// The loaded indexes that a listed one replaces: that of the same name, else those that its folder loses.
+    pub(super) fn predecessors(&self, index: &str) -> Vec<&String> {
+        if let Some((name, _)) = self.loaded.get_key_value(index) {
+            return vec![name];
+        }
+
+        let folder = split_folder(index).0;
+        self.removed()
+            .map(|(name, _)| name)
+            .filter(|name| split_folder(name).0 == folder && is_any_index(name))
+            .collect()
+    }
+
     /// Describes the proof that the source is not whole. `None`: the listing may replace the loaded version.
     pub(super) fn find_fault(&self) -> Option<String> {
         let names: Names =
@@ -82,6 +110,9 @@ impl Update {
                 return Some(gap.description);
             }
         }
+        if let Some(index) = self.find_broken_index(&names) {
+            return Some(format!("{index} is empty, truncated or invalid, unlike the loaded index"));
+        }
         if self.is_replacement() && !self.names_objects {
             let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
             if let Some(gap) = find_numbering_gap(self.listed.keys(), &names, &indexed) {
@@ -89,6 +120,13 @@ impl Update {
             }
         }
         self.find_last_weights().map(|name| format!("it has no weights at all, and {name} would be removed"))
+    }
+
+    /// Finds an unreadable index that would replace a readable one.
+    fn find_broken_index(&self, names: &Names) -> Option<&String> {
+        self.unreadable_indexes()
+            .filter(|index| !has_unsplit_file(index, names))
+            .find(|index| self.predecessors(index).into_iter().any(|old| self.readable_before.contains(old)))
     }
 
     /// Finds removed weights of a model, if the source has none. A folder that is no model has no such weights.
@@ -112,6 +150,32 @@ fn any_weights(files: &Sizes) -> bool {
     files.iter().any(|(name, size)| is_weights(name, *size))
 }
 
+/// Whether a file of this name lists the shards of a checkpoint or the components of a pipeline.
+pub(super) fn is_any_index(name: &str) -> bool {
+    FileRole::of(name) == FileRole::Index || split_folder(name).1 == PIPELINE_INDEX
+}
+
+/// Whether an engine could parse this index, and would find at least one entry in it.
+pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
+    type Entries = BTreeMap<String, IgnoredAny>;
+
+    #[derive(Deserialize)]
+    struct ShardIndex {
+        weight_map: Entries,
+    }
+
+    // Python's `json` module accepts a byte order mark in bytes, and writes `NaN` and `Infinity` as numbers.
+    let text = String::from_utf8_lossy(bytes);
+    let text = text.trim_start_matches('\u{feff}').replace("NaN", "0").replace("Infinity", "0");
+
+    let entries = if split_folder(name).1 == PIPELINE_INDEX {
+        serde_json::from_str::<Entries>(&text)
+    } else {
+        serde_json::from_str::<ShardIndex>(&text).map(|index| index.weight_map)
+    };
+    entries.is_ok_and(|entries| !entries.is_empty())
+}
+
 /// Finds a component of a pipeline whose folder has no file, or only a configuration. `None` for a file that is no index of a pipeline.
 fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<String> {
     let (folder, PIPELINE_INDEX) = split_folder(index) else { return None };
@@ -119,8 +183,10 @@ fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<Str
     // A component is `[LIBRARY, CLASS]`, and one that the pipeline does without is `[null, null]`.
     let components = entries.iter().filter(|(key, value)| !key.starts_with('_') && value[1].is_string());
     let is_content = |name: &&String| FileRole::of(name) == FileRole::Data && !name.ends_with('/');
-    let is_absent =
-        |component: &String| !names.iter().filter(is_content).any(|name| name.starts_with(component));
+    let is_absent = |component: &String| {
+        let mut files = names.range(component.clone()..).take_while(|name| name.starts_with(component));
+        !files.any(|name| is_content(&name))
+    };
     components.map(|(key, _)| format!("{folder}{key}/")).find(is_absent)
 }
 
@@ -130,7 +196,7 @@ mod tests {
 
     /// Words are `NAME[:SIZE][=CONTENTS]`, and the size is 100 unless given. The contents of an index are its shards or components.
     /// In the listing, `*` in front marks a changed file, and `-` one that is left out.
-    /// Among the loaded files, `+` marks one that stays.
+    /// Among the loaded files, `+` marks one that stays. An index with the contents `empty` has no bytes.
     fn update(loaded: &str, listed: &str) -> Update {
         let parse = |word: &str| {
             let (word, contents) =
@@ -138,6 +204,7 @@ mod tests {
             let (name, size) = word.split_once(':').unwrap_or((word, "100"));
             let bytes = contents.map(|text| match text {
                 "lfs" => b"version https://git-lfs.github.com/spec/v1\n".to_vec(),
+                "empty" => Vec::new(),
                 components if name.ends_with(PIPELINE_INDEX) => {
                     let mut map = serde_json::json!({"_class_name": ["a", "B"], "checker": [null, null]});
                     components
@@ -154,7 +221,10 @@ mod tests {
         };
         let mut update = Update::default();
         for word in loaded.split_whitespace() {
-            let (name, size, _) = parse(word);
+            let (name, size, bytes) = parse(word);
+            if bytes.is_some_and(|bytes| is_readable_index(&name, &bytes)) {
+                update.readable_before.insert(name.clone());
+            }
             update.kept.extend(word.starts_with('+').then(|| name.clone()));
             update.loaded.insert(name, size);
         }
@@ -234,6 +304,40 @@ mod tests {
             ("m-1-of-3.gguf", "m-1-of-3.gguf m-2-of-3.gguf"),
         ] {
             assert_eq!(update(loaded, listed).find_fault(), None, "{loaded} -> {listed}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_index_is_proof_only_in_the_place_of_a_readable_one() {
+        let readable = "m.bin.index.json=a.bin,b.bin a.bin b.bin";
+        for (loaded, listed, is_refused) in [
+            (readable, "*m.bin.index.json=empty *a.bin", true),
+            (readable, "m.safetensors.index.json=empty a.safetensors", true),
+            ("model_index.json=unet unet/m.bin", "*model_index.json=empty *unet/m.bin", true),
+            ("m.bin.index.json=empty a.bin b.bin", "*m.bin.index.json=empty *a.bin", false),
+            (readable, "*m.bin.index.json=empty m.bin", false),
+            (readable, "m.bin.index.json=a.bin,b.bin *a.bin *b.bin search.index.json=empty", false),
+            (readable, "m.bin side/m.bin.index.json=empty", false),
+        ] {
+            let fault = update(loaded, listed).find_fault();
+            assert_eq!(fault.is_some(), is_refused, "{loaded} -> {listed}: {fault:?}");
+        }
+    }
+
+    #[test]
+    fn an_index_is_readable_if_python_finds_entries_in_it() {
+        for (text, is_readable) in [
+            (r#"{"weight_map": {"a": "a.bin"}}"#, true),
+            (r#"{"metadata": {"loss": NaN, "limit": -Infinity}, "weight_map": {"a": ["a.bin"]}}"#, true),
+            ("\u{feff}{\"weight_map\": {\"a\": \"a.bin\"}}", true),
+            (r#"{"weight_map": {"a": "a.bin""#, false),
+            (r#"{"weight_map": {}}"#, false),
+            ("{}", false),
+            ("<html>", false),
+            ("\0\0\0\0", false),
+            ("", false),
+        ] {
+            assert_eq!(is_readable_index("m.bin.index.json", text.as_bytes()), is_readable, "{text}");
         }
     }
 }
