@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
 use hyper::header::{
     ACCEPT_ENCODING, CONNECTION, HOST, HeaderMap, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT,
 };
@@ -28,7 +29,7 @@ use super::dial::{Dialer, Stream};
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, RequestInfo};
 use super::{AGENT, with_timeout};
-use ossc_base::{Nic, lock};
+use ossc_base::{ByteSize, Nic, lock};
 use ossc_sys::socket::Remote;
 
 /// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS, Google Cloud Storage and Azure.
@@ -68,7 +69,7 @@ pub struct Request<'a> {
 pub struct Limits {
     /// From the dial to the last byte of the response.
     pub timeout: Duration,
-    /// Size of the response body.
+    /// Size of the response body. A larger one is an error of the kind [`io::ErrorKind::FileTooLarge`].
     pub max_body_bytes: usize,
 }
 
@@ -259,7 +260,7 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             };
             let (head, body) = response.map_err(missing_response)?.into_parts();
             has_head.store(true, Ordering::Relaxed);
-            let body = Limited::new(body, body_limit).collect().await.map_err(io::Error::other)?.to_bytes();
+            let body = read_body(&head, body, body_limit).await?;
             io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
         });
         // Polling the connection drives the exchange, which also reports its failure.
@@ -279,9 +280,26 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
         .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     let rest = connection.into_parts();
     // The retry after an error should be free to reach another server.
-    let is_error = head.status.is_client_error() || head.status.is_server_error();
+    let is_error = is_error(&head);
     let is_reusable = head.version == Version::HTTP_11 && !closes && !is_error && rest.read_buf.is_empty();
     Ok((head, body, is_reusable.then_some(rest.io.into_inner())))
+}
+
+fn is_error(head: &Parts) -> bool {
+    head.status.is_client_error() || head.status.is_server_error()
+}
+
+/// Reads a body of at most `limit` bytes. An error page that exceeds the limit counts as empty, because its status tells the cause.
+async fn read_body(head: &Parts, body: Incoming, limit: usize) -> io::Result<Bytes> {
+    match Limited::new(body, limit).collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) if !error.is::<LengthLimitError>() => Err(io::Error::other(error)),
+        Err(_) if is_error(head) => Ok(Bytes::new()),
+        Err(_) => {
+            let message = format!("the response exceeds the limit of {}", ByteSize(limit as u64));
+            Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
+        }
+    }
 }
 
 fn missing_response(error: hyper::Error) -> io::Error {
