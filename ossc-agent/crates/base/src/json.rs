@@ -2,15 +2,19 @@
 //!
 //! Apart from these, the input must be valid JSON. They are replaced by blanks, so that an error names the right line
 //! and column.
+//!
+//! The names of our settings may be spelled in any way, so a file of ossc must not have two spellings of one key. The files of other
+//! tools also have keys that are data, such as host names, and these are compared exactly.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::Number;
 use zeroize::Zeroizing;
 
 use super::text::normalize_key;
-use serde::de::value::SeqAccessDeserializer;
 
 /// A JSON value. Strings are wiped when dropped, because some are secret.
 #[derive(Clone, PartialEq)]
@@ -25,14 +29,29 @@ pub enum Json {
     String(Zeroizing<String>),
     /// An array
     Array(Vec<Self>),
-    /// An object, in the order of the document; no two keys differ only in spelling.
+    /// An object, in the order of the document. No key occurs twice.
     Object(Vec<(String, Self)>),
 }
 
 impl Json {
-    /// Parses a document. The error has line, column and cause, and contains no value.
+    /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error. The error has line, column and
+    /// cause, and contains no value.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
-        serde_json::from_str(&to_strict_json(text))
+        Self::parse_with(text, Keys::Settings)
+    }
+
+    /// Parses a document of another tool. Its keys are compared exactly, and the last of equal keys counts, as in Go and Python.
+    pub fn parse_foreign(text: &str) -> Result<Self, serde_json::Error> {
+        Self::parse_with(text, Keys::Foreign)
+    }
+
+    fn parse_with(text: &str, keys: Keys) -> Result<Self, serde_json::Error> {
+        let strict = to_strict_json(text);
+        let mut deserializer = serde_json::Deserializer::from_str(&strict);
+
+        let json = JsonVisitor { keys }.deserialize(&mut deserializer)?;
+        deserializer.end()?;
+        Ok(json)
     }
 
     /// The value of a key of an object, however the key is spelled.
@@ -97,13 +116,27 @@ fn string_length(text: &str) -> usize {
     end.map_or(text.len(), |end| end + 2)
 }
 
-impl<'de> Deserialize<'de> for Json {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(JsonVisitor)
-    }
+/// What the keys of a document are, which decides when two of them are the same.
+#[derive(Clone, Copy)]
+enum Keys {
+    /// Names of settings, in any spelling.
+    Settings,
+    /// Any text.
+    Foreign,
 }
 
-struct JsonVisitor;
+#[derive(Clone, Copy)]
+struct JsonVisitor {
+    keys: Keys,
+}
+
+impl<'de> DeserializeSeed<'de> for JsonVisitor {
+    type Value = Json;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
 
 impl<'de> Visitor<'de> for JsonVisitor {
     type Value = Json;
@@ -136,23 +169,39 @@ impl<'de> Visitor<'de> for JsonVisitor {
         Ok(Json::String(Zeroizing::new(value.to_owned())))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Json, A::Error> {
-        Vec::deserialize(SeqAccessDeserializer::new(items)).map(Json::Array)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Json, A::Error> {
+        let mut array = Vec::new();
+        while let Some(item) = items.next_element_seed(self)? {
+            array.push(item);
+        }
+        Ok(Json::Array(array))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
         let mut object: Vec<(String, Json)> = Vec::new();
+        let mut positions = HashMap::new();
+
         while let Some(key) = entries.next_key::<String>()? {
-            if let Some((first, _)) =
-                object.iter().find(|(other, _)| normalize_key(other) == normalize_key(&key))
-            {
-                let key = key.escape_debug();
-                return Err(A::Error::custom(format!(
-                    "duplicate key \"{key}\": the object already has \"{}\"",
-                    first.escape_debug()
-                )));
+            let compared = match self.keys {
+                Keys::Settings => normalize_key(&key),
+                Keys::Foreign => key.clone(),
+            };
+
+            match (positions.entry(compared), self.keys) {
+                (Entry::Vacant(position), _) => {
+                    position.insert(object.len());
+                    object.push((key, entries.next_value_seed(self)?));
+                }
+                (Entry::Occupied(position), Keys::Foreign) => {
+                    object[*position.get()].1 = entries.next_value_seed(self)?;
+                }
+                (Entry::Occupied(position), Keys::Settings) => {
+                    let first = object[*position.get()].0.escape_debug();
+                    let key = key.escape_debug();
+                    let message = format!("duplicate key \"{key}\": the object already has \"{first}\"");
+                    return Err(A::Error::custom(message));
+                }
             }
-            object.push((key, entries.next_value()?));
         }
         Ok(Json::Object(object))
     }
@@ -189,5 +238,14 @@ mod tests {
         let json = Json::parse(r#"{"AccessKeyID": "x"}"#).unwrap();
         assert_eq!(json.get("access_key_id").and_then(Json::as_str), Some("x"));
         assert!(json.get("x").is_none() && json.get("AccessKeyId").unwrap().get("x").is_none());
+    }
+
+    #[test]
+    fn keys_of_other_tools_are_compared_exactly() {
+        let json = Json::parse_foreign(r#"[{"a-b": 1, "ab": 2, "AB": 3, "ab": 4}]"#).unwrap();
+
+        let entries = [("a-b", 1), ("ab", 4), ("AB", 3)];
+        let entries = entries.map(|(key, value)| (key.to_owned(), Json::Number(value.into())));
+        assert!(json == Json::Array(vec![Json::Object(entries.into())]));
     }
 }

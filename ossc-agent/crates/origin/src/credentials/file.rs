@@ -5,6 +5,7 @@
 //! is read again whenever the cache asks. A file that is half-written at that moment fails this time and is read again
 //! later.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -42,7 +43,8 @@ pub(crate) async fn read_text(
 /// Detects the format and parses it. The error never quotes a value that may be secret.
 pub(crate) fn parse(text: &str) -> Result<Credentials, String> {
     if text.trim_start().starts_with(['{', '/']) {
-        let json = Json::parse(text).map_err(|error| format!("the file is not valid JSON: {error}"))?;
+        let json =
+            Json::parse_foreign(text).map_err(|error| format!("the file is not valid JSON: {error}"))?;
         parse_json(&json)
     } else {
         parse_ini(text)
@@ -117,8 +119,14 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
     };
     let mut found = ParsedKeys::default();
     if let Json::Object(entries) = keys {
+        let mut spellings = HashMap::new();
         for (name, value) in entries {
-            found.set_field(name, value.as_str().unwrap_or_default())?;
+            let is_field = found.set_field(name, value.as_str().unwrap_or_default())?;
+            if is_field && let Some(first) = spellings.insert(normalize_key(name), name) {
+                return Err(format!(
+                    "\"{first}\" and \"{name}\" {place} are the same key; remove one of them"
+                ));
+            }
         }
     }
     found.into_credentials(&place)
@@ -251,5 +259,14 @@ mod tests {
             let error = parse(text).unwrap_err();
             assert!(error.contains(words) && !error.contains("HUSH"), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn only_the_names_of_fields_must_differ_in_more_than_spelling() {
+        let others = r#"{"AccessKeyId": "AK", "AccessKeySecret": "SK", "a-b": {"x": 1, "X": 2}, "ab": 3}"#;
+        assert_eq!(keys(others), ("AK".to_owned(), "SK".to_owned(), None));
+
+        let twice = parse(r#"{"AccessKeyId": "A", "access_key_id": "B", "AccessKeySecret": "SK"}"#);
+        assert!(twice.is_err_and(|error| error.contains("are the same key")));
     }
 }

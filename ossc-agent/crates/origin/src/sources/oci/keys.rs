@@ -96,8 +96,8 @@ pub(super) async fn find(
 /// The entry for a repository in the text of a configuration.
 pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     // Docker takes an empty file, too.
-    let config = Json::parse(if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') })
-        .map_err(|error| format!("it is not valid JSON: {error}"))?;
+    let text = if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') };
+    let config = Json::parse_foreign(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
     let closest = |section| {
         let Json::Object(entries) = config.get(section)? else { return None };
         let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
