@@ -11,7 +11,7 @@ use std::io;
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, REGION_HEADER, sanitize_for_log};
 use crate::provider::Reaction;
-use ossc_base::ETag;
+use ossc_base::{ByteSize, ETag};
 use ossc_http::proxy;
 
 /// The result of an operation of this crate.
@@ -69,6 +69,12 @@ pub enum Error {
     /// A listing that cannot be used.
     #[error("cannot use the listing of {target}: {reason}")]
     Listing { target: String, reason: String },
+    /// A manifest, a page of a listing or another document is larger than the client accepts.
+    #[error(
+        "{target}: the response exceeds the limit of {limit} for a manifest or a page of a listing; check the URL and the \
+         endpoint, or publish the model in fewer files"
+    )]
+    ResponseTooLarge { target: String, limit: ByteSize },
     /// The URL of the model matches no object.
     #[error("{target} matches no object: {}", hint(target))]
     NoObject { target: String },

@@ -4,6 +4,7 @@
 //! for the data path. All connections of a source share its session.
 
 use std::fmt::Debug;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,7 +21,7 @@ use super::provider::Reaction;
 use super::response::is_same_second;
 use super::route::{Route, Routes};
 use super::sign::{self, Header};
-use ossc_base::{Backoff, Object, ThrottleBackoff, error_chain, lock, millis};
+use ossc_base::{Backoff, ByteSize, Object, ThrottleBackoff, error_chain, lock, millis};
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits, Response};
@@ -96,7 +97,7 @@ impl Session {
     }
 
     /// Sends an unsigned HEAD, which needs no permission.
-    pub(crate) async fn probe(&self, target: &str, timeout: Duration) -> std::io::Result<Response> {
+    pub(crate) async fn probe(&self, target: &str, timeout: Duration) -> io::Result<Response> {
         let (authority, info) = (self.endpoint.authority(), RequestInfo::control(Operation::Probe, "/", 1));
         let request = exchange::Request {
             method: Method::HEAD,
@@ -305,7 +306,7 @@ impl Session {
         let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
         let mut response = exchange::send(&self.dialer, request, limits)
             .await
-            .map_err(|error| Error::transport(&url, operation, error))?;
+            .map_err(|error| exchange_error(&url, operation, error))?;
         let is_redirect = route.is_some() && (300..400).contains(&response.status);
         // A part of an object has status 206.
         if matches!(response.status, 200 | 206) || is_redirect {
@@ -325,6 +326,15 @@ impl Session {
             error.wrong_settings.push("write https:// instead of http:// in the endpoint".to_owned());
         }
         Err(response.observed.fail(Error::Service(Box::new(error))))
+    }
+}
+
+/// The error for a request without a usable response. A response above the limit is no outage, because a retry would get it again.
+fn exchange_error(target: &str, operation: &'static str, error: io::Error) -> Error {
+    if error.kind() == io::ErrorKind::FileTooLarge {
+        Error::ResponseTooLarge { target: target.to_owned(), limit: ByteSize(MAX_RESPONSE_BYTES as u64) }
+    } else {
+        Error::transport(target, operation, error)
     }
 }
 

@@ -14,7 +14,7 @@ use oss_server::{
 use serde_json::json;
 
 use crate::download::MISSING;
-use crate::download::small::{CONTENTS, FILE, SmallDownload, expect_failure};
+use crate::download::small::{CONTENTS, FILE, SmallDownload, document, expect_failure};
 
 /// The files of a tar layer. The shards are not read with its headers.
 const MEMBERS: [(&str, usize); 4] =
@@ -197,6 +197,26 @@ fn keys_come_from_dockers_file_its_helper_or_a_pull_secret() -> anyhow::Result<(
 }
 
 #[test]
+fn similar_hosts_in_dockers_file_have_logins_of_their_own() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    let host = site.server.address().to_string();
+    let wrong = json!({"username": ACCESS_KEY_ID, "password": "wrong"});
+
+    let config = json!({
+        "auths": {
+            "my-registry.example.com": wrong,
+            "myregistry.example.com": wrong,
+            format!("-{host}"): wrong,
+            host: {"username": ACCESS_KEY_ID, "password": ACCESS_KEY_SECRET},
+        },
+        "HttpHeaders": {"X-Team": "a", "x_team": "b"},
+    });
+    site.write(".docker/config.json", &config.to_string())?;
+
+    site.expect_loaded(&anonymous(&site)).map(drop)
+}
+
+#[test]
 fn keys_come_from_the_first_file_with_a_login_for_the_repository() -> anyhow::Result<()> {
     let site = site(Config::default())?;
     unshare_mount_namespace()?;
@@ -302,4 +322,32 @@ fn a_registry_that_is_down_is_unreachable_and_refuses_no_keys() -> anyhow::Resul
     }
     site.server.set_refusing(true)?;
     expect_outage("does not answer")
+}
+
+#[test]
+fn a_response_above_its_limit_is_refused_without_a_retry() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    let expect_refusal = |download: &AgentCommand, rule: Rule, limit| {
+        let rule = site.server.faults().add(rule);
+        let log = expect_failure(download, exit::REFUSED, limit)?;
+        ensure!(!log.contains("trying again") && !log.contains("does not answer"), "{log}");
+        rule.remove();
+        anyhow::Ok(())
+    };
+
+    // The first GET is for the token.
+    let token = json!({"token": "t".repeat(64 << 10)}).to_string();
+    expect_refusal(&with_keys(&site), Rule::new(document(token)).method("GET"), "limit of 64.0 KiB")?;
+
+    let manifest = Rule::new(document(" ".repeat((16 << 20) + 1))).operation(Operation::List).method("GET");
+    expect_refusal(&with_keys(&site), manifest, "limit of 16.0 MiB")
+}
+
+#[test]
+fn an_error_page_above_the_limit_is_judged_by_its_status() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    let page = Fault::Document { status: 403, text: " ".repeat((64 << 10) + 1) };
+    site.server.faults().add(Rule::new(page).method("GET"));
+
+    expect_failure(&with_keys(&site), exit::REFUSED, "the token service answered 403").map(drop)
 }

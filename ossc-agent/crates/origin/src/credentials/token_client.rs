@@ -3,6 +3,7 @@
 //! Each source chooses its addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no error
 //! quotes a request.
 
+use std::io;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -81,8 +82,14 @@ impl<'a> TokenClient<'a> {
             info,
         };
         let limits = Limits { timeout: self.timeout, max_body_bytes: MAX_RESPONSE_BYTES };
-        let response = exchange::send(self.dialer, request, limits).await;
-        Ok(response.map_err(|error| format!("{} does not answer: {error}", authority.origin()))?)
+        exchange::send(self.dialer, request, limits).await.map_err(|error| {
+            let server = authority.origin();
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                CredentialsError::permanent(format!("{server} sends no usable token: {error}"))
+            } else {
+                format!("{server} does not answer: {error}").into()
+            }
+        })
     }
 
     /// The token that a service gives for a form.

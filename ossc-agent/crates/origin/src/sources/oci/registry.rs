@@ -250,7 +250,7 @@ impl Registry {
             && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
     }
 
-    /// The headers of a tar layer. They may have changed on the way, so each error allows another try.
+    /// The headers of a tar layer. They may have changed on the way, so each error but an exceeded limit allows a retry.
     async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
         let (target, blob) = (self.session().object_url(""), format!("{}/blobs/sha256:{digest}", self.path));
         let invalid = |reason: &str| {
@@ -262,14 +262,24 @@ impl Registry {
             let headers = [("range", header.as_str())];
             // The files are checked against these bytes, so fetching a file again would not mend an error in them.
             let get = || self.repository.get(&blob, &headers);
-            let (response, again) = tokio::try_join!(get(), get())?;
+            let (response, again) = match tokio::try_join!(get(), get()) {
+                // The range is far below that limit, so the server has sent the whole layer.
+                Err(Error::ResponseTooLarge { .. }) => return Err(Error::NoRanges { target }),
+                responses => responses?,
+            };
             if response.body != again.body {
                 return Err(invalid("two responses for one range differ"));
             }
             if response.body.len() as u64 != range.len() {
                 return Err(Error::NoRanges { target });
             }
-            index.add(&response.body, size, folder).map_err(|reason| invalid(&reason))?;
+            match index.add(&response.body, size, folder) {
+                Ok(()) => {}
+                Err(reason) if index.exceeds_limits() => {
+                    return Err(self.repository.bad_listing(&format!("layer sha256:{digest}: {reason}")));
+                }
+                Err(reason) => return Err(invalid(&reason)),
+            }
         }
         if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
             return Err(invalid("it does not have its digest"));

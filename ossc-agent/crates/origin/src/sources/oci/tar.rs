@@ -66,6 +66,11 @@ impl TarIndex {
         Ok(())
     }
 
+    /// Whether the layer has too many entries, or headers that are too large.
+    pub(crate) fn exceeds_limits(&self) -> bool {
+        self.entries > MAX_ENTRIES || self.kept_bytes > MAX_KEPT_BYTES
+    }
+
     fn add_entries(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let (start, end) = (self.position, self.position + window.len() as u64);
         let first = start.next_multiple_of(RECORD_BYTES);
@@ -113,7 +118,7 @@ impl TarIndex {
             self.tail.extend(kept);
             (self.position, self.entries, self.kept_bytes) =
                 (stop, self.entries + 1, self.kept_bytes + kept.len());
-            if self.entries > MAX_ENTRIES || self.kept_bytes > MAX_KEPT_BYTES {
+            if self.exceeds_limits() {
                 return Err(format!(
                     "it has more than {MAX_ENTRIES} entries, or {} MiB of headers",
                     MAX_KEPT_BYTES >> 21
