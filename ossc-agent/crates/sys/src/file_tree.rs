@@ -15,14 +15,31 @@ pub struct FileTree {
     pub files: Vec<(PathBuf, Metadata)>,
     /// Device and inode of every file and directory met.
     visited: HashSet<(u64, u64)>,
+    limit: Option<usize>,
 }
 
 impl FileTree {
+    /// A tree that stops searching when it has more than `limit` files.
+    #[must_use]
+    pub fn with_limit(limit: usize) -> Self {
+        Self { limit: Some(limit), ..Self::default() }
+    }
+
+    /// Whether the search has stopped at the limit, so that files may be missing.
+    #[must_use]
+    pub fn exceeds_limit(&self) -> bool {
+        self.limit.is_some_and(|limit| self.files.len() > limit)
+    }
+
     /// Adds a file, or all files below a directory except where `is_skipped` is true for a name.
     ///
     /// # Errors
     /// If a path cannot be read. Returns that path, too.
     pub fn add(&mut self, path: &Path, is_skipped: fn(&OsStr) -> bool) -> Result<(), (PathBuf, io::Error)> {
+        if self.exceeds_limit() {
+            return Ok(());
+        }
+
         let fail = |source| (path.to_owned(), source);
         let metadata = fs::metadata(path).map_err(fail)?;
         if !self.visited.insert((metadata.dev(), metadata.ino())) {
