@@ -8,6 +8,7 @@ use aya::EbpfError;
 use aya::maps::MapError;
 
 use ossc_base::FileId;
+use ossc_common::{TARGETS_MAX, WATCHED_MAX};
 
 /// A failure to set up the probes or to change what they watch.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +74,9 @@ pub enum Error {
         pid: u32,
     },
     /// The map of target processes is full.
-    #[error("cannot trace process {pid}: too many processes are traced already; name a cgroup instead")]
+    #[error(
+        "cannot trace process {pid}: at most {TARGETS_MAX} processes can be traced; name a cgroup instead"
+    )]
     TargetsFull {
         /// The process.
         pid: u32,
@@ -89,7 +92,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The map of watched files is full.
-    #[error("cannot trace file {}: too many files are traced already", file.0)]
+    #[error("cannot trace file {}: at most {WATCHED_MAX} files can be traced", file.0)]
     Watch {
         /// The file.
         file: FileId,

@@ -28,9 +28,9 @@ impl PermissionMarks {
 
     /// Whether readers of any of these files may be held.
     #[must_use]
-    pub fn contains_any(&self, files: &[impl AsFd]) -> bool {
+    pub fn contains_any(&self, files: impl IntoIterator<Item = impl AsFd>) -> bool {
         !self.0.is_empty()
-            && files.iter().flat_map(|file| inode::of(file.as_fd())).any(|inode| self.0.contains(&inode))
+            && files.into_iter().flat_map(|file| inode::of(file.as_fd())).any(|inode| self.0.contains(&inode))
     }
 }
 

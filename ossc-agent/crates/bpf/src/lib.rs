@@ -33,7 +33,7 @@ mod thread_event;
 #[cfg(test)]
 mod tests;
 
-pub use probes::Probes;
+pub use probes::{MAX_WATCHED_FILES, Probes};
 
 pub use config::{Config, FaultProbeMode, ReadProbeMode, Targets};
 pub use error::Error;

@@ -15,9 +15,12 @@ use super::{
     Config, Error, Lockdown, ProbeEvent, ProbeSummary, Targets, btf, inode, load, mapping_table, targets,
 };
 use ossc_base::{FileId, lock};
-use ossc_common::{Inode, LOSSES};
+use ossc_common::{Inode, LOSSES, WATCHED_MAX};
 use ossc_sys::pages::page_size;
 use ossc_sys::procfs;
+
+/// Most files that the probes can watch, including the weights that they find themselves.
+pub const MAX_WATCHED_FILES: usize = WATCHED_MAX as usize;
 
 /// The attached programs. When this is dropped, they are detached, and the sink has got every record.
 pub struct Probes {
@@ -77,7 +80,7 @@ impl Probes {
     /// that was opened with `O_PATH`, and it may be closed afterwards.
     ///
     /// # Errors
-    /// The descriptor cannot be examined, or [`ossc_common::WATCHED_MAX`] files are watched already.
+    /// The descriptor cannot be examined, or [`MAX_WATCHED_FILES`] files are watched already.
     pub fn watch(&self, file: impl AsFd, id: FileId) -> Result<(), Error> {
         let unknown = |source| Error::Identify { file: id, source };
         let inode = inode::of(file.as_fd()).map_err(unknown)?;
@@ -93,6 +96,12 @@ impl Probes {
         }
         drop(attached);
         lock(&self.watched).insert(inode, id.0, 0).map_err(|source| Error::Watch { file: id, source })
+    }
+
+    /// Whether [`MAX_WATCHED_FILES`] files are watched, so that the probes ignore further weights.
+    #[must_use]
+    pub fn is_at_file_limit(&self) -> bool {
+        lock(&self.watched).keys().count() >= MAX_WATCHED_FILES
     }
 
     /// Also reports searches for holes, of all processes.

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use ossc_bpf::MAX_WATCHED_FILES;
+
 /// A trace that failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -15,6 +17,12 @@ pub enum Error {
         "no regular file is at or below the given paths, so there is nothing to trace; to trace weights that appear later, name a PROGRAM, --pid or --cgroup"
     )]
     NoFiles,
+    /// The paths hold more files than the probes can watch.
+    #[error(
+        "cannot trace {}: a trace is limited to {MAX_WATCHED_FILES} files; name fewer files or a smaller folder with --path",
+        path.display()
+    )]
+    TooManyFiles { path: PathBuf },
     /// The probes refuse a target or a file, or the kernel refuses the probes.
     #[error(transparent)]
     Probes(#[from] ossc_bpf::Error),
@@ -47,7 +55,7 @@ impl Error {
     #[must_use]
     pub fn is_usage(&self) -> bool {
         match self {
-            Self::Path { .. } | Self::NoFiles => true,
+            Self::Path { .. } | Self::NoFiles | Self::TooManyFiles { .. } => true,
             Self::Output { source, .. } => source.kind() == io::ErrorKind::NotFound,
             Self::Probes(error) => !error.is_unsupported(),
             Self::NoProbes { .. } | Self::Command { .. } | Self::System(_) => false,

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use nix::libc::O_PATH;
 
 use super::Error;
+use ossc_bpf::MAX_WATCHED_FILES;
 use ossc_modeldir::STATE_DIR;
 use ossc_sys::file_tree::FileTree;
 
@@ -34,6 +35,15 @@ impl TracedFile {
         Self { path: absolute().unwrap_or_else(|| self.path.clone()), ..self.clone() }
     }
 
+    /// The path, and each path that it ends with, the longest first: `/a/b`, `a/b` and `b`.
+    pub(super) fn path_suffixes(&self) -> impl Iterator<Item = &Path> {
+        let mut components = self.path.components();
+        std::iter::from_fn(move || {
+            let suffix = components.as_path();
+            components.next().map(|_| suffix)
+        })
+    }
+
     /// A descriptor that identifies the file but cannot read it. Opening it is not traced.
     pub(super) fn open_path(&self) -> Result<File, Error> {
         OpenOptions::new()
@@ -45,15 +55,18 @@ impl TracedFile {
 }
 
 /// All regular files at and below `paths`, in the order of the paths and by name within each. With `may_appear`, a
-/// path may be empty or missing.
+/// path may be empty or missing. Fails if there are more files than the probes can watch.
 pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<TracedFile>, Error> {
-    let mut found = FileTree::default();
+    let mut found = FileTree::with_limit(MAX_WATCHED_FILES);
     for path in paths.iter().filter(|path| !may_appear || !matches!(path.try_exists(), Ok(false))) {
         // The agent's own state directory does not belong to the model.
         found.add(path, |name| name == STATE_DIR).map_err(|(path, source)| Error::Path { path, source })?;
         if !path.is_file() && !path.is_dir() {
             let source = io::Error::other("it is neither a regular file nor a directory");
             return Err(Error::Path { path: path.clone(), source });
+        }
+        if found.exceeds_limit() {
+            return Err(Error::TooManyFiles { path: path.clone() });
         }
     }
     let file = |(path, metadata): (PathBuf, Metadata)| TracedFile {

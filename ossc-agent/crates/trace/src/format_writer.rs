@@ -18,8 +18,10 @@ use ossc_order::model_header::Tensor;
 #[derive(Debug, Default)]
 pub(super) struct TraceInfo {
     pub(super) files: Vec<TracedFile>,
-    /// Short names of the files, in the same order.
+    /// The last part of each path, without control characters; the whole path where two files share that part.
     pub(super) names: Vec<String>,
+    /// The index of the first file with each last part of a path.
+    pub(super) first_with_leaf: HashMap<String, usize>,
     pub(super) threads: Threads,
     /// The tensors of the files, in the same order, as far as they are known. Empty until the end.
     pub(super) tensors: Vec<Vec<Tensor>>,
@@ -60,20 +62,31 @@ pub(super) trait FormatWriter {
 
 impl TraceInfo {
     pub(super) fn new(files: Vec<TracedFile>, started: String, start_ns: u64) -> Self {
-        Self { names: short_names(&files), files, started, start_ns, ..Self::default() }
+        let mut info = Self { started, start_ns, ..Self::default() };
+        info.add_files(files);
+        info
     }
 
-    pub(super) fn add_files(&mut self, files: &[TracedFile]) {
-        if !files.is_empty() {
-            self.files.extend_from_slice(files);
-            self.names = short_names(&self.files);
+    pub(super) fn add_files(&mut self, files: impl IntoIterator<Item = TracedFile>) {
+        let whole_path = |file: &TracedFile| escape_control(&file.path.to_string_lossy());
+
+        for file in files {
+            let leaf = file.path.file_name().unwrap_or(file.path.as_os_str()).to_string_lossy().into_owned();
+
+            if let Some(&first) = self.first_with_leaf.get(&leaf) {
+                self.names[first] = whole_path(&self.files[first]);
+                self.names.push(whole_path(&file));
+            } else {
+                self.names.push(escape_control(&leaf));
+                self.first_with_leaf.insert(leaf, self.files.len());
+            }
+            self.files.push(file);
         }
     }
 
     /// When the bytes of a file have arrived, if a load was seen to have it.
     pub(super) fn arrival(&self, file: &TracedFile) -> Option<&Arrival> {
-        let is_file = |(name, size): &(String, u64)| *size == file.size && file.path.ends_with(name);
-        self.arrivals.iter().find_map(|(key, arrival)| is_file(key).then_some(arrival))
+        file.path_suffixes().find_map(|name| self.arrivals.get(&(name.to_str()?.to_owned(), file.size)))
     }
 
     /// The short name of a file.
@@ -94,22 +107,6 @@ pub(super) fn kind_name(kind: AccessKind) -> &'static str {
     }
 }
 
-/// The last part of each path, without control characters; the whole path where two files share that part.
-fn short_names(files: &[TracedFile]) -> Vec<String> {
-    let short = |file: &TracedFile| {
-        file.path
-            .file_name()
-            .map_or_else(|| file.path.display().to_string(), |name| name.to_string_lossy().into())
-    };
-    let mut uses = HashMap::<String, usize>::new();
-    files.iter().for_each(|file| *uses.entry(short(file)).or_default() += 1);
-    let name = |file: &TracedFile| match short(file) {
-        name if uses.get(&name) == Some(&1) => name,
-        _ => file.path.display().to_string(),
-    };
-    files.iter().map(|file| escape_control(&name(file))).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,6 +115,7 @@ mod tests {
     fn names_are_short_where_that_is_enough() {
         let files = ["/m/a/x.gguf", "/m/b/x.gguf", "/m/b/y\n"];
         let files = files.map(|path| TracedFile { path: path.into(), size: 1, through_process: None });
-        assert_eq!(short_names(&files), ["/m/a/x.gguf", "/m/b/x.gguf", "y\\n"]);
+        let info = TraceInfo::new(files.into(), String::new(), 0);
+        assert_eq!(info.names, ["/m/a/x.gguf", "/m/b/x.gguf", "y\\n"]);
     }
 }

@@ -32,6 +32,8 @@ pub(super) struct Recorder {
     /// `CLOCK_MONOTONIC` when the trace began, if it has.
     start_ns: Option<u64>,
     files: Vec<(TracedFile, FileCounts)>,
+    /// The index of the first file with this size whose path ends so. A program may open a file by a relative path.
+    by_suffix: HashMap<(u64, PathBuf), usize>,
     /// The number of files that a batch or the caller has had.
     told_files: usize,
     /// The files that the probes have found to be weights, by the ids that their events have.
@@ -65,9 +67,10 @@ pub(super) struct Batch {
 impl Recorder {
     /// Records accesses to these files. `resolve_thread` looks up the names of a process and thread.
     pub(super) fn new(files: &[TracedFile], resolve_thread: fn(u32, u32) -> Thread) -> Self {
-        Self {
+        let mut recorder = Self {
             start_ns: None,
-            files: files.iter().map(|file| (file.clone(), FileCounts::new(file.size))).collect(),
+            files: Vec::new(),
+            by_suffix: HashMap::new(),
             told_files: files.len(),
             weights: HashMap::new(),
             in_memory: HashMap::new(),
@@ -80,7 +83,24 @@ impl Recorder {
             resolve_thread,
             accesses: 0,
             left_out: 0,
+        };
+
+        for file in files {
+            recorder.add_file(file.clone());
         }
+        recorder
+    }
+
+    /// Adds a file, and returns its index.
+    fn add_file(&mut self, file: TracedFile) -> usize {
+        let index = self.files.len();
+        for suffix in file.path_suffixes() {
+            self.by_suffix.entry((file.size, suffix.to_owned())).or_insert(index);
+        }
+
+        let counts = FileCounts::new(file.size);
+        self.files.push((file, counts));
+        index
     }
 
     /// Records an access that the probes reported.
@@ -161,15 +181,14 @@ impl Recorder {
             return Some(index);
         }
         let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
-        let known = self.files.iter().position(|(file, _)| file.size == size && file.path.ends_with(path));
+        let known = self.by_suffix.get(&(size, path.to_owned())).copied();
         if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
         {
             return known;
         }
         let base = if path.is_absolute() { "root" } else { "cwd" };
         let through_process = Some(format!("/proc/{pid}/{base}/{}", path.display()).into());
-        self.files.push((TracedFile { path: path.into(), size, through_process }, FileCounts::new(size)));
-        Some(self.files.len() - 1)
+        Some(self.add_file(TracedFile { path: path.into(), size, through_process }))
     }
 
     /// The processes and the folders that may have a load of the traced files.

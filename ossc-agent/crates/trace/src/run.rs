@@ -20,7 +20,7 @@ use super::summary::Summary;
 use super::timeline::{OSSC_PREFIX, Timeline};
 use super::{Config, Error, Format, arrivals, html, json, perfetto, ready_command, recorder, tensors, text};
 use ossc_base::{error_chain, lock};
-use ossc_bpf::{PermissionMarks, ProbeEvent, Probes};
+use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::command::{ChildProcess, shell_status};
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
@@ -116,6 +116,13 @@ async fn trace<'a>(
     let end = if exited.is_some() { End::Exited } else { End::Stopped };
     lock(&recorder).timeline.end(duration_ns, end);
     let dropped = probes.dropped();
+    if config.has_target() && probes.is_at_file_limit() {
+        tracing::warn!(
+            event = "trace_file_limit_reached",
+            limit = MAX_WATCHED_FILES,
+            "the trace has reached its limit of files; any weights that the program has opened after that are missing"
+        );
+    }
     // When this returns, the recorder has all accesses.
     drop(probes);
     let result = result.and_then(|status| writer.write(&lock(&recorder).take(u64::MAX)).map(|()| status));
@@ -254,10 +261,11 @@ fn start_probes(
         ProbeEvent::Thread(event) => lock(&recorder).record_step(&event),
         ProbeEvent::Holes(_) => {}
     };
-    let handles = files.iter().map(TracedFile::open_path).collect::<Result<Vec<_>, _>>()?;
+    // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
+    let handles = files.iter().filter_map(|file| file.open_path().ok());
     let (reads, faults) = (config.reads, config.faults);
     // Files that are found later may be behind a gate, or on a tmpfs.
-    let stalls = files.is_empty() || PermissionMarks::find().contains_any(&handles);
+    let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
     let probes = Probes::start(
         &ossc_bpf::Config { targets, late_cgroups: 0, reads, faults, mappings: true, stalls, starts },
         sink,
@@ -266,8 +274,8 @@ fn start_probes(
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });
     }
-    for (index, handle) in (0..).zip(&handles) {
-        probes.watch(handle, ossc_base::FileId(index))?;
+    for (index, file) in (0..).zip(files) {
+        probes.watch(file.open_path()?, ossc_base::FileId(index))?;
     }
     probes.find_mappings();
     probes.summary().log();
@@ -300,7 +308,7 @@ impl TraceOutput<'_> {
         for (index, file) in (self.info.files.len()..).zip(&batch.files) {
             self.format_writer.file(index, file, self.out)?;
         }
-        self.info.add_files(&batch.files);
+        self.info.add_files(batch.files.iter().cloned());
         for thread in &batch.threads {
             self.info.threads.insert(thread.tid, thread.clone());
             self.format_writer.thread(thread, self.out)?;

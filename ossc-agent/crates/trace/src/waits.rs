@@ -101,7 +101,13 @@ impl Waits {
     /// The longest waits, the longest first.
     pub(super) fn longest(&self, info: &TraceInfo) -> Vec<Wait> {
         // A hub's snapshot has links to its blobs.
-        let blobs: Vec<_> = info.files.iter().map(|file| file.path.read_link().unwrap_or_default()).collect();
+        let mut names_of_blobs = HashMap::new();
+        for (file, name) in info.files.iter().zip(&info.names) {
+            if let Some(blob) = file.path.read_link().unwrap_or_default().file_name() {
+                names_of_blobs.entry(PathBuf::from(blob)).or_insert(name);
+            }
+        }
+
         let mut sums = BTreeMap::<_, u64>::new();
         for ((row, place), waited_ns) in &self.waited_ns {
             let (name, tensor) = match place {
@@ -109,8 +115,8 @@ impl Waits {
                     info.name(*file).to_owned(),
                     offset.and_then(|offset| tensors::name_at(info, *file, offset)),
                 ),
-                Place::Lock(blob) => match blobs.iter().position(|target| target.ends_with(blob)) {
-                    Some(index) => (info.names[index].clone(), None),
+                Place::Lock(blob) => match names_of_blobs.get(blob) {
+                    Some(&name) => (name.clone(), None),
                     None => (escape_control(&format!("blob {}", blob.display())), None),
                 },
             };

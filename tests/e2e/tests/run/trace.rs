@@ -453,3 +453,27 @@ fn a_running_process_and_a_cgroup_have_a_start_too_slow() -> anyhow::Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn a_path_may_have_more_files_than_descriptors_up_to_a_limit_that_is_named_slow() -> anyhow::Result<()> {
+    const LIMIT: usize = 16_384;
+
+    let folder = Scratch::directory()?;
+    for number in 0..LIMIT {
+        fs::File::create(folder.path().join(number.to_string()))?;
+    }
+    let mut trace = Command::new("prlimit");
+    trace.args(["--nofile=1024:1024", &agent()?, "trace", "--path"]).arg(folder.path());
+    trace.args(["--", "echo", "started"]);
+
+    let full = trace.output()?;
+    let log = String::from_utf8_lossy(&full.stderr);
+    ensure!(full.status.success() && log.contains("limit of files"), "{}: {log}", full.status);
+
+    fs::File::create(folder.path().join("one more"))?;
+    let refused = trace.output()?;
+    let log = String::from_utf8_lossy(&refused.stderr);
+    ensure!(refused.status.code() == Some(exit::USAGE) && refused.stdout.is_empty(), "{refused:?}");
+    ensure!(log.contains("limited to 16384 files"), "{log}");
+    Ok(())
+}

@@ -40,9 +40,9 @@ fn a_call_that_a_gate_holds_is_timed() {
     let file = TestFile::on_disk();
     let group = Group::new().unwrap();
     group.mark(Mark::PreAccess, File::open(&file.path).unwrap().as_fd()).unwrap();
-    assert!(PermissionMarks::find().contains_any(&[File::open(&file.path).unwrap()]));
+    assert!(PermissionMarks::find().contains_any([File::open(&file.path).unwrap()]));
     let other = TestFile::on_disk();
-    assert!(!PermissionMarks::find().contains_any(&[File::open(&other.path).unwrap()]));
+    assert!(!PermissionMarks::find().contains_any([File::open(&other.path).unwrap()]));
 
     let script = r#"exec python3 -c '
 import mmap, os, sys
