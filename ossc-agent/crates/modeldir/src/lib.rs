@@ -36,6 +36,7 @@ pub mod modelscope_index;
 mod needed_checksums;
 mod object_path;
 mod open;
+mod parallel;
 mod placeholder;
 mod previous_version;
 mod ready_file;

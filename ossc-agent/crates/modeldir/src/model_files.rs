@@ -21,7 +21,7 @@ use super::ready_file::ReadyRecord;
 use super::rename::{Directories, VisibleFile};
 use super::rollback::{Rollback, UndoStep};
 use super::state_dir::Owner;
-use super::{model_link, placeholder};
+use super::{model_link, parallel, placeholder};
 use ossc_base::{FileId, lock, natural_order};
 
 /// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
@@ -93,9 +93,13 @@ impl ModelFiles {
     }
 
     /// Writes the ready files that changed. They survive a restart of the agent, but not yet a power loss. Continues
-    /// after a failure and returns the first error.
+    /// after a failure and returns one of the errors.
     pub fn flush_records(&self) -> Result<()> {
-        for_each_file(&self.files, File::persist)
+        let (changed, unchanged): (Vec<_>, Vec<_>) =
+            self.files.iter().cloned().partition(|file| file.has_pending_record());
+
+        // The disk may have lost bytes of any file.
+        parallel::for_each(&changed, |file| file.persist()).and(for_each_file(&unchanged, File::persist))
     }
 
     /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
@@ -115,8 +119,15 @@ impl ModelFiles {
             self.sync_update()?;
             self.has_earlier.store(false, Ordering::Release);
             let state = &self.directories.state;
-            let aside = self.aside.iter().filter(|hash| state.keep_aside(hash));
-            let files = state.remove_all_earlier(&aside.chain(&self.kept_earlier).cloned().collect())?;
+            let kept = Mutex::new(self.kept_earlier.clone());
+            parallel::for_each(&self.aside, |hash| {
+                if state.keep_aside(hash) {
+                    lock(&kept).insert(hash.clone());
+                }
+                Ok(())
+            })?;
+
+            let files = state.remove_all_earlier(&lock(&kept))?;
             if files > 0 {
                 tracing::info!(
                     event = "earlier_versions_removed",
@@ -169,7 +180,7 @@ impl ModelFiles {
         let sync_all = || self.directories.model.sync();
         // A failed sync of the file system does not say which file lost bytes; a sync of each file does.
         if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
-            for_each_file(&pending, |file| file.make_durable(true, is_cancelled)).and(sync_all())
+            parallel::for_each(&pending, |file| file.make_durable(true, is_cancelled)).and(sync_all())
         } else {
             for_each_file(&pending, |file| file.make_durable(false, is_cancelled))
         }
@@ -320,9 +331,8 @@ impl ModelFiles {
         placeholder::remove_all(&directories.model);
         old_folders.iter().rev().for_each(|name| directories.model.remove_if_empty(name));
         // The model is visible, and leftover files do no harm.
-        let removed = stale_records.iter().map(|hash| state.remove_record(hash));
-        let removed =
-            removed.chain(unused.iter().map(|name| state.remove_data(name))).fold(Ok(()), Result::and);
+        let removed = parallel::for_each(&stale_records, |hash| state.remove_record(hash))
+            .and(parallel::for_each(&unused, |name| state.remove_data(name)));
         if let Err(error) = removed {
             tracing::warn!(
                 event = "unused_files_remove_failed",

@@ -6,13 +6,16 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use super::error::Result;
-use super::model_dir::ModelDir;
-use super::recover::is_same_version;
+use super::model_dir::{Entry, ModelDir};
+use super::recover::{Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
 use ossc_base::Object;
 
 /// Size from which a request for a checksum is cheaper than the bytes.
 const MIN_RENAMED_SIZE: u64 = 256 << 10;
+/// Most smaller objects with a new ETag whose checksums are requested, which takes eight round trips. That keeps their files if only
+/// the ETags have changed. With more such objects, it would double the requests of an update.
+const MAX_SMALL_REWRITTEN: usize = 256;
 
 /// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name,
 /// or one whose own object has gone or changed. Only the checksum of the object can identify it, so the caller requests
@@ -46,5 +49,22 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
             && (sizes_of_gone.contains(&object.size)
                 || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
     };
-    Ok(objects.iter().enumerate().filter(|(_, object)| is_unproven(object)).map(|(at, _)| at).collect())
+
+    // `open` replaces an unedited file of the same key without a checksum.
+    let cache_epoch = model.cache_epoch()?;
+    let is_small_and_rewritten = |object: &Object| {
+        let Some(name) = model.parse_name(&object.name) else { return false };
+        let Some(record) = records.by_hash.get(&name.hash()) else { return false };
+        let is_intact =
+            |entry: Entry| entry.is_ours && validate(record, &entry.stat, &cache_epoch) == Validity::Complete;
+        object.size < MIN_RENAMED_SIZE
+            && record.object.key == object.key
+            && model.find(&name).ok().flatten().is_some_and(is_intact)
+    };
+
+    let unproven: Vec<_> = (0..objects.len()).filter(|at| is_unproven(&objects[*at])).collect();
+    let others: Vec<_> =
+        unproven.iter().copied().filter(|at| !is_small_and_rewritten(&objects[*at])).collect();
+
+    Ok(if unproven.len() - others.len() > MAX_SMALL_REWRITTEN { others } else { unproven })
 }

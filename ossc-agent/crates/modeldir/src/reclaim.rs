@@ -18,6 +18,7 @@ use super::error::{Context, Error, Result};
 use super::model_dir::ModelDir;
 use super::model_files::MIN_ANONYMOUS_BYTES;
 use super::object_path::{FileTree, ObjectPath};
+use super::parallel;
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
 use super::rename::{Directories, VisibleFile};
@@ -164,12 +165,13 @@ pub(super) fn free_space(
         event = "space_reclaim_started",
         "too little free space; earlier versions are removed before the new one is complete"
     );
-    for (name, _) in unused.other_objects.drain(..).chain(unused.earlier.drain(..)) {
-        directories.state.remove_data(&name)?;
-    }
+    let hidden: Vec<_> = unused.other_objects.drain(..).chain(unused.earlier.drain(..)).collect();
+    parallel::for_each(&hidden, |(name, _)| directories.state.remove_data(name))?;
     if !has_enough {
-        for (name, _) in replaced_files(start_plan) {
-            model.remove(name)?;
+        for same_role in
+            replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role())
+        {
+            parallel::for_each(same_role, |(name, _)| model.remove(name))?;
         }
         start_plan
             .stale_records

@@ -3,7 +3,7 @@
 //! A file of the model directory is equal by its digest or by key and ETag, under any name. A file of another directory is equal only by
 //! key and ETag: the caller has access to that object, but anybody can upload one with the CRC of a file that is closed to them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{io, thread};
@@ -22,9 +22,49 @@ const THREADS: u32 = 16;
 /// The ready file of a complete file, and its directory unless that is the model directory itself.
 type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
 
-/// The files that may have the bytes of an object, by their sizes.
+/// The files that may have the bytes of an object: those of the model directory, then those of other directories.
 #[derive(Debug)]
-pub(super) struct LocalFiles(HashMap<u64, Vec<LocalFile>>);
+pub(super) struct LocalFiles(Vec<LocalFile>);
+
+/// Finds the few local files that are worth comparing with an object. Thousands of files may have its size.
+#[derive(Debug, Default)]
+struct Lookup<'a> {
+    /// Positions in [`LocalFiles`], by the key of the object.
+    by_key: HashMap<&'a str, Vec<usize>>,
+    /// The same by the value of each checksum that a ready file has.
+    by_checksum: HashMap<Vec<u8>, Vec<usize>>,
+}
+
+impl<'a> Lookup<'a> {
+    /// Indexes the files that have one of these sizes.
+    fn new(files: &'a [LocalFile], sizes: &HashSet<u64>) -> Self {
+        let mut lookup = Self::default();
+        for (position, (record, _)) in files.iter().enumerate() {
+            if !sizes.contains(&record.object.size) {
+                continue;
+            }
+
+            lookup.by_key.entry(&record.object.key).or_default().push(position);
+
+            let crc64 = record.file_crc64().to_be_bytes();
+            lookup.by_checksum.entry(crc64.to_vec()).or_default().push(position);
+            if let Some(digest) = record.object.digest.as_ref().filter(|digest| digest.value() != crc64) {
+                lookup.by_checksum.entry(digest.value().to_vec()).or_default().push(position);
+            }
+        }
+        lookup
+    }
+
+    /// The positions of the files that share the key or the checksum of an object. Those with its key come first.
+    fn candidates(&self, object: &Object) -> impl Iterator<Item = usize> {
+        let same_key = self.by_key.get(object.key.as_str()).map_or(&[][..], Vec::as_slice);
+        let same_checksum = object.digest.as_ref().and_then(|digest| self.by_checksum.get(digest.value()));
+
+        let further =
+            same_checksum.into_iter().flatten().filter(move |position| !same_key.contains(position));
+        same_key.iter().chain(further).copied()
+    }
+}
 
 impl LocalFiles {
     /// The files of `own` that `may_copy` accepts, and those of the other directories that can be read. `None` if there is no such file.
@@ -33,37 +73,40 @@ impl LocalFiles {
         may_copy: impl Fn(&ObjectPath) -> bool,
         others: &[PathBuf],
     ) -> Option<Self> {
-        let mut by_size = HashMap::<_, Vec<_>>::new();
+        let mut files = Vec::new();
         let mut add = |records: &Records, other: Option<Arc<ModelDir>>| {
             for record in
                 records.all().filter(|it| it.completion.is_some() && (other.is_some() || may_copy(&it.name)))
             {
-                by_size.entry(record.object.size).or_default().push((record.clone(), other.clone()));
+                files.push((record.clone(), other.clone()));
             }
         };
         add(own, None);
         for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
             add(&state_dir::read_unlocked(&other).unwrap_or_default(), Some(Arc::new(other)));
         }
-        (!by_size.is_empty()).then_some(Self(by_size))
+        (!files.is_empty()).then_some(Self(files))
     }
 
     /// Copies equal files into the hidden files that have no byte yet, on several threads.
     pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
         let new: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
+        let sizes = new.iter().map(|file| file.size()).collect();
+        let lookup = Lookup::new(&self.0, &sizes);
+
         let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
             for first in 0..threads.min(new.len()) {
                 let own = new.iter().skip(first).step_by(threads);
-                scope.spawn(|| own.for_each(|file| self.copy(model, file)));
+                scope.spawn(|| own.for_each(|file| self.copy(&lookup, model, file)));
             }
         });
     }
 
     /// Copies an equal file into a new one of the directory `model`.
-    fn copy(&self, model: &ModelDir, file: &File) {
+    fn copy(&self, lookup: &Lookup<'_>, model: &ModelDir, file: &File) {
         let (object, name) = (file.object(), file.name.as_str());
-        for (record, other) in self.0.get(&object.size).into_iter().flatten() {
+        for (record, other) in lookup.candidates(object).map(|position| &self.0[position]) {
             let is_equal = match other {
                 Some(_) => is_same_version(record, object),
                 // The plan has examined the file of the same name.

@@ -37,6 +37,7 @@ use super::dir::{
 use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir, OwnFiles};
 use super::object_path::{ObjectPath, STATE_DIR};
+use super::parallel;
 use super::ready_file::ReadyRecord;
 use super::rollback::Rollback;
 use ossc_sys::file::FileStat;
@@ -356,8 +357,8 @@ impl StateDir {
             Ok(Vec::from_iter(names.filter(|name| is_earlier(name) && !kept.contains(hash_of(name)))))
         };
         let data = list(&self.incoming)?;
-        data.iter().try_for_each(|name| self.remove_data(name))?;
-        list(&self.ready)?.iter().try_for_each(|name| self.remove_ready(name))?;
+        parallel::for_each(&data, |name| self.remove_data(name))?;
+        parallel::for_each(&list(&self.ready)?, |name| self.remove_ready(name))?;
         Ok(data.len())
     }
 

@@ -12,7 +12,7 @@ use e2e::scratch::{FileSystem, run};
 use e2e::test_node::TestNode;
 use e2e::user;
 use nix::sys::statvfs::statvfs;
-use oss_server::{Algorithm, Config, Dialect, Object};
+use oss_server::{Algorithm, Config, Dialect, Object, Operation};
 
 use super::{CONFIG, Files, SINGLE, Site, expect_in};
 use crate::MIB;
@@ -175,4 +175,41 @@ fn an_agent_of_the_driver_clones_the_same_objects_from_another_copy() -> anyhow:
     let added = used()?.saturating_sub(before);
     ensure!(added < 4 * MIB, "the second copy takes {added} bytes");
     wait_keeper_exit(&site.node)
+}
+
+#[test]
+fn an_update_of_many_files_of_one_size_finds_the_renamed_ones_and_leaves_no_old_one() -> anyhow::Result<()> {
+    let version = |name: &str| -> Files {
+        (0..200).map(|number| (format!("{number:03}.bin"), format!("{name} {number:03}"))).collect()
+    };
+    let mut site = Site::with_download(&version("v1"))?;
+
+    let mut new = version("v2");
+    new.insert("000.bin".to_owned(), "v1 199".to_owned());
+    let changed: Vec<_> = new.keys().skip(1).map(String::as_str).collect();
+    site.expect_fetch(&new, &site.download(), &changed)?;
+    site.expect(&new)?;
+
+    let state = site.node.model_dir().join(".ossc");
+    ensure!(fs::read_dir(state.join("incoming"))?.count() == 0, "files of the old version are left");
+    ensure!(
+        fs::read_dir(state.join("ready"))?.count() == new.len(),
+        "ready files of the old version are left"
+    );
+    Ok(())
+}
+
+#[test]
+fn an_update_of_hundreds_of_small_files_takes_one_request_for_each() -> anyhow::Result<()> {
+    let version = |name: &str| -> Files {
+        (0..300).map(|number| (format!("{number:03}.bin"), format!("{name} {number:03}"))).collect()
+    };
+    let mut site = Site::with_download(&version("v1"))?;
+
+    site.upload(&version("v2"));
+    site.download().run()?.expect_status(exit::OK)?;
+
+    let heads = site.idle_log().select(|request| request.operation == Operation::Head);
+    ensure!(heads.is_empty(), "{} requests for checksums", heads.len());
+    site.expect(&version("v2"))
 }

@@ -3,6 +3,7 @@
 //! `update` chooses the files. A header that cannot be read or parsed proves nothing, and the load reports the errors of its source.
 
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -26,7 +27,8 @@ pub(super) async fn find(
     model_dir: &Path,
     objects: impl Iterator<Item = &Object>,
 ) -> Option<String> {
-    let known = ossc_modeldir::complete_etags(model_dir).unwrap_or_default();
+    // Reads all ready files.
+    let known = LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
     let new = objects.filter(|object| is_model_file(&object.name) && !known.contains(object.etag.as_str()));
     let checks = stream::iter(new).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));
     let faults: Vec<_> = checks.buffered(MAX_PARALLEL_REQUESTS).collect().await;

@@ -174,6 +174,12 @@ impl File {
         self.is_on_disk() && completion.is_some_and(|completion| !completion.durable)
     }
 
+    /// Whether [`Self::persist`] has to write the ready file or remove its temporary files.
+    pub(crate) fn has_pending_record(&self) -> bool {
+        let needs_cleanup = self.is_complete() && self.record.needs_cleanup.load(Ordering::Acquire);
+        needs_cleanup || self.record.is_dirty.load(Ordering::Acquire)
+    }
+
     /// Writes the ready file if it is out of date. If the disk has lost bytes, no block is ready any more, and the
     /// error is returned.
     pub(crate) fn persist(&self) -> Result<()> {

@@ -20,6 +20,7 @@ use crate::file_role::is_weights;
 use crate::loaded::Location;
 use crate::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
 use crate::object_path::ObjectPath;
+use crate::parallel;
 use crate::ready_file::{Identity, LoadedFrom, ReadyRecord};
 use crate::reclaim;
 use crate::recover::{FileLocation, FilePlan, VersionRecords};
@@ -70,19 +71,19 @@ impl Start {
             report.of_other_urls.sort();
         }
 
-        for (hash, _) in &unused.in_place {
-            state.remove_data(hash)?;
-        }
+        parallel::for_each(&unused.in_place, |(hash, _)| state.remove_data(hash))?;
         for name in &folders {
             model.make_directories(name, true, rollback)?;
         }
         let unused = unused.other_objects.into_iter().map(|(name, _)| name);
         let unused = plan.hidden_to_remove(self.options.gating, unused);
+        self.record_moved(&plan.files)?;
         let files = self.open_files(plan.files, rollback)?;
         unpacked::remove(state, |_| true)?;
 
         let above: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
         let above = above.into_iter().filter_map(|name| model.parse_name(name));
+        let folders: HashSet<_> = folders.into_iter().collect();
         let pending = Mutex::new(PendingStart {
             old_folders: above.filter(|name| !folders.contains(name)).collect(),
             unlisted: plan.unlisted,
@@ -204,7 +205,7 @@ impl Start {
             cache_epoch: Arc::clone(&self.cache_epoch),
         });
         match plan {
-            FilePlan::Keep { record, .. } => self.record_kept(&file, &record)?,
+            FilePlan::Keep { record, .. } => Self::record_kept(&file, &record)?,
             FilePlan::Resume { record, .. } => file.restore(&record)?,
             FilePlan::New { known, .. } => self.record_new(&file, *known, former, rollback)?,
             FilePlan::Compare(unproven) => file.set_unproven(*unproven),
@@ -327,25 +328,44 @@ impl Start {
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &model.path_of(name))
     }
 
-    /// Writes the ready files of a complete file that stays, and that `record` has described so far.
-    fn record_kept(&self, file: &File, record: &ReadyRecord) -> Result<()> {
+    /// Makes the ready files of the files that stay under another URL those of the earlier version, too. Such a file belongs to both
+    /// versions until the update is complete.
+    fn record_moved(&self, planned: &[PlannedFile]) -> Result<()> {
+        if self.options.role != DirectoryRole::Model {
+            return Ok(());
+        }
+
+        let mut moved = Vec::new();
+        for (position, PlannedFile { object, plan, .. }) in planned.iter().enumerate() {
+            if let FilePlan::Keep { record, .. } = plan
+                && self.has_moved(record, object)
+            {
+                // A power loss must not tear this record while the new one stays, or the next update would not ask for the file.
+                let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
+                moved.push((record, sync));
+            }
+        }
+
         let Directories { model, state } = &*self.directories;
-        // An equal file from another URL belongs to both versions until the update is complete. A full disk is reported
-        // later.
-        let earlier = earlier_name(&file.name.hash());
+        parallel::for_each(&moved, |(record, sync)| {
+            let earlier = earlier_name(&record.name.hash());
+            if state_dir::read_note(model, &earlier).is_none() {
+                // A full disk is reported later.
+                state.write_record_as(&earlier, record, *sync, true).unwrap_or_default();
+            }
+            Ok(())
+        })
+    }
+
+    /// Whether an object has another key or URL than the one from which its file was loaded.
+    fn has_moved(&self, record: &ReadyRecord, object: &Object) -> bool {
         let is_other_url =
             |it: &Location| record.loaded_from.url.as_ref().map_or(it.needs_url, |url| *url != it.url);
-        let has_moved =
-            record.object.key != file.object().key || self.location(file.object()).is_some_and(is_other_url);
-        if has_moved
-            && self.options.role == DirectoryRole::Model
-            && state_dir::read_note(model, &earlier).is_none()
-        {
-            // A power loss must not tear this record while the new one stays, or the next update would not ask for the
-            // file.
-            let sync = file.id().index() < MAX_SINGLE_SYNCS || is_weights(file.name(), file.size());
-            state.write_record_as(&earlier, record, sync, true).unwrap_or_default();
-        }
+        record.object.key != object.key || self.location(object).is_some_and(is_other_url)
+    }
+
+    /// Writes the ready file of a complete file that stays, and that `record` has described so far.
+    fn record_kept(file: &File, record: &ReadyRecord) -> Result<()> {
         file.ensure_owner_mark()?;
         file.restore(record)?;
         if !file.is_on_disk() {

@@ -1,0 +1,40 @@
+//! Runs a step that waits for the disk for many files at once.
+//!
+//! Removing or replacing a file frees a block, and a file system that is mounted with `discard` may wait for the disk each time. On
+//! ext4 without a journal in a virtual machine, removing 1024 files took 3 s on one thread, and 0.13 s on 16. A sync, and any change on
+//! a share, waits in the same way.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use super::error::Result;
+
+/// Most threads, including that of the caller. More gained nothing in that measurement.
+const MAX_THREADS: usize = 16;
+/// Fewer files are not worth a further thread.
+const FILES_PER_THREAD: usize = 32;
+
+/// Runs `step` for every item in any order, also after a failure, and returns one of the errors.
+pub(super) fn for_each<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let mut result = Ok(());
+        while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+            result = result.and(step(item));
+        }
+        result
+    };
+
+    let threads = items.len().div_ceil(FILES_PER_THREAD).min(MAX_THREADS);
+    thread::scope(|scope| {
+        // If a limit refuses a thread, the others do its part.
+        let workers: Vec<_> =
+            (1..threads).filter_map(|_| thread::Builder::new().spawn_scoped(scope, work).ok()).collect();
+
+        let mut result = work();
+        for worker in workers {
+            result = result.and(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
+        result
+    })
+}
