@@ -7,7 +7,7 @@
 //! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`) or in compressed layers (`layers`), and how long
 //! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
-//! `xet` compares downloads from a hub with those of Hugging Face's client.
+//! `xet` compares downloads from a hub with those of Hugging Face's client. `scaling` shows how the time grows with the input.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -34,6 +34,7 @@ mod quotes;
 mod reader;
 mod reads;
 mod results;
+mod scaling;
 mod share;
 mod slow_disk;
 mod starts;
@@ -48,7 +49,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bench_pages::{self, Conditions, DISKS, LARGE, SOURCES, STARTS};
+use crate::bench_pages::{self, Conditions, DISKS, LARGE, SCALING, SOURCES, STARTS};
 use crate::server::Server;
 use crate::{build, cmd, setup};
 use memory::MemoryReserve;
@@ -129,7 +130,11 @@ pub(crate) struct Args {
     /// writes their rows of docs/bench/sources.md and their bars in the READMEs
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick"])]
     xet: bool,
-    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --trace or --overlap, measure this build of the
+    /// Instead, time ten times the JSON keys, traced files and objects of an update; a COLUMN is then json, trace or update,
+    /// and nothing is written; writes docs/bench/scaling.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
+    scaling: bool,
+    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --trace or --overlap, measure this build of the
     /// agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -191,6 +196,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
+    } else if args.scaling {
+        scaling::cases(&args.columns)?;
     } else if !args.disk && !args.starts && !args.overlap && !args.large && !args.trace && !args.xet {
         comparison::columns(&args.columns)?;
     }
@@ -240,6 +247,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (None, overlap::trace_report(&args.columns, rounds, agent, &conditions))
     } else if args.xet {
         (None, xet::report(args, &conditions, scratch.path()))
+    } else if args.scaling {
+        (args.columns.is_empty().then_some(SCALING), scaling::report(args, &conditions, scratch.path()))
     } else if args.large {
         (Some(LARGE), large::report(args, &conditions, scratch.path()))
     } else if args.tcp {

@@ -21,6 +21,7 @@ pub(crate) const DISKS: &str = "docs/bench/disks.md";
 pub(crate) const SOURCES: &str = "docs/bench/sources.md";
 pub(crate) const CLUSTER: &str = "docs/bench/cluster.md";
 pub(crate) const LARGE: &str = "docs/bench/large.md";
+pub(crate) const SCALING: &str = "docs/bench/scaling.md";
 
 const MACHINES: &str = "## Machines";
 
