@@ -27,7 +27,7 @@ use super::recover::{self, InheritedFds, VersionRecords};
 use super::rename::Directories;
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
-use super::scope::Scope;
+use super::scope::{Scope, is_adapter};
 use super::start_options::{DirectoryRole, Gating, StartOptions};
 use super::state_dir::{self, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
@@ -112,7 +112,7 @@ pub(super) fn open(
     };
 
     let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
-    let model_files = if spares_other_models {
+    let model_files = if spares_other_models && !is_adapter(tree.files.iter().map(|(_, object)| object)) {
         match lay_out(&mut start, tree.files.clone(), records, scope) {
             // An agent whose URL is changed takes over its directory, also on a disk that has room for only one model.
             Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {

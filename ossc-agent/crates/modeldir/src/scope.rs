@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::file_role::{FileRole, is_weights, unsharded_name};
+use super::file_role::{FileRole, is_weights, split_folder, unsharded_name};
 use super::loaded::Location;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
@@ -96,6 +96,13 @@ impl Relations {
             }
         }
     }
+}
+
+/// Whether the only weights among these objects are those of an adapter, which is useless without its base model.
+pub(super) fn is_adapter<'a>(objects: impl Iterator<Item = &'a Object>) -> bool {
+    let mut weights = objects.filter(|object| is_weights(&object.name, object.size));
+    // PEFT saves `adapter_model.safetensors`.
+    weights.all(|object| split_folder(&object.name).1.starts_with("adapter"))
 }
 
 /// The place from which a set of files was loaded.

@@ -1,7 +1,5 @@
 //! Tests that a load keeps the files of other models in its directory.
 
-use std::fs;
-
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentOutput, exit};
 use oss_server::Dialect;
@@ -109,7 +107,13 @@ fn without_room_for_both_a_download_fails_and_an_agent_takes_over_its_directory(
     let url = site.upload_to("second", &second);
 
     site.download_from(&url).run()?.expect_status(exit::LOCAL)?;
-    ensure!(fs::read_to_string(site.node.model_dir().join("first.bin"))? == first["first.bin"]);
+    site.expect(&first)?;
+
+    // An adapter needs its base.
+    let adapter = with(&Files::new(), "adapter_model.bin", &"3".repeat(LARGE_BYTES));
+    site.ways(&site.upload_to("adapter", &adapter))[2].run()?.expect_status(exit::LOCAL)?;
+    wait_keeper_exit(&site.node)?;
+    site.expect(&first)?;
 
     load(&site, &url, 2)?.expect_event("update_started", &["first.bin"])?;
     site.expect(&second)
