@@ -274,7 +274,8 @@ impl Model {
             other_copies: Vec::new(),
         };
 
-        let mut command = self.settings.launcher(&[medium_option(request), "--keep-edited"])?;
+        let options: &[_] = if is_offline { &[] } else { &[medium_option(request), "--keep-edited"] };
+        let mut command = self.settings.launcher(options)?;
         command.env(ChosenVersion::VARIABLE, serde_json::to_string(&chosen)?);
 
         // With this lock of a standby, the waiting readers of the earlier start ask the next downloader.

@@ -124,6 +124,7 @@ fn another_tree_reads_the_version_of_a_running_server_and_says_so() -> anyhow::R
         );
         let log = expect_output(&shell_across_upload(&machine, &script)?, &lines(&[OLD, OLD, OLD]))?;
         ensure!(log.contains("has a newer version, but a running program uses"), "{log}");
+        ensure!(!log.contains("has no effect"), "{log}");
     }
     Ok(())
 }
@@ -133,7 +134,7 @@ fn a_server_that_has_read_only_its_configuration_keeps_the_version_for_its_worke
     let machine = machine_with_engine()?;
 
     let script = format!(
-        r#"exec 3<"$MODEL_DIR"config.json; {AWAIT_COPY}; {AWAIT_UPLOAD}; {OTHER_TREE} ls $MODEL_DIR >&2; engine"#
+        r#"exec 3<"$MODEL_DIR"config.json; {AWAIT_COPY}; {AWAIT_UPLOAD}; {OTHER_TREE} ls $MODEL_DIR >&2; engine; exec 3<&-"#
     );
     expect_output(&shell_across_upload(&machine, &script)?, &lines(&[OLD])).map(drop)
 }
