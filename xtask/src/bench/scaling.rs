@@ -25,6 +25,8 @@ const MAX_RATIO: f64 = 12.0;
 const OBJECT_BYTES: usize = 4096;
 /// The smallest file that `trace` takes for weights.
 const WEIGHTS_BYTES: u64 = 64 << 10;
+/// Leaves out the log line for each file.
+const QUIET: &str = "--log-level=error";
 
 /// What a case runs.
 #[derive(Debug, Clone, Copy)]
@@ -186,7 +188,7 @@ impl Bench<'_> {
         match work {
             Work::Logins => {
                 let mut download = self.command(directory);
-                download.args(["download", &input.servers[0].url(PREFIX), "model"]);
+                download.args(["download", &input.servers[0].url(PREFIX), "model", QUIET]);
                 Ok(vec![time(download.env("DOCKER_CONFIG", &input.folder))?])
             }
             Work::TraceFound => Ok(vec![self.trace(input, &[], directory)?]),
@@ -225,7 +227,7 @@ impl Bench<'_> {
                 load.args(["--exit-when-complete", "--model-dir", "model", "--state-dir", "state"])
             }
         };
-        time(load.arg("--log-level=warn"))
+        time(load.arg(QUIET))
     }
 
     fn command(&self, directory: &Path) -> Command {
