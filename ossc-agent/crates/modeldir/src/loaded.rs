@@ -109,7 +109,7 @@ pub struct LoadedFile {
 pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
-    let Relations { same_model, other_models } = Relations::find(&records, locations, objects.iter());
+    let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));

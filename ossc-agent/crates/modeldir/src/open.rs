@@ -27,7 +27,7 @@ use super::recover::{self, InheritedFds, VersionRecords};
 use super::rename::Directories;
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
-use super::scope::{Scope, is_adapter};
+use super::scope::{Relations, Scope, is_adapter, mark_incomplete};
 use super::start_options::{DirectoryRole, Gating, StartOptions};
 use super::state_dir::{self, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
@@ -102,6 +102,7 @@ pub(super) fn open(
         reclaim::free_names(&start.directories, &tree, &records, &start.cache_epoch, &scope, &mut rollback)?;
     }
     let local_files = start.local_files(&records);
+    let damaged_models = if may_update { start.damaged_models(&tree, &records) } else { Vec::new() };
     let has_earlier = records.earlier.values().any(|record| !record.is_unlisted);
 
     let folders: Vec<_> = tree.directories.into_iter().map(|(_, name)| name).collect();
@@ -124,6 +125,13 @@ pub(super) fn open(
     } else {
         lay_out(&mut start, tree.files, records, scope)?
     };
+
+    for record in damaged_models {
+        // An agent may have removed the file for its space.
+        if start.directories.model.identity_of(&record.name).is_some() {
+            start.directories.state.write_record(&record, true)?;
+        }
+    }
 
     // Engines obey a further file of a loaded model, such as a chat template, so it must not have zeros after a power
     // loss.
@@ -215,6 +223,13 @@ impl Start {
             *records = directories.state.read_records(&directories.model)?;
         }
         Ok(())
+    }
+
+    /// The new ready files for other models, of which this start overwrites a file.
+    fn damaged_models(&self, tree: &FileTree, records: &Records) -> Vec<ReadyRecord> {
+        let names = Relations::find(records, &self.options.locations, tree.objects()).damaged_models;
+        let current = names.iter().filter_map(|name| records.by_hash.get(&name.hash()));
+        current.filter_map(mark_incomplete).collect()
     }
 
     /// The complete files from which new ones may be copied.

@@ -3,15 +3,24 @@
 //! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. A load removes what its
 //! own URL has lost, and the files of another URL only if they are an earlier version of its model. The only proof of
 //! that is a shared name of weights or of a configuration. This module is pure.
+//!
+//! Two models that stay may both have a file such as `tokenizer.json`. The later load overwrites it, and appends
+//! [`INCOMPLETE`] to the URL in the other model's ready files. So that model does not start without its source.
 
 use std::collections::{HashMap, HashSet};
 
-use super::file_role::{FileRole, is_weights, split_folder, unsharded_name};
+use super::file_role::{FileRole, extension_of, is_weights, split_folder, unsharded_name};
 use super::loaded::Location;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::state_dir::Records;
 use ossc_base::Object;
+
+/// Follows the URL of a model that has lost a file to another one. No URL has a space.
+const INCOMPLETE: &str = " (incomplete)";
+/// Extensions of files that accompany a model. A file of any other type may be a model in a format that ossc does not know.
+const COMPANION_TYPES: [&str; 11] =
+    ["json", "jinja", "txt", "md", "yaml", "yml", "py", "model", "tiktoken", "pbtxt", "gitattributes"];
 
 /// The files of earlier loads that a start removes unless it lists them.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,6 +52,8 @@ pub(super) struct Relations {
     pub(super) same_model: HashSet<ObjectPath>,
     /// Files of complete models from other URLs.
     pub(super) other_models: HashSet<ObjectPath>,
+    /// The remaining files of other models, of which the load overwrites a file.
+    pub(super) damaged_models: HashSet<ObjectPath>,
 }
 
 impl Relations {
@@ -52,7 +63,7 @@ impl Relations {
         locations: &[Location],
         objects: impl Iterator<Item = &'a Object> + Clone,
     ) -> Self {
-        let listing = ListedModel::new(locations, objects);
+        let listing = ListedModel::new(records, locations, objects);
 
         let earlier = records.earlier.values().filter(|record| !record.is_unlisted);
         let mut folders = HashMap::<_, Vec<_>>::new();
@@ -61,41 +72,72 @@ impl Relations {
         }
 
         let mut relations = Self::default();
-        for files in folders.values() {
-            relations.add_folder(files, &listing);
+        for (folder, files) in &folders {
+            relations.add_folder(folder, files, &listing);
         }
         relations
     }
 
-    /// Sorts the files that were loaded from one [`SourceFolder`].
-    fn add_folder(&mut self, files: &[&ReadyRecord], listing: &ListedModel<'_>) {
-        let has_weights = files.iter().any(|file| is_weights(&file.object.name, file.object.size));
+    /// Sorts the files that were loaded from one folder.
+    fn add_folder(&mut self, folder: &SourceFolder<'_>, files: &[&ReadyRecord], listing: &ListedModel<'_>) {
         let shares_name = files.iter().any(|file| listing.replaces(&file.object));
-        let is_distinct_model = has_weights && listing.has_weights && !shares_name;
-
-        // Two tags of one repository may be two models, but the same URL always mirrors its source.
-        let is_mirrored = |file: &ReadyRecord| {
-            listing.locations.iter().any(|location| {
-                let is_other_revision = file.loaded_from.url.as_ref().is_some_and(|url| *url != location.url);
-                location.has_made(file) && !(is_other_revision && is_distinct_model)
-            })
-        };
+        let is_earlier_version = shares_name && listing.is_folder && folder.prefix.is_some();
+        let is_distinct_model = !shares_name && listing.is_distinct_from(files);
 
         // A part of a model must not stay behind a gate, because a start without its source would take it for the whole.
         let is_complete = files.iter().all(|file| file.completion.is_some() || file.is_unlisted);
+        let loses_file = files.iter().any(|file| listing.overwrites(&file.object));
 
         for file in files {
-            let is_earlier_version = shares_name && listing.is_folder && SourceFolder::of(file).has_folder();
+            // Two tags of one repository may be two models, but the same URL always mirrors its source.
+            let is_mirrored = listing.locations.iter().any(|location| {
+                location.has_made(file) && (!is_distinct_model || !is_other_url(file, location))
+            });
             // Engines would prefer an old index and its shards to a new single file.
-            let is_shadowing = listing.names.contains(unsharded_name(&file.object.name).as_str());
+            let is_shadowing = listing.objects.contains_key(unsharded_name(&file.object.name).as_str());
 
-            if is_mirrored(file) || is_earlier_version || is_shadowing {
+            if is_mirrored || is_earlier_version || is_shadowing {
                 self.same_model.insert(file.name.clone());
-            } else if is_distinct_model && is_complete && !listing.locations.is_empty() {
-                self.other_models.insert(file.name.clone());
+            } else if is_distinct_model && !listing.locations.is_empty() {
+                if is_complete {
+                    self.other_models.insert(file.name.clone());
+                }
+                if loses_file {
+                    self.damaged_models.insert(file.name.clone());
+                }
             }
         }
     }
+}
+
+/// The ready file for one of [`Relations::damaged_models`]. `None` if it says so already.
+pub(super) fn mark_incomplete(record: &ReadyRecord) -> Option<ReadyRecord> {
+    let url = record.loaded_from.url.as_deref().unwrap_or("another URL");
+    if url.ends_with(INCOMPLETE) {
+        return None;
+    }
+
+    let mut marked = record.clone();
+    marked.loaded_from.url = Some(format!("{url}{INCOMPLETE}"));
+    Some(marked)
+}
+
+/// Whether a ready file names another URL than that of this location.
+fn is_other_url(record: &ReadyRecord, location: &Location) -> bool {
+    record.loaded_from.url.as_ref().is_some_and(|url| url.trim_end_matches(INCOMPLETE) != location.url)
+}
+
+/// Whether a file has weights, or may be a model in an unknown format.
+fn may_be_model(object: &Object) -> bool {
+    let has_extension = split_folder(&object.name).1.contains('.');
+    is_weights(&object.name, object.size)
+        || has_extension && !COMPANION_TYPES.contains(&extension_of(&object.name))
+}
+
+/// Whether no engine reads a file, such as `README.md` or `LICENSE`.
+fn is_documentation(name: &str) -> bool {
+    let (_, file_name) = split_folder(name);
+    matches!(extension_of(name), "md" | "gitattributes") || file_name.starts_with("LICENSE")
 }
 
 /// Whether the only weights among these objects are those of an adapter, which is useless without its base model.
@@ -110,7 +152,7 @@ pub(super) fn is_adapter<'a>(objects: impl Iterator<Item = &'a Object>) -> bool 
 struct SourceFolder<'a> {
     bucket: Option<&'a str>,
     /// `None` for an object that was saved under another name.
-    folder: Option<&'a str>,
+    prefix: Option<&'a str>,
     /// Tells the tags and revisions of a repository apart. Objects that were loaded one by one have none.
     url: Option<&'a str>,
 }
@@ -120,44 +162,74 @@ impl<'a> SourceFolder<'a> {
         let Object { key, name, .. } = &record.object;
         Self {
             bucket: record.loaded_from.bucket.as_deref(),
-            folder: key.strip_suffix(name.as_str()),
+            prefix: key.strip_suffix(name.as_str()),
             url: record.loaded_from.url.as_deref().filter(|url| !url.ends_with(key.as_str())),
         }
-    }
-
-    fn has_folder(&self) -> bool {
-        self.folder.is_some()
     }
 }
 
 /// The facts about a listing that decide what it replaces.
 struct ListedModel<'a> {
     locations: &'a [Location],
-    names: HashSet<&'a str>,
+    /// By their names.
+    objects: HashMap<&'a str, &'a Object>,
     unsharded_names: HashSet<String>,
-    has_weights: bool,
+    has_model: bool,
     /// False if each URL names a single object, which is no version of a model.
     is_folder: bool,
+    /// A finished load of this URL has left weights, so all other models in the directory have been there beside it.
+    is_established: bool,
 }
 
 impl<'a> ListedModel<'a> {
-    fn new<'b: 'a>(locations: &'a [Location], objects: impl Iterator<Item = &'b Object> + Clone) -> Self {
+    fn new<'b: 'a>(
+        records: &Records,
+        locations: &'a [Location],
+        objects: impl Iterator<Item = &'b Object> + Clone,
+    ) -> Self {
         let is_named_by_url =
             |object: &Object| locations.iter().any(|location| location.prefix == object.key);
 
+        let is_own = |record: &&ReadyRecord| {
+            locations.iter().any(|location| location.has_made(record) && !is_other_url(record, location))
+        };
+        let own_files = || records.by_hash.values().filter(is_own).filter(|record| !record.is_unlisted);
+        let is_established = own_files().any(|record| is_weights(&record.object.name, record.object.size))
+            && own_files().all(|record| record.completion.is_some())
+            && records.earlier.values().all(|record| record.is_unlisted);
+
         Self {
             locations,
-            names: objects.clone().map(|object| object.name.as_str()).collect(),
+            objects: objects.clone().map(|object| (object.name.as_str(), object)).collect(),
             unsharded_names: objects.clone().map(|object| unsharded_name(&object.name)).collect(),
-            has_weights: objects.clone().any(|object| is_weights(&object.name, object.size)),
+            has_model: objects.clone().any(may_be_model),
             is_folder: !objects.clone().all(is_named_by_url),
+            is_established,
         }
     }
 
     /// Whether the listing has weights or a configuration with the name of this object, in any number of shards.
     fn replaces(&self, object: &Object) -> bool {
-        let is_defining =
-            is_weights(&object.name, object.size) || FileRole::of(&object.name) == FileRole::Configuration;
-        is_defining && self.unsharded_names.contains(&unsharded_name(&object.name))
+        let is_configuration = FileRole::of(&object.name) == FileRole::Configuration;
+        let is_proof = is_weights(&object.name, object.size) || is_configuration && !self.is_established;
+        is_proof && self.unsharded_names.contains(&unsharded_name(&object.name))
+    }
+
+    /// Whether both this listing and these files, none of which it [replaces](Self::replaces), are models.
+    fn is_distinct_from(&self, files: &[&ReadyRecord]) -> bool {
+        let objects = || files.iter().map(|file| &file.object);
+        let has_weights = objects().any(|object| is_weights(&object.name, object.size));
+
+        let unknown_files = || objects().filter(|object| may_be_model(object));
+        let has_unknown_model = unknown_files().next().is_some()
+            && !unknown_files().any(|object| self.objects.contains_key(object.name.as_str()));
+
+        self.has_model && (has_weights || has_unknown_model)
+    }
+
+    /// Whether the load puts other bytes in the place of a file that an engine may read.
+    fn overwrites(&self, object: &Object) -> bool {
+        let listed = self.objects.get(object.name.as_str());
+        listed.is_some_and(|listed| listed.etag != object.etag) && !is_documentation(&object.name)
     }
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentOutput, exit};
+use e2e::user;
 use oss_server::Dialect;
 
 use super::versions::named;
@@ -97,6 +98,51 @@ fn an_update_of_one_model_leaves_the_other_alone() -> anyhow::Result<()> {
         site.expect(&both(&renamed, &embedding))?;
     }
     Ok(())
+}
+
+#[test]
+fn an_agent_keeps_a_model_in_an_unknown_format() -> anyhow::Result<()> {
+    let speech = named("speech", "model.nemo");
+    let llm = named("llm", "qwen.gguf");
+
+    let site = Site::with_download(&speech)?;
+    load(&site, &site.upload_to("llm", &llm), 2)?;
+    site.expect(&both(&speech, &llm))
+}
+
+#[test]
+fn a_model_that_gains_a_configuration_does_not_replace_its_neighbour() -> anyhow::Result<()> {
+    let embedding = named("embed", "bge.bin config.json");
+    let configured = named("llm", "qwen.gguf config.json");
+
+    for way in [0, 2] {
+        let mut site = Site::with_download(&named("llm", "qwen.gguf"))?;
+        load(&site, &site.upload_to("embed", &embedding), 0)?;
+
+        site.upload(&configured);
+        load(&site, &site.url(), way)?;
+        site.expect(&both(&embedding, &configured))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_model_whose_tokenizer_was_overwritten_starts_only_with_its_source() -> anyhow::Result<()> {
+    let first = named("first", "qwen.gguf tokenizer.json README.md");
+    let site = Site::with_download(&first)?;
+    let offline = site.agent().subcommand("run").arg("--offline").command(["true"]).wrapped_by(user::SETPRIV);
+
+    load(&site, &site.upload_to("documented", &named("documented", "gemma.gguf README.md")), 0)?;
+    offline.run()?.expect_status(exit::OK)?;
+
+    load(&site, &site.upload_to("second", &named("second", "bge.gguf tokenizer.json")), 0)?;
+    offline.run()?.expect_status(exit::LOCAL)?;
+
+    site.idle_log().clear();
+    load(&site, &site.url(), 0)?;
+    ensure!(!site.fetched().contains("qwen.gguf"), "the weights were fetched again");
+    offline.run()?.expect_status(exit::OK)?;
+    site.expect(&both(&both(&named("documented", "gemma.gguf"), &named("second", "bge.gguf")), &first))
 }
 
 #[test]
