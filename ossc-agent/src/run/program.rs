@@ -40,7 +40,7 @@ pub(super) fn mark_version_in_use(config: &Config) {
         return;
     }
 
-    if let Some(lock) = VersionLock::mark_in_use(&config.files.model_dir) {
+    if let Some(lock) = VersionLock::mark_in_use(&config.files.model_dir, &config.urls()) {
         // Without the lock, a later start still notices the files that the program has open.
         fcntl(lock, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).ok();
     }

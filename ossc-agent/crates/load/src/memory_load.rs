@@ -69,7 +69,7 @@ impl Plan<'_> {
 
         let missing = recorded::missing_files(model_dir, self.listing.objects.clone()).unwrap_or_default();
         let has_room = FreeSpace::has_room(model_dir, space_needed(missing.iter().map(|object| object.size)));
-        has_room && (VersionLock::is_in_use(model_dir) || has_open_weights(model_dir))
+        has_room && (VersionLock::is_any_in_use(model_dir) || has_open_weights(model_dir))
     }
 
     /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.

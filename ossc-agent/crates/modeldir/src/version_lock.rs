@@ -9,47 +9,53 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use nix::fcntl::{FcntlArg, fcntl};
+use sha2::{Digest, Sha256};
 
 use super::dir::state_dir;
 
-/// The byte that programs lock. Each version has a further byte, for a start that waits to replace it.
-const IN_USE: libc::off_t = 0;
-/// So many hexadecimal digits of a version give the offset of its byte, which must be a positive 64-bit number.
-const VERSION_DIGITS: usize = 15;
+/// Each model has one of so many bytes, which its programs lock. Each version has one of as many further bytes, for a
+/// start that waits to replace it.
+const BYTES: libc::off_t = 1 << 32;
 
 /// A lock that lasts until it is dropped, and all duplicates of its descriptor are closed.
 #[derive(Debug)]
 pub struct VersionLock(File);
 
 impl VersionLock {
-    /// Marks the loaded version as in use. `None` if the state directory is absent, closed to this user, or on a file
-    /// system without locks.
+    /// Marks the loaded version of the model from `url` as in use. `None` if the state directory is absent, closed to
+    /// this user, or on a file system without locks.
     #[must_use]
-    pub fn mark_in_use(model_dir: &Path) -> Option<Self> {
-        Self::acquire(model_dir, IN_USE)
+    pub fn mark_in_use(model_dir: &Path, url: &str) -> Option<Self> {
+        Self::acquire(model_dir, offset_of(url))
     }
 
-    /// Whether a running program depends on the loaded version.
+    /// Whether a running program depends on the loaded version of the model from `url`.
     #[must_use]
-    pub fn is_in_use(model_dir: &Path) -> bool {
-        is_locked(model_dir, IN_USE)
+    pub fn is_in_use(model_dir: &Path, url: &str) -> bool {
+        is_locked(model_dir, offset_of(url), 1)
+    }
+
+    /// Whether a running program depends on any model in the directory.
+    #[must_use]
+    pub fn is_any_in_use(model_dir: &Path) -> bool {
+        is_locked(model_dir, 0, BYTES)
     }
 
     /// Asks idle loads of `version` to stop, so that another load can have the directory.
     #[must_use]
     pub fn request_replacement(model_dir: &Path, version: &str) -> Option<Self> {
-        Self::acquire(model_dir, offset_of(version))
+        Self::acquire(model_dir, BYTES + offset_of(version))
     }
 
     /// Whether a start waits for the loads of `version` to stop.
     #[must_use]
     pub fn is_replacement_requested(model_dir: &Path, version: &str) -> bool {
-        is_locked(model_dir, offset_of(version))
+        is_locked(model_dir, BYTES + offset_of(version), 1)
     }
 
     fn acquire(model_dir: &Path, offset: libc::off_t) -> Option<Self> {
         let directory = state_dir(model_dir).ok()?;
-        fcntl(&directory, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, offset))).ok()?;
+        fcntl(&directory, FcntlArg::F_OFD_SETLK(&range(libc::F_RDLCK, offset, 1))).ok()?;
         Some(Self(directory))
     }
 }
@@ -60,22 +66,22 @@ impl AsFd for VersionLock {
     }
 }
 
-fn is_locked(model_dir: &Path, offset: libc::off_t) -> bool {
+fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool {
     let Ok(directory) = state_dir(model_dir) else { return false };
 
     // The kernel replaces the request by a lock that conflicts with it, if there is one.
-    let mut lock = one_byte(libc::F_WRLCK, offset);
+    let mut lock = range(libc::F_WRLCK, offset, length);
     let is_answered = fcntl(&directory, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok();
     is_answered && libc::c_int::from(lock.l_type) != libc::F_UNLCK
 }
 
-/// `version` is a result of [`ossc_base::version_of`].
-fn offset_of(version: &str) -> libc::off_t {
-    let digits = version.get(..VERSION_DIGITS).unwrap_or_default();
-    IN_USE + 1 + libc::off_t::from_str_radix(digits, 16).unwrap_or(0)
+/// A number below [`BYTES`] for a URL or a version. A final slash makes no other URL.
+fn offset_of(name: &str) -> libc::off_t {
+    let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(name.trim_end_matches('/')));
+    u32::from_le_bytes([a, b, c, d]).into()
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the types of locks are 0 to 2")]
-fn one_byte(kind: libc::c_int, offset: libc::off_t) -> libc::flock {
-    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: offset, l_len: 1, l_pid: 0 }
+fn range(kind: libc::c_int, offset: libc::off_t, length: libc::off_t) -> libc::flock {
+    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: offset, l_len: length, l_pid: 0 }
 }

@@ -31,8 +31,8 @@ const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"su-exec",
     b"runuser",
 ];
-/// Programs that only examine the files in their arguments, as in a health check.
-const LOOKING_PROGRAMS: [&[u8]; 3] = [b"test", b"[", b"stat"];
+/// Programs that only examine or list the files in their arguments, as in a health check.
+const LOOKING_PROGRAMS: [&[u8]; 4] = [b"test", b"[", b"stat", b"ls"];
 /// How often a process tries to reach or start the coordinator, while another one starts or ends.
 const MAX_TRIES: u32 = 500;
 const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;

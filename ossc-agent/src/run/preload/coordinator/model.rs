@@ -4,10 +4,11 @@
 //! directory with its source, and updates it. A look at a file decides nothing. `users` knows the processes of this
 //! tree, and a [`VersionLock`] shows those of all others.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,10 +19,10 @@ use super::users::{Usage, Users};
 use crate::run::preload::connector::Settings;
 use ossc_base::{Object, version_of};
 use ossc_config::ChosenVersion;
+use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::recorded;
 use ossc_modeldir::{
-    INCOMING_DIR, NewFiles, STATE_DIR, UsageLock, VersionLock, is_weights, reader_of_update,
-    roll_back_update, series_of,
+    INCOMING_DIR, NewFiles, STATE_DIR, UsageLock, VersionLock, is_weights, reader_of_update, roll_back_update,
 };
 
 /// What a waiting process is told.
@@ -46,16 +47,25 @@ enum Action {
 /// The model directory of a tree.
 pub(super) struct Model {
     model_dir: PathBuf,
+    /// Tells this model from others in the directory.
+    url: String,
     settings: Settings,
     /// The result of the last start that has succeeded.
     start: Option<Start>,
     users: Users,
     /// Keeps the version for the processes that have opened a file, until one opens weights.
     starting_lock: Option<VersionLock>,
-    /// The version of the weights that the tree has opened last.
-    last_read: Option<String>,
+    /// The weights that the tree has read since its last restart.
+    pass: Option<Pass>,
     /// A comparison has failed. It is not repeated before an engine has run, because each one may take seconds.
     is_source_down: bool,
+}
+
+/// The weights that a server or a script has given to its workers, one after the other.
+struct Pass {
+    version: String,
+    /// The file with which each worker has begun.
+    names: HashSet<String>,
 }
 
 /// What a start has provided.
@@ -73,11 +83,12 @@ impl Model {
     pub(super) fn new(model_dir: PathBuf, settings: Settings) -> Self {
         Self {
             model_dir,
+            url: settings.config().map(|config| config.urls()).unwrap_or_default(),
             settings,
             start: None,
             users: Users::default(),
             starting_lock: None,
-            last_read: None,
+            pass: None,
             is_source_down: false,
         }
     }
@@ -109,7 +120,7 @@ impl Model {
 
         let Some(start) = self.start.as_mut().filter(|start| start.downloader.is_some()) else { return };
         if VersionLock::is_replacement_requested(&self.model_dir, &start.directory_version)
-            && !VersionLock::is_in_use(&self.model_dir)
+            && !VersionLock::is_in_use(&self.model_dir, &self.url)
         {
             stop_children();
             start.downloader = None;
@@ -130,7 +141,7 @@ impl Model {
         }
 
         let is_served = self.start.as_ref().is_some_and(|start| start.serves(request, &self.model_dir));
-        if request.access == Access::Look && (is_served || self.shows_model()) {
+        if self.is_look(request) && (is_served || self.shows_model()) {
             return Action::Nothing;
         }
 
@@ -141,7 +152,7 @@ impl Model {
             }
 
             let has_compared = self.users.has_compared(request.pid());
-            if !has_compared && let Some(version) = self.version_of_earlier_shards(request) {
+            if !has_compared && let Some(version) = self.version_of_unfinished_pass(request) {
                 let is_loaded = is_served && version == version_of(&self.loaded_objects());
                 return if is_loaded { Action::Nothing } else { Action::Repeat(version) };
             }
@@ -155,9 +166,24 @@ impl Model {
 
     /// The part of the rule for a tree in which no process keeps the version.
     fn choose_for_new_start(&mut self, request: &Request, is_served: bool) -> Action {
+        // A shell may list the folder before each worker.
+        if request.access != Access::List {
+            self.pass = None;
+        }
+
         // The process that lists a folder may be a shell, whose exported variables /proc does not show.
         if request.is_of_own_user() && matches!(request.access, Access::Start | Access::Open) {
             self.settings.adopt_variables_of(request.pid());
+        }
+
+        if is_served && is_loaded_by_other_user(&self.model_dir) {
+            tracing::warn!(
+                event = "recorded_model_used",
+                "using the model in {} without a comparison with its source, because another user has begun an update there; \
+                 start once as that user to finish it",
+                self.model_dir.display()
+            );
+            return Action::Nothing;
         }
 
         let loaded = self.loaded_objects();
@@ -165,14 +191,14 @@ impl Model {
             loaded.iter().any(|object| self.model_dir.join(&object.name).symlink_metadata().is_ok());
         let may_have_users = self.has_started()
             || UsageLock::is_held(&self.model_dir)
-            || VersionLock::is_in_use(&self.model_dir);
+            || VersionLock::is_in_use(&self.model_dir, &self.url);
         // Nothing can be disturbed, so the start's own listing is the comparison.
         let Some(config) = self.settings.config().filter(|_| has_files && may_have_users) else {
             return Action::Update { keeps_edits: false };
         };
 
         let difference = compare(config, &loaded);
-        let is_in_use = VersionLock::is_in_use(&self.model_dir);
+        let is_in_use = VersionLock::is_in_use(&self.model_dir, &self.url);
         let keeps_edits = self.has_started() || is_in_use;
         match difference {
             Difference::Additions => return Action::Update { keeps_edits },
@@ -200,11 +226,23 @@ impl Model {
         }
     }
 
-    /// A script may list the shards, and give each to a process of its own. No engine begins with a later shard, so
-    /// such a process continues the work of the earlier ones, and must not get another version than they did.
-    fn version_of_earlier_shards(&self, request: &Request) -> Option<String> {
-        let is_continuation = !self.users.is_empty() && is_later_shard(&request.name);
-        self.last_read.clone().filter(|_| is_continuation)
+    /// A server or a script may give each shard to a process of its own. A restart begins with a file that was read
+    /// before. A process that begins with other weights continues the work of the earlier ones, and needs their version.
+    fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
+        let pass = self.pass.as_ref().filter(|_| !self.users.is_empty())?;
+        let size = *self.start.as_ref()?.files.get(&request.name)?;
+
+        let is_continuation = is_weights(&request.name, size) && !pass.names.contains(&request.name);
+        is_continuation.then(|| pass.version.clone())
+    }
+
+    /// A listing by another user is a look, too: root's update would close the directory to the user of the engine.
+    fn is_look(&self, request: &Request) -> bool {
+        let is_of_other_user = || {
+            let state = self.model_dir.join(STATE_DIR).metadata();
+            request.is_of_own_user() && state.is_ok_and(|state| state.uid() != request.sender.uid())
+        };
+        request.access == Access::Look || request.access == Access::List && is_of_other_user()
     }
 
     /// Whether a look finds all names of a model from this source, whoever has loaded it.
@@ -247,12 +285,16 @@ impl Model {
 
         let mut reader_lock = None;
         if usage == Usage::OpenedWeights {
-            self.last_read = Some(start.version.clone());
+            let pass =
+                self.pass.get_or_insert_with(|| Pass { version: String::new(), names: HashSet::new() });
+            pass.version.clone_from(&start.version);
+            pass.names.insert(request.name.clone());
+
             self.is_source_down = false;
-            reader_lock = VersionLock::mark_in_use(&self.model_dir);
+            reader_lock = VersionLock::mark_in_use(&self.model_dir, &self.url);
         }
         self.starting_lock =
-            self.users.is_starting().then(|| VersionLock::mark_in_use(&self.model_dir)).flatten();
+            self.users.is_starting().then(|| VersionLock::mark_in_use(&self.model_dir, &self.url)).flatten();
         reader_lock
     }
 
@@ -346,11 +388,4 @@ fn has_name(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
 
 fn medium_option(request: &Request) -> &'static str {
     if request.loses_library() { "--on-disk" } else { "--in-memory" }
-}
-
-/// True for `model-00002-of-00003.gguf`, and false for the first shard and for any other file.
-fn is_later_shard(name: &str) -> bool {
-    let Some(((stem, _), _)) = series_of(name) else { return false };
-    let digits = name.strip_prefix(stem).and_then(|rest| rest.split('-').next());
-    digits.and_then(|digits| digits.parse::<u32>().ok()).is_some_and(|number| number > 1)
 }

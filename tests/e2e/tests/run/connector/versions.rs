@@ -4,6 +4,7 @@
 //! upload makes each shard a byte longer, so a size names the version.
 
 use anyhow::ensure;
+use e2e::origin::PREFIX;
 use oss_server::{Fault, Object, Operation, Rule};
 
 use super::super::in_memory::{SHARD_BYTES, fill_disk};
@@ -11,7 +12,7 @@ use super::super::machine::Machine;
 use super::tree::{
     AWAIT_COPY, AWAIT_UPLOAD, FIRST, SECOND, listings, put, shell_across, shell_across_upload, upload,
 };
-use super::{expect_output, machine, shell};
+use super::{as_root, expect_output, machine, shell};
 
 const OLD: u64 = SHARD_BYTES;
 const NEW: u64 = SHARD_BYTES + 1;
@@ -176,6 +177,46 @@ fn a_script_that_hands_out_shards_gets_one_version_or_an_error() -> anyhow::Resu
         expect_output(&shell_across_upload(&machine, &script)?, &lines(&[OLD, second]))?;
     }
     Ok(())
+}
+
+#[test]
+fn a_server_whose_workers_read_one_file_each_gets_one_version() -> anyhow::Result<()> {
+    let machine = machine_with_engine()?;
+    put(&machine, "vision.bin", Object::synthetic(1, SHARD_BYTES));
+
+    let script = format!(
+        r#"exec 3<"$MODEL_DIR"config.json; cat "$MODEL_DIR"vision.bin | wc -c
+        {AWAIT_COPY}; {AWAIT_UPLOAD}; cat "$MODEL_DIR"{FIRST} | wc -c"#
+    );
+    expect_output(&shell_across_upload(&machine, &script)?, &lines(&[OLD, OLD])).map(drop)
+}
+
+#[test]
+fn the_server_of_another_model_in_the_directory_keeps_no_version_of_this_one() -> anyhow::Result<()> {
+    let machine = machine_with_engine()?;
+    machine.site.origin().server().put("embed/bge.gguf", Object::bytes("weights"));
+    let other_url = machine.site.origin().path().replace(PREFIX, "embed/");
+
+    let script = format!(
+        r#"engine; {AWAIT_COPY}
+        OSS_PATH={other_url} bash -ec 'exec 3<"$MODEL_DIR"bge.gguf; touch ~/serves; until test -e ~/end; do sleep 0.02; done' &
+        until test -e ~/serves; do sleep 0.02; done
+        {AWAIT_UPLOAD}; engine; touch ~/end; wait $!"#
+    );
+    expect_output(&shell_across_upload(&machine, &script)?, &lines(&[OLD, NEW])).map(drop)
+}
+
+#[test]
+fn a_listing_by_root_leaves_the_update_to_the_user_of_the_engine() -> anyhow::Result<()> {
+    let machine = machine_with_engine()?;
+    expect_output(&shell(&machine, "engine")?, &lines(&[OLD]))?;
+    upload(&machine);
+
+    let before = listings(&machine);
+    let health_check = as_root(&machine).arg("ls").arg(machine.site.model_dir()).output()?;
+    ensure!(health_check.status.success() && listings(&machine) == before, "{health_check:?}");
+
+    expect_output(&shell(&machine, "engine")?, &lines(&[NEW])).map(drop)
 }
 
 #[test]
