@@ -110,14 +110,14 @@ impl Update {
                 return Some(gap.description);
             }
         }
-        if let Some(index) = self.find_broken_index(&names) {
-            return Some(format!("{index} is empty, truncated or invalid, unlike the loaded index"));
-        }
         if self.is_replacement() && !self.names_objects {
             let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
             if let Some(gap) = find_numbering_gap(self.listed.keys(), &names, &indexed) {
                 return Some(gap);
             }
+        }
+        if let Some(index) = self.find_broken_index(&names) {
+            return Some(format!("{index} is empty, truncated or invalid, unlike the loaded index"));
         }
         self.find_last_weights().map(|name| format!("it has no weights at all, and {name} would be removed"))
     }
