@@ -175,7 +175,11 @@ impl Sequence<'_> {
     fn next_version(&mut self, step: usize, event: Event) -> Files {
         if event.has_finished_upload() && self.random.below(3) == 0 {
             if self.layout != Layout::Kernels && self.random.below(2) == 0 {
-                self.layout = self.random.pick(&Layout::MODELS);
+                let layout = self.random.pick(&Layout::MODELS);
+                // Under another URL, a layout that shares no name with the last one is another model, which stays.
+                if self.naming != Naming::OwnPrefixes {
+                    self.layout = layout;
+                }
             }
             self.shrinkage = self.random.pick(&[1, 1, 5]);
             self.side_folder = SIDE_FOLDERS.get(self.random.below(SIDE_FOLDERS.len() + 2)).copied();
