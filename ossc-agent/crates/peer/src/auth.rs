@@ -20,7 +20,7 @@ use psk::PreSharedKey;
 use tls::Certificates;
 pub(super) use tls::{cluster_name, node_name};
 
-/// Interval between checks whether certificate files have changed.
+/// How often to check the certificate files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Authentication of all connections of this node.

@@ -1,9 +1,9 @@
-//! Lookup of one block: which node to ask, and which one next after a failure. Pure; part of [`PeerScheduler`].
+//! Decides which node to ask for a block, and which one after a failure. Pure; part of [`PeerScheduler`].
 //!
-//! A node asks a holder of the block, or else the owner. It follows at most two redirects, and then asks the backups
-//! of the owner. It reads the origin only if it is a backup itself, or has waited long and has budget for it. The
-//! owner of a block reads it, but first asks the backups whether one of them has it already, if their announcements
-//! are old.
+//! A node asks a holder of the block, or else the owner. It follows at most two redirects, and then asks the owner's
+//! backups. It reads the origin only if it is a backup itself, or after a long wait if its budget allows. The owner
+//! reads the block from the origin, but first asks any backups whose announcements are stale whether they already hold
+//! it.
 
 use std::time::{Duration, Instant};
 
@@ -19,15 +19,15 @@ use ossc_base::Backoff;
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// Pause before a new round of requests, by the number of earlier rounds.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
-/// Busy peers in a round after which no more are asked: if all are busy, requests only add to the load.
+/// A round ends after this many busy peers: if all are busy, further requests only add to the load.
 const MAX_BUSY_PEERS: u32 = 2;
 /// Age from which an announcement no longer proves that a node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
-/// Time that an owner has for a block, in reads from the origin: it may have to finish another one first.
+/// An owner's timeout for a block, in origin reads: the owner may need to finish another read first.
 const OWNER_READS: u32 = 4;
-/// Longest duration of a read that counts for this: the origin may have stalled.
+/// Upper bound on the read time from which timeouts are computed, because the origin may have stalled.
 const MAX_READ_TIME: Duration = Duration::from_secs(30);
-/// During the fallback, a peer has at least this time for a block, unless the origin has nothing else to read.
+/// Minimum timeout for a block from a peer during the fallback, unless the origin has nothing else to read.
 const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
@@ -43,9 +43,9 @@ pub struct BlockLookup {
     redirect: Option<(NodeIndex, u8)>,
     hops: u8,
     rounds: u32,
-    /// A node that was asked in this round has the block or is getting it: a second read would only load the origin.
+    /// A node asked in this round holds the block or is fetching it, so a second read would only burden the origin.
     is_available_soon: bool,
-    /// Pause that the last busy peer asked for, and number of busy peers in this round.
+    /// The delay that the last busy peer asked for.
     retry: Option<Duration>,
     busy: u32,
 }
@@ -57,7 +57,7 @@ pub enum NextStep {
     Ask {
         /// The peer.
         node: NodeIndex,
-        /// What the peer is to do.
+        /// What the peer is asked to do.
         role: Role,
         /// Number of redirects so far.
         hop: u8,
@@ -126,7 +126,7 @@ impl BlockLookup {
 }
 
 impl PeerScheduler {
-    /// Records the result of a request. True if the peer gets quarantined.
+    /// Records the result of a request. Returns true if this quarantines the peer.
     pub fn outcome(
         &mut self,
         lookup: &mut BlockLookup,
@@ -141,6 +141,7 @@ impl PeerScheduler {
         if *outcome == RequestOutcome::NotHere {
             self.files.set_available(at, node, false);
         }
+
         // A peer that backs off reads nothing, and its backups would only add to the load of the origin.
         let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
         if *outcome == RequestOutcome::NotYet
@@ -153,6 +154,7 @@ impl PeerScheduler {
                 "a peer reads from the store far more slowly than this node, or not at all; other nodes read its blocks"
             );
         }
+
         self.ownership.expire();
         self.nodes[node].on_answer(outcome, bytes, now)
     }
@@ -170,6 +172,7 @@ impl PeerScheduler {
         if self.fall_back_if_overdue(lookup, now) {
             return self.read_origin(at, |bytes| &mut bytes.fallback, now);
         }
+
         let redirect = lookup.redirect.take().filter(|(node, _)| self.can_ask(lookup, *node, now));
         if let Some((node, hop)) = redirect {
             return self.ask(lookup, node, Role::Owner, hop);
@@ -177,6 +180,7 @@ impl PeerScheduler {
         if lookup.busy >= MAX_BUSY_PEERS && !self.has_timed_out(lookup, now) {
             return lookup.pause();
         }
+
         lookup.hops = 0;
         let ranks = self.ranks(at);
         let owner = self.owner(ranks, now);
@@ -190,6 +194,7 @@ impl PeerScheduler {
         if let Some(owner) = owner.filter(|owner| self.can_ask(lookup, *owner, now)) {
             return self.ask(lookup, owner, Role::Owner, 0);
         }
+
         let may_ask_backups =
             !lookup.is_available_soon && owner.is_none_or(|owner| !self.nodes[owner].is_busy(now));
         for node in ranks.into_iter().flatten().filter(|_| may_ask_backups) {
@@ -200,13 +205,15 @@ impl PeerScheduler {
                 return self.ask(lookup, node, Role::Owner, 0);
             }
         }
+
         if self.has_timed_out(lookup, now) && self.budget.try_acquire(self.files.len(at), now) {
             return self.read_origin(at, |bytes| &mut bytes.fallback, now);
         }
         lookup.pause()
     }
 
-    /// Gives a block to the fallback if the origin would have delivered it by now. True if the fallback has the block.
+    /// Assigns a block to the fallback if the origin would have delivered it by now. Returns whether the block belongs
+    /// to the fallback.
     pub(super) fn fall_back_if_overdue(&mut self, lookup: &BlockLookup, now: Instant) -> bool {
         let (at, bytes) = (lookup.at, self.files.len(lookup.at));
         if self.may_fall_back(at) && !self.fallback.contains(at) {
@@ -219,10 +226,11 @@ impl PeerScheduler {
                 self.fallback.insert(at, bytes);
             }
         }
+
         self.fallback.contains(at)
     }
 
-    /// Next step for a block that this node is to read from the origin, unless a peer has it.
+    /// The next step for a block that this node must read from the origin, unless a peer holds it.
     fn step_as_owner(
         &mut self,
         lookup: &mut BlockLookup,
@@ -230,8 +238,9 @@ impl PeerScheduler {
         now: Instant,
     ) -> NextStep {
         let ranks = self.ranks(lookup.at);
-        // A node with an old announcement may have the block meanwhile. After a change of the owners, peers do not know
-        // yet what the previous owners were reading.
+
+        // A node may have fetched the block since its last announcement. Right after the owners change, peers do not
+        // yet know what the previous owners were reading.
         let is_stable = self.ownership.is_stable_for(AVAILABILITY_TTL * 2, now);
         let ttl = if is_stable { AVAILABILITY_TTL } else { Duration::ZERO };
         let may_hold = |node: &NodeIndex| {
@@ -240,16 +249,18 @@ impl PeerScheduler {
         if let Some(node) = holder.or_else(|| ranks.into_iter().flatten().find(may_hold)) {
             return self.ask(lookup, node, Role::Holder, 0);
         }
-        // A busy peer sends the block soon. Only a reader does not wait for that.
+
+        // A busy peer will send the block soon, so wait for it unless a reader is blocked.
         let is_available = lookup.busy > 0 && self.holders(lookup.at, now).next().is_some();
         if is_available && !self.is_urgent(lookup) && !self.has_timed_out(lookup, now) {
             return lookup.pause();
         }
+
         let is_owner = ranks.first() == Some(&Some(NodeIndex::ME));
         self.read_origin(lookup.at, |bytes| if is_owner { &mut bytes.owner } else { &mut bytes.backup }, now)
     }
 
-    /// Begins to read a block from the origin, and counts its bytes.
+    /// Starts reading a block from the origin, and adds its length to the statistic that `counter` selects.
     fn read_origin(
         &mut self,
         at: BlockId,
@@ -278,7 +289,7 @@ impl PeerScheduler {
         node != NodeIndex::ME && !lookup.tried.contains(&node) && self.nodes.is_usable(node, now)
     }
 
-    /// Whether a reader waits for the block by now.
+    /// Whether a reader waits for the block, including one that arrived after the lookup began.
     fn is_urgent(&self, lookup: &BlockLookup) -> bool {
         lookup.urgent || self.in_flight.is_urgent(lookup.at)
     }
@@ -290,11 +301,12 @@ impl PeerScheduler {
         now.saturating_duration_since(lookup.began) >= timeout
     }
 
-    /// Second node to ask, if a reader waits and another node has the block. The node counts as asked.
+    /// Picks a second node to ask, if a reader waits and another node holds the block. The node counts as asked.
     pub(super) fn hedge(&mut self, lookup: &mut BlockLookup, now: Instant) -> Option<NodeIndex> {
         if !self.is_urgent(lookup) {
             return None;
         }
+
         let node = self.pick_holder(lookup.at, |node| lookup.tried.contains(&node), now)?;
         self.stats.requests.hedged += 1;
         self.ask(lookup, node, Role::Holder, lookup.hops);

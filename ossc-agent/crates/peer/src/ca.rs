@@ -18,9 +18,9 @@ use super::auth::{cluster_name, node_name};
 use super::error::Error;
 use super::id::Name;
 
-/// Certificate of the authority, which every node gets.
+/// The authority's certificate, which is copied to every node.
 pub const AUTHORITY_CERTIFICATE: &str = "ca.pem";
-/// Private key of the authority, which no node gets.
+/// The authority's private key, which is never copied to a node.
 pub const AUTHORITY_KEY: &str = "ca-key.pem";
 /// File with the name of the cluster.
 const CLUSTER: &str = "cluster";
@@ -36,6 +36,7 @@ pub fn init(directory: &Path, cluster: &Name) -> Result<(), Error> {
     let key = KeyPair::generate().map_err(Error::file(create, directory))?;
     let certificate = authority(cluster).and_then(|params| params.self_signed(&key));
     let certificate = certificate.map_err(Error::file(create, directory))?;
+
     fs::create_dir_all(directory).map_err(Error::file("create the directory", directory))?;
     let secret = Zeroizing::new(key.serialize_pem());
     create_file(&directory.join(AUTHORITY_KEY), secret.as_bytes(), 0o600)?;
@@ -62,6 +63,7 @@ pub fn issue(directory: &Path, node: &Name, days: u32, out: &Path) -> Result<(),
     let path = out.join(format!("{node}.pem"));
     let (certificate, key) =
         certificate(&cluster, node, days, &issuer).map_err(Error::file("create the certificate", &path))?;
+
     fs::create_dir_all(out).map_err(Error::file("create the directory", out))?;
     create_file(&out.join(format!("{node}-key.pem")), key.as_bytes(), 0o600)?;
     create_file(&path, certificate.as_bytes(), 0o644)?;
@@ -77,6 +79,7 @@ fn certificate(
     issuer: &Issuer<'_, KeyPair>,
 ) -> Result<(String, Zeroizing<String>), rcgen::Error> {
     let key = KeyPair::generate()?;
+
     let mut params = CertificateParams::new(vec![cluster_name(cluster), node_name(cluster, node)])?;
     params.distinguished_name.push(DnType::CommonName, node.as_str());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -84,6 +87,7 @@ fn certificate(
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
     set_lifetime(&mut params, days);
+
     Ok((params.signed_by(&key, issuer)?.pem(), Zeroizing::new(key.serialize_pem())))
 }
 
@@ -99,7 +103,7 @@ fn authority(cluster: &Name) -> Result<CertificateParams, rcgen::Error> {
 
 fn set_lifetime(params: &mut CertificateParams, days: u32) {
     let now = SystemTime::now();
-    // Valid since an hour ago, for clocks that are behind.
+    // Backdate the certificate by an hour, for clocks that are behind.
     params.not_before = (now - Duration::from_hours(1)).into();
     params.not_after = (now + Duration::from_hours(24) * days).into();
 }

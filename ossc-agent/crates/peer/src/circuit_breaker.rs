@@ -1,14 +1,15 @@
-//! Circuit breaker for each peer, and a budget for extra reads from the origin. The breaker decides whether a peer is
-//! worth asking. The budget limits how much a node reads from the origin in place of another node. Pure: the caller
-//! passes the time.
+//! A circuit breaker for each peer, and a budget for extra origin reads.
+//!
+//! The breaker decides whether a peer is worth asking. The budget limits how much a node reads from the origin in place
+//! of another node. Pure: the caller passes the time.
 
 use std::time::{Duration, Instant};
 
 use ossc_base::Backoff;
 use ossc_flow::{CircuitBreaker, TokenBucket, transfer_time};
 
-/// Breaker of a peer at the start. A failure pauses requests for 1 s, and each further one for twice as long, up to
-/// 30 s. After 5 failures in a row, about 15 s without any success, the peer no longer owns blocks.
+/// The initial state of a peer's breaker. A failure pauses requests for 1 s, and each further one for twice as long, up
+/// to 30 s. After 5 consecutive failures, about 15 s without any success, the peer no longer owns blocks.
 pub(super) const CLOSED_BREAKER: CircuitBreaker =
     CircuitBreaker::new(Backoff::new(Duration::from_secs(1), Duration::from_secs(30)), 5);
 
@@ -20,7 +21,7 @@ pub struct OriginFallbackBudget {
     bucket: TokenBucket,
 }
 
-/// Time in which an empty budget is full again.
+/// How long an empty budget takes to refill.
 const REFILL: Duration = Duration::from_secs(60);
 
 impl OriginFallbackBudget {

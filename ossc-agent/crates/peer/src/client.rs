@@ -21,20 +21,21 @@ use super::{Name, PeerContext, Peers};
 use ossc_base::{BlockIndex, FileId, lock};
 use ossc_http::{PeerRequest, Sink};
 
-/// Interval between checks whether to ask a second peer. A peer that has the block answers within some milliseconds.
+/// How often to check whether to ask a second peer. A peer that holds the block answers within a few milliseconds.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Transfer rate that is always too low, bytes per second: with all slots in use, 2 Mbit/s of a network.
 const MIN_RATE: u64 = 16 << 10;
 
-/// Age from which a transfer is given up for a better source, and the interval of these checks. A younger one ends soon enough.
+/// Age at which a transfer may be abandoned for a better source, and the interval of these checks. A younger transfer
+/// ends soon enough.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetch of one block from peers.
 pub struct BlockFetch {
     inner: Arc<PeerContext>,
     lookup: BlockLookup,
-    /// Sender of the current body, and the node that read the block from the origin.
+    /// Where the current body comes from.
     from: Option<(NodeIndex, Option<Name>)>,
     /// Number of requests for the block so far.
     asked: u32,
@@ -66,8 +67,10 @@ pub struct BlockBody {
     audited: Option<PeerRequest>,
 }
 
-/// Check of a body's transfer rate. Without it, a peer that sends a byte now and then would block a reader for ever. The
-/// limit is a time for the whole block, learned from earlier blocks; `ossc-origin` checks the rate in windows of waiting.
+/// Enforces a minimum transfer rate for a body.
+///
+/// Without it, a peer that trickles bytes would block a reader forever. The limit is a timeout for the whole block,
+/// learned from earlier blocks, whereas `ossc-origin` checks the rate in windows of waiting time.
 struct MinRateCheck {
     inner: Arc<PeerContext>,
     sender: NodeIndex,
@@ -82,7 +85,8 @@ struct MinRateCheck {
 }
 
 impl MinRateCheck {
-    /// The bytes so far, which are counted for the detection of slow senders. `buffered` ones were not passed on yet.
+    /// Updates the sender's byte count for the detection of slow senders, and returns the bytes received so far.
+    /// `buffered` bytes were received but not yet passed on.
     fn count(&self, buffered: usize) -> u64 {
         let bytes = self.lent + buffered as u64;
         let new = bytes.saturating_sub(self.counted.fetch_max(bytes, Ordering::Relaxed));
@@ -90,7 +94,7 @@ impl MinRateCheck {
         bytes
     }
 
-    /// Error if the transfer is too slow.
+    /// Returns an error if the transfer is too slow.
     fn fault(&self, buffered: usize) -> Option<BodyError> {
         let (took, bytes) = (self.began.elapsed(), self.count(buffered));
         let (max_time, is_measured) = self.max_transfer_time;
@@ -150,7 +154,7 @@ struct BlockAttempt {
     number: u32,
 }
 
-/// The node that was asked; head and body of its reply, and entry of the audit log.
+/// The head and body of a peer's reply, and the request's entry in the audit log.
 type BlockResponse = io::Result<(ResponseHead, ResponseBody, Option<PeerRequest>)>;
 
 impl BlockAttempt {
@@ -160,14 +164,17 @@ impl BlockAttempt {
 
     async fn try_send(&self, inner: &Arc<PeerContext>) -> BlockResponse {
         let Self { at: (file, block), node, role, hop, urgent, number } = *self;
+
         let (object, name) = {
             let scheduler = inner.scheduler();
             (scheduler.files.object(file), scheduler.name(node).clone())
         };
+
         let address = lock(&inner.addresses).get(&name).copied();
         let (Some(object), Some(to)) = (object, address) else {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         };
+
         let line = protocol::block_line(object, block);
         let headers = protocol::block_headers(role, hop, urgent);
         let mut audited = inner.audit.as_ref().zip(inner.store.file(file)).map(|(audit, found)| {
@@ -182,6 +189,7 @@ impl BlockAttempt {
                 Err(error) => audited.finish(Some(error)),
             }
         }
+
         let (reply, body) = response?;
         Ok((reply, body, audited))
     }
@@ -278,6 +286,7 @@ impl BlockFetch {
                     if !may_hedge {
                         continue;
                     }
+
                     // None if no reader waits, or no other node has the block. Both may change.
                     let second = self.inner.scheduler().hedge(&mut self.lookup, Instant::now());
                     if let Some(node) = second {
@@ -298,7 +307,8 @@ impl BlockFetch {
         self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
     }
 
-    /// Waits until the current body is to be given up for the origin. That takes the place of [`Self::received`].
+    /// Waits until the current body should be abandoned for the origin. If this returns, it replaces the call of
+    /// [`Self::received`].
     pub async fn overdue(&mut self) {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
@@ -331,13 +341,16 @@ impl BlockFetch {
                 return None;
             }
         };
+
         if let Some(queue) = reply.queue {
             self.inner.scheduler().set_queue_len(node, queue);
         }
+
         match self.classify_response(&reply) {
             Ok(crc64) => {
                 self.from = Some((node, reply.fetched_by));
                 let expected_hash = self.inner.expected_hash(self.lookup.at());
+
                 let scheduler = self.inner.scheduler();
                 let min_rate_check = MinRateCheck {
                     inner: Arc::clone(&self.inner),
@@ -351,7 +364,7 @@ impl BlockFetch {
                 Some(BlockBody { body, crc64, expected_hash, min_rate_check, audited })
             }
             Err(outcome) => {
-                // Reads the small body, so that the connection can be used again.
+                // Drain the small body, so that the connection can be reused. An error only costs the connection.
                 body.whole().await.ok();
                 if let Some(audited) = &mut audited {
                     audited.finish(None);
@@ -362,7 +375,7 @@ impl BlockFetch {
         }
     }
 
-    /// Whether a request timed out only because the peer is busy: other data has arrived from it lately.
+    /// Whether a request timed out only because the peer is busy: other data arrived from it recently.
     fn is_timeout_of_busy_peer(&self, node: NodeIndex, error: &io::Error) -> bool {
         let name = self.inner.scheduler().name(node).clone();
         let address = lock(&self.inner.addresses).get(&name).copied();
@@ -382,6 +395,7 @@ impl BlockFetch {
             Err(BodyError::TooSlow { .. }) => RequestOutcome::TooSlow,
             Err(BodyError::Corrupt { .. } | BodyError::Forged { .. }) => RequestOutcome::Corrupt,
         };
+
         if outcome == RequestOutcome::Got {
             let sender = self.inner.scheduler().name(node).clone();
             let fetched_by = fetched_by.unwrap_or_else(|| sender.clone());
@@ -390,7 +404,7 @@ impl BlockFetch {
         self.report_outcome(node, &outcome);
     }
 
-    /// Checksum of a block in a reply; the outcome if the reply has none.
+    /// Returns the block's checksum if the reply carries the block, and otherwise the outcome of the request.
     fn classify_response(&self, reply: &ResponseHead) -> Result<u64, RequestOutcome> {
         let length = self.inner.scheduler().files.len(self.lookup.at());
         match (reply.status, reply.crc64) {
@@ -417,7 +431,7 @@ impl BlockFetch {
 
 impl Drop for BlockFetch {
     fn drop(&mut self) {
-        // Dropped during a body, at the end of the load: the request is over in any case.
+        // If the load ends in the middle of a body, the request must still count as finished.
         if let Some((node, _)) = self.from.take() {
             self.report_outcome(node, &RequestOutcome::NotYet);
         }
@@ -425,17 +439,18 @@ impl Drop for BlockFetch {
 }
 
 impl OriginLease {
-    /// Whether the read only tries the origin. If it fails, the block is left to the peers, which have it.
+    /// Whether the read is only a trial of the origin. If it fails, the block is left to the peers, which hold it.
     #[must_use]
     pub fn is_trial(&self) -> bool {
         let fallback = &self.inner.scheduler().fallback;
         fallback.contains((self.file, BlockIndex(self.blocks.start))) && !fallback.is_active()
     }
 
-    /// Waits until the read has lasted a while, and a peer has the next block that it is to bring.
+    /// Waits until the read is a while old, and a peer holds the next block that it would fetch.
     pub async fn overtaken(&self) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
+
             let file = self.inner.store.file(self.file);
             let is_missing = |block: &BlockIndex| file.is_some_and(|file| !file.is_ready(*block));
             let next = self.blocks.clone().map(BlockIndex).find(is_missing);
@@ -481,7 +496,7 @@ impl BlockBody {
         filled.map_err(|error| check.fault(self.body.received().len()).unwrap_or_else(|| error.into()))
     }
 
-    /// The bytes that [`Self::fill`] has received and [`Self::next`] has not returned yet.
+    /// The bytes that [`Self::fill`] received and [`Self::next`] did not return yet.
     #[must_use]
     pub fn received(&self) -> &[u8] {
         self.body.received()
@@ -493,8 +508,9 @@ impl BlockBody {
         self.expected_hash.is_none() && self.body.is_plain()
     }
 
-    /// Has `sink` take the next bytes: at least one and at most `max`; 0 after the last one. Only for a body that
-    /// [`Self::is_plain`], and not while [`Self::received`] returns bytes. May be cancelled and called again.
+    /// Moves the next bytes into `sink`, and returns their number: from 1 to `max`, or 0 at the end of the body.
+    ///
+    /// Requires that [`Self::is_plain`] is true and [`Self::received`] is empty. May be cancelled and called again.
     ///
     /// # Errors
     /// As [`Self::fill`].

@@ -1,6 +1,8 @@
-//! State of the cluster as this node knows it, from which the scheduler decides. It consists of `PeerTable` (the nodes),
-//! `SharedFiles` (who has which block), `Ownership` (who reads which block from the origin) and `InFlight` (what this
-//! node is fetching). Pure. [`super::scheduler::PeerScheduler`] owns and updates it.
+//! This node's view of the cluster, on which the scheduler bases its decisions.
+//!
+//! It consists of `PeerTable` (the nodes), `SharedFiles` (who holds which block), `Ownership` (who reads which block
+//! from the origin) and `InFlight` (what this node is fetching). Pure. [`super::scheduler::PeerScheduler`] owns and
+//! updates it.
 
 mod in_flight;
 mod ownership;
@@ -15,11 +17,11 @@ pub(super) use self::shared_files::SharedFiles;
 use super::id::Name;
 pub use super::id::{BlockId, NodeIndex};
 
-/// [`Settings::per_peer`] of a machine with up to 48 processors.
+/// [`Settings::per_peer`] on a machine with up to 48 CPUs.
 pub(super) const PER_PEER: u32 = 4;
 
-/// The same for this machine: 40 with 192 processors, so that a single peer fills half of its link. The limits on uploads and on idle
-/// connections are multiples of it.
+/// [`Settings::per_peer`] on this machine: 40 with 192 CPUs, so that a single peer fills half of its link. The limits
+/// on uploads and on idle connections are multiples of it.
 pub(super) fn per_peer() -> u32 {
     ossc_sys::processors::scaled(3 * PER_PEER) - 2 * PER_PEER
 }
@@ -28,14 +30,14 @@ pub(super) fn per_peer() -> u32 {
 /// simulations.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Most blocks read from the origin at a time: the limit of the connection controller.
+    /// Maximum number of concurrent origin reads: the limit of the connection controller.
     pub origin_slots: u32,
-    /// Most blocks requested from peers at a time.
+    /// Maximum number of blocks requested from peers at a time.
     pub peer_slots: u32,
-    /// Most of these requests for blocks that no peer is known to have yet. Such a request waits for the owner's read
-    /// and occupies a slot that an available block could use.
+    /// Maximum number of requests for blocks that no peer is known to hold yet. Such a request waits for the owner's
+    /// read and occupies a slot that an available block could use.
     pub max_speculative: u32,
-    /// Most blocks requested from one peer at a time.
+    /// Maximum number of blocks requested from one peer at a time.
     pub per_peer: u32,
     /// Zone of this node. Blocks are shared only with nodes of the same zone; nodes without a zone form one of their
     /// own.

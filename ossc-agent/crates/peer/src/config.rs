@@ -9,7 +9,7 @@ use super::id::Name;
 use ossc_base::Nic;
 use ossc_http::secret::Secret;
 
-/// The port of a node, and of a seed, for which no setting has one.
+/// Default port of a node and of a seed.
 pub const DEFAULT_PORT: u16 = 7600;
 
 /// Validated settings of the peer exchange.
@@ -17,17 +17,17 @@ pub const DEFAULT_PORT: u16 = 7600;
 pub struct Config {
     /// Address on which this node serves its peers.
     pub listen: SocketAddr,
-    /// Only the port of `listen` counts, if it is free, and the node finds its address by itself.
+    /// The node detects its own address. Only the port of `listen` is used, and only if it is free.
     pub is_automatic: bool,
     /// Seeds: addresses or host names, with ports, of the first peers. This node may be among them.
     pub seeds: Vec<String>,
     /// Whether peers are discovered by gossip; otherwise the seeds are all members.
     pub gossip: bool,
-    /// Address at which other nodes reach this one, if it is not `listen`. The port 0 stands for that of the listener.
+    /// Address at which other nodes reach this one, if it is not `listen`. Port 0 means the listener's port.
     pub advertise: Option<SocketAddr>,
     /// Name of the cluster; nodes of other clusters are refused.
     pub cluster: Name,
-    /// Name of this node; `None` for that of [`Self::node_name`].
+    /// Name of this node. [`Self::node_name`] supplies the default.
     pub node: Option<Name>,
     /// Zone of this node; it shares blocks only with nodes of the same zone.
     pub zone: Option<Name>,
@@ -35,9 +35,9 @@ pub struct Config {
     pub weight: f64,
     /// Rate limit for uploads to peers, bytes per second.
     pub serve_rate: Option<u64>,
-    /// Most blocks sent to peers at a time. A few more slots are reserved for blocks that readers wait for.
+    /// Maximum number of concurrent uploads. A few more slots are reserved for blocks that readers wait for.
     pub serve_slots: NonZeroU32,
-    /// How long a node that stops when its load is complete still serves its peers after that.
+    /// How long a node that exits after its load keeps serving its peers first.
     pub linger: Duration,
     /// NICs that send and receive blocks.
     pub sources: Vec<Nic>,
@@ -59,8 +59,8 @@ impl Config {
         }
     }
 
-    /// Name of this node, which listens at `address`. By default, it comes from the address at which other nodes reach this
-    /// one. If that is unknown, because the node listens on every address, it comes from the host name.
+    /// Name of this node, which listens at `address`. The default is derived from the advertised address. If that is
+    /// unknown, because the node listens on every address, the default is derived from the host name.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
         let address = self.advertised(address);
         let default = || match address.ip().is_unspecified() {
@@ -74,7 +74,7 @@ impl Config {
 /// Settings for tests only; a release build has no way to set them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TestHooks {
-    /// Start of the load, at a time when all nodes know each other.
+    /// When to start the load, chosen so that all nodes know each other by then.
     pub start: Option<SystemTime>,
     /// Blocks are requested only from their owners.
     pub owners_only: bool,
@@ -91,7 +91,7 @@ pub enum Security {
     Tls(TlsFiles),
     /// A shared key from this file, for networks on which no other party can listen.
     Psk(PathBuf),
-    /// The same with the key itself.
+    /// Like [`Self::Psk`], but the key is given directly.
     Key(Secret),
 }
 

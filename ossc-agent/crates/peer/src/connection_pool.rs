@@ -27,10 +27,10 @@ mod tests;
 
 /// Timeout of a TCP connect. It detects dead nodes, so it decides how much time a dead node costs.
 const CONNECT: Duration = Duration::from_millis(300);
-/// The same for a peer that was heard recently: on a full link the first packet may be lost, and is sent again after
-/// a second (RFC 6298 section 2.1).
+/// Connect timeout for a peer that sent data recently. On a saturated link the first packet may be lost, and is
+/// retransmitted after a second (RFC 6298 section 2.1).
 const CONNECT_ALIVE: Duration = Duration::from_millis(1500);
-/// How long a peer counts as heard recently: twelve polls of its blocks.
+/// How long a peer's data counts as recent: twelve polls of its blocks.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 /// Timeout of a TLS handshake, which may queue behind others on a busy node.
 const HANDSHAKE: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a head or for the next byte of a body while other data arrives from the peer.
 const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most bytes of a small body that are received at once.
+/// Size of the pieces in which a small body is received.
 const SMALL_PIECE: usize = 256 << 10;
 
 /// Pool of the open connections to all peers.
@@ -104,6 +104,7 @@ impl ConnectionPool {
         let (mut tried, mut failure) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
         loop {
             let Some(lease) = self.paths.choose(request.to, &tried) else { return Err(failure) };
+
             let idle = self.take_idle(lease.path).await;
             let was_idle = idle.is_some();
             let connected = match idle {
@@ -119,7 +120,8 @@ impl ConnectionPool {
                     continue;
                 }
             };
-            // Signed again for each connection: the peer accepts each signature only once.
+
+            // Sign each attempt separately, because the peer accepts a signature only once.
             let (head, signature) = self.head(&request);
             let limit = request.wait + RESPONSE_HEAD_TIMEOUT;
             match connection.round_trip(&head, request.body, limit).await {
@@ -131,7 +133,7 @@ impl ConnectionPool {
                     }
                     return Ok((reply, body));
                 }
-                // The peer has closed this connection meanwhile, and maybe the other idle ones, too.
+                // The peer closed this idle connection, and maybe the others, too. Retry with the next one.
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
                 Err(error) => {
                     lease.on_failure();
@@ -172,6 +174,7 @@ impl ConnectionPool {
         if reply.node.as_ref().is_some_and(|node| !self.auth.is_node(&connection.stream.io, node)) {
             return Err(Refusal::Certificate.into());
         }
+
         let mut hash = None;
         if let (Some(key), Some(signature)) = (self.auth.key(), signature) {
             if !key.is_valid_response(signature, &reply.signed_fields, reply.signature.as_deref()) {
@@ -200,7 +203,7 @@ impl ConnectionPool {
         Ok(PeerConnection { stream: Stream::new(stream), last_heard })
     }
 
-    /// Whether data has arrived from this address within `time`.
+    /// Whether data arrived from this address within the last `time`.
     pub(super) fn is_alive(&self, address: SocketAddr, time: Duration) -> bool {
         lock(&self.last_heard).get(&address).is_some_and(|last_heard| last_heard.is_within(time))
     }
@@ -208,7 +211,7 @@ impl ConnectionPool {
     async fn take_idle(&self, path: Path) -> Option<PeerConnection> {
         loop {
             let mut connection = lock(&self.idle).get_mut(&path)?.pop()?;
-            // Another thread may have opened it.
+            // Reattach the stream, because another thread may have opened it.
             if connection.stream.is_reusable().await
                 && let Ok(stream) = connection.stream.io.reattach()
             {
@@ -257,8 +260,8 @@ impl LastHeard {
         lock(&self.0).is_some_and(|last| last.elapsed() < time)
     }
 
-    /// Result of the future, or `TimedOut` if no data has arrived from the peer for `idle_timeout`. The total wait is
-    /// limited, too.
+    /// Awaits the future, or fails with `TimedOut` if no data arrives from the peer for `idle_timeout`. The total wait
+    /// is limited, too.
     async fn with_idle_timeout<T>(
         &self,
         idle_timeout: Duration,
@@ -292,14 +295,16 @@ pub(super) struct ResponseBody {
 }
 
 impl ResponseBody {
-    /// Waits until [`Self::lend`] can return `max` bytes at once. `may_go_on` gets the number of bytes received so far; if it
-    /// returns false, the wait times out. May be cancelled and called again.
+    /// Waits until [`Self::lend`] can return `max` bytes at once. May be cancelled and called again.
+    ///
+    /// `may_go_on` is called with the number of bytes received so far. If it returns false, the wait times out.
     pub(super) async fn fill(&mut self, max: usize, may_go_on: impl Fn(usize) -> bool) -> io::Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
             if wanted == 0 {
                 return Ok(());
             }
+
             let pieces = &mut self.pieces;
             let count = Self::receive(&mut self.connection, wanted, async |stream| {
                 pieces.receive(stream, wanted).await
@@ -308,6 +313,7 @@ impl ResponseBody {
             self.remaining = self.remaining.saturating_sub(count as u64);
             self.add_to_hash(count)?;
             self.release_if_received();
+
             if count < wanted && !may_go_on(self.pieces.received().len()) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
@@ -320,8 +326,9 @@ impl ResponseBody {
         self.hash.is_none() && self.connection.as_ref().is_some_and(|connection| connection.stream.is_plain())
     }
 
-    /// Has `sink` take the next bytes: at least one and at most `max`; 0 at the end. Only for a body that
-    /// [`Self::is_plain`], and not while [`Self::received`] returns bytes. May be cancelled and called again.
+    /// Moves the next bytes into `sink`, and returns their number: from 1 to `max`, or 0 at the end of the body.
+    ///
+    /// Requires that [`Self::is_plain`] is true and [`Self::received`] is empty. May be cancelled and called again.
     pub(super) async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> io::Result<usize> {
         let max = max.min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         if max == 0 {
@@ -335,7 +342,7 @@ impl ResponseBody {
         Ok(count)
     }
 
-    /// Has `receive` take bytes as soon as `wanted` have arrived, or those that arrive in a short time.
+    /// Calls `receive` as soon as `wanted` bytes are available, or after a short wait with fewer.
     async fn receive(
         connection: &mut Option<PeerConnection>,
         wanted: usize,
@@ -347,15 +354,18 @@ impl ResponseBody {
             receive(stream).await
         });
         let count = received.await?;
+
         last_heard.touch();
         if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(count) }
     }
 
-    /// Adds the last `count` bytes while they are in the processor's cache. An error if the body is complete and wrong.
+    /// Hashes the last `count` bytes while they are in the CPU cache. Fails if the body is complete and its hash is
+    /// wrong.
     fn add_to_hash(&mut self, count: usize) -> io::Result<()> {
         let Some((hash, expected)) = &mut self.hash else { return Ok(()) };
         let received = self.pieces.received();
         hash.update(received.get(received.len().saturating_sub(count)..).unwrap_or_default());
+
         if self.remaining == 0 && *hash.finalize().to_hex() != **expected {
             (self.connection, self.pieces) = (None, PieceBuffer::default());
             let why = "the body of the reply does not match its signed hash";
@@ -364,7 +374,7 @@ impl ResponseBody {
         Ok(())
     }
 
-    /// The bytes that [`Self::fill`] has received and [`Self::lend`] has not returned yet.
+    /// The bytes that [`Self::fill`] received and [`Self::lend`] did not return yet.
     pub(super) fn received(&self) -> &[u8] {
         self.pieces.received()
     }
@@ -379,6 +389,7 @@ impl ResponseBody {
         if self.remaining > MAX_BODY {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the reply is too long"));
         }
+
         let mut whole = Vec::new();
         loop {
             self.fill(SMALL_PIECE, |_| true).await?;
@@ -387,16 +398,17 @@ impl ResponseBody {
         }
     }
 
-    /// After the last byte, keeps the connection for later requests.
+    /// Returns the connection to the pool once the whole body is received.
     fn release_if_received(&mut self) {
         if self.remaining > 0 {
             return;
         }
         let Some(connection) = self.connection.take() else { return };
         self.lease.on_success();
+
         let mut idle = lock(&self.pool.idle);
         let connections = idle.entry(self.lease.path).or_default();
-        // As many stay as are used at once.
+        // Keep as many connections as are used concurrently.
         if connections.len() < crate::cluster_state::per_peer() as usize {
             connections.push(connection);
         }

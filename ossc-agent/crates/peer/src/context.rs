@@ -1,6 +1,7 @@
-//! Shared state of the peer exchange, used by all of its threads. It provides the answers to peers' requests, the
-//! list of blocks that this node has, and the bytes and checksums of a block. Decisions are made by the scheduler,
-//! and nothing here does network I/O.
+//! State that all threads of the peer exchange share.
+//!
+//! It provides the answers to peers' requests, the list of this node's blocks, and the bytes and checksums of a block.
+//! The scheduler makes the decisions, and nothing here does network I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -35,11 +36,11 @@ pub(super) struct PeerContext {
     pub(super) instance: u64,
     /// Addresses at which other nodes answer under the name of this one.
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
-    /// Addresses of the nodes that have polled this one, or that a peer has named, since its last round of polls.
+    /// Addresses of the nodes that polled this one, or that a peer named, since the last round of polls.
     pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
-    /// Addresses that the members of that round have given themselves.
+    /// The advertised addresses of the members in that round.
     pub(super) members: Mutex<BTreeSet<SocketAddr>>,
-    /// Why the latest poll or look-up of another node has failed.
+    /// Why the latest poll or DNS lookup of another node failed.
     pub(super) discovery_failure: Mutex<Option<String>>,
     /// Addresses of the NICs on which this node sends blocks, if the settings name NICs.
     pub(super) nic_addresses: Vec<IpAddr>,
@@ -51,15 +52,15 @@ pub(super) struct PeerContext {
     pub(super) addresses: Mutex<HashMap<Name, SocketAddr>>,
     /// Provenance of each block that came from a peer.
     pub(super) provenance: Mutex<HashMap<BlockId, BlockProvenance>>,
-    /// Suspect blocks of each file with a wrong checksum. A file gets suspects only once.
+    /// Suspect blocks of each file with a wrong checksum. They are chosen only once for each file.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
     pub(super) hashes: Mutex<HashMap<BlockId, String>>,
-    /// Set when each seed, and each alternate port in its place, has had one poll.
+    /// Set once each seed, and each alternate port that replaces one, was polled.
     pub(super) seeds_polled: OnceLock<()>,
-    /// Set when all members have answered once, or the time for discovery is over.
+    /// Set once all members answered, or discovery timed out.
     pub(super) discovered: OnceLock<()>,
-    /// Bytes that have arrived from the origin.
+    /// Bytes received from the origin.
     pub(super) origin_bytes: AtomicU64,
     pub(super) run_delay: Mutex<RunDelay>,
     pub(super) test_hooks: TestHooks,
@@ -97,11 +98,13 @@ impl PeerContext {
         let mut has_fallen_back = false;
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
+
             let may_read_more = {
                 let mut scheduler = self.scheduler();
                 let before = scheduler.max_origin_reads();
                 let (bytes, now) = (self.origin_bytes.load(Ordering::Relaxed), Instant::now());
                 scheduler.measure_origin(bytes, now);
+
                 let is_loading = scheduler.fetches() != (0, 0);
                 let missing = if is_loading { self.store.missing_bytes() } else { 0 };
                 scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
@@ -121,8 +124,8 @@ impl PeerContext {
         }
     }
 
-    /// Why a load that has read the origin has exchanged no block. `None` if no other node was expected, or a refusal
-    /// was logged.
+    /// Explains why a load read the origin but exchanged no block. Returns `None` if no other node was expected, or a
+    /// refusal was already logged.
     pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;
@@ -151,26 +154,28 @@ impl PeerContext {
         self.scheduler().decide(request, is_ready, self.upload_slots.queue(), Instant::now())
     }
 
-    /// Has a block fetched if it is not in flight, and waits until it is ready. False if that fails.
+    /// Requests a block unless it is in flight, and waits until it is ready. Returns false if the fetch fails.
     pub(super) async fn await_block(&self, file: FileId, block: BlockIndex) -> bool {
         let Some(provider) = lock(&self.block_provider).clone() else { return false };
+
         let (sender, receiver) = tokio::sync::oneshot::channel();
         provider.fetch_block(
             file,
             block,
             Box::new(move |is_ready| {
-                // Fails if the peer has disconnected meanwhile.
+                // This fails only if the peer disconnected in the meantime.
                 sender.send(is_ready).ok();
             }),
         );
         receiver.await.unwrap_or(false)
     }
 
-    /// [`Store::prepare`], on another thread.
+    /// Runs [`Store::prepare`] on a blocking thread.
     pub(super) async fn prepare(self: &Arc<Self>, at: BlockId) -> std::io::Result<()> {
         if !matches!(self.store.file(at.0), Some(StoredFile::Complete(_))) {
             return Ok(());
         }
+
         let inner = Arc::clone(self);
         tokio::task::spawn_blocking(move || inner.store.prepare(at)).await.map_err(std::io::Error::other)?
     }
@@ -194,6 +199,7 @@ impl PeerContext {
         if let Some(known) = lock(&self.hashes).get(&(file, block)) {
             return Ok(known.clone());
         }
+
         let inner = Arc::clone(self);
         let compute = move || {
             let (Some(key), Some(found)) = (inner.auth.key(), inner.store.file(file)) else {
@@ -204,11 +210,12 @@ impl PeerContext {
             Ok(hash.finalize().to_string())
         };
         let hash = tokio::task::spawn_blocking(compute).await.map_err(std::io::Error::other)??;
+
         lock(&self.hashes).insert((file, block), hash.clone());
         Ok(hash)
     }
 
-    /// Headers and body of a `have` reply to a peer: the blocks that this node has.
+    /// Headers and body of a `have` reply, which announces this node's blocks to a peer.
     pub(super) fn availability_reply(&self, to: &Name) -> (Vec<(&'static str, String)>, Vec<u8>) {
         let (objects, draining, is_avoided, zone, origin) = {
             let (scheduler, now) = (self.scheduler(), Instant::now());
@@ -224,6 +231,7 @@ impl PeerContext {
         let haves =
             haves.map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
         let body = protocol::encode_announcement(haves);
+
         let mut headers = vec![
             ("x-ossc-node", self.me.to_string()),
             ("x-ossc-instance", self.instance.to_string()),
@@ -244,6 +252,7 @@ impl PeerContext {
                 &fastrand::choose_multiple(members, protocol::MAX_MEMBERS),
             ));
         }
+
         (headers, body)
     }
 
@@ -251,6 +260,7 @@ impl PeerContext {
     pub(super) fn checksums_reply(&self, object: ObjectId) -> Option<Vec<u8>> {
         let id = self.scheduler().files.find(object)?;
         let file = self.store.file(id)?;
+
         let provenance = lock(&self.provenance);
         let lines = file.layout().blocks().filter_map(|block| {
             let crc64 = file.block_crc64(block)?;
@@ -268,22 +278,22 @@ impl PeerContext {
     }
 }
 
-/// Access of the peer exchange to the fetcher. Implemented by `load::peer_bridge`.
+/// The peer exchange's interface to the fetcher. Implemented by `load::peer_bridge`.
 pub trait BlockProvider: Send + Sync {
-    /// Fetches a block for a peer, after all blocks that local readers wait for. `done` gets whether the block is
+    /// Fetches a block for a peer, after all blocks that local readers wait for. Calls `done` with whether the block is
     /// ready.
     fn fetch_block(&self, file: FileId, block: BlockIndex, done: Box<dyn FnOnce(bool) + Send>);
     /// Wakes an idle connection after news from a peer, because there may be a block to fetch now.
     fn wake(&self);
 }
 
-/// Access to the learned orders. Implemented by the agent. The methods may wait for the disk.
+/// Access to the learned orders. Implemented by the agent. The methods may block on the disk.
 pub trait OrderExchange: Send + Sync {
     /// The learned orders of this node, if it has any.
     fn order(&self) -> Option<Vec<u8>>;
-    /// Whether this node has learned no order.
+    /// Whether this node lacks a learned order.
     fn needs_order(&self) -> bool;
-    /// Takes the orders of a peer over. Returns whether they help.
+    /// Adopts a peer's orders. Returns whether they are useful.
     fn add_order(&self, text: &[u8]) -> bool;
 }
 

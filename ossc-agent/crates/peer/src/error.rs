@@ -24,7 +24,7 @@ pub enum Error {
         "cannot use {} for connections to peers; create certificates with `ossc-agent peers issue`", .0.display()
     )]
     Certificate(PathBuf, #[source] Cause),
-    /// The certificate was issued for another node or cluster than these.
+    /// The certificate was not issued for this node and cluster.
     #[error(
         "the certificate {} was not issued for node '{}' of cluster '{}'; set its names with --peers-node and \
          --peers-cluster, or issue another certificate", .0.display(), .1, .2

@@ -21,15 +21,17 @@ pub struct Name(String);
 pub struct BadName;
 
 impl Name {
-    /// Name of the node at this port of a host or an address.
+    /// Derives a node's name from its host name or address, and its port.
     pub(super) fn of_place(host: &str, port: u16) -> Self {
         let port = format!("-{port}");
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
         let host: String = host.chars().map(plain).collect();
         let host = host.trim_matches('-').replace("--", "-x-");
+
         // The end of a long host name says more about the node than its beginning.
         let host = host.get(host.len().saturating_sub(MAX_NAME - port.len())..).unwrap_or_default();
         let host = host.trim_start_matches('-');
+
         Self(if host.is_empty() { format!("node{port}") } else { format!("{host}{port}") })
     }
 

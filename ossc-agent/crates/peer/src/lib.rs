@@ -1,12 +1,13 @@
-//! Peer-to-peer exchange of blocks between nodes that load the same model. Together they read the origin about once.
+//! Peer-to-peer exchange of blocks between nodes that load the same model. Together, the nodes read the origin about
+//! once.
 //!
-//! `fetch` asks this module which block to fetch next, and then gets either the block from a peer or the permission
-//! to read it from the origin. The agent starts and stops the exchange. All decisions are made by `scheduler`,
-//! `piece_picker`, `block_lookup` and `request_policy`, which are pure. Around them are the connections
-//! (`connection_pool`), the server (`server`), the members of the cluster (`membership`) and authentication (`auth`).
+//! `fetch` asks this crate which block to fetch next, and then receives either the block from a peer or permission to
+//! read it from the origin. The agent starts and stops the exchange. `scheduler`, `piece_picker`, `block_lookup` and
+//! `request_policy` make all decisions, and do no I/O. Around them are the connections (`connection_pool`), the server
+//! (`server`), cluster membership (`membership`) and authentication (`auth`).
 //!
-//! Peers affect speed, never correctness. Wrong, old or missing blocks cost only time, because the checksum of a
-//! block is verified before the block becomes ready, and the whole file is compared with the origin's checksum at the end.
+//! Peers affect speed, never correctness. Wrong, stale or missing blocks cost only time, because a block's checksum is
+//! verified before the block becomes ready, and the whole file is compared with the origin's checksum at the end.
 
 mod auth;
 pub mod block_lookup;
@@ -80,29 +81,29 @@ use scheduler::PeerScheduler;
 use store::{Store, StoredFile};
 use upload_slots::UploadSlots;
 
-/// Most threads of the runtime, before they are scaled to the processors. With TLS, each sends about 10 Gbit/s.
+/// Maximum number of runtime threads, before scaling by the CPU count. With TLS, each sends about 10 Gbit/s.
 const MAX_THREADS: u32 = 4;
 
-/// Longest wait for running uploads at shutdown.
+/// How long shutdown waits for running uploads.
 const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest wait of a complete download for its peers, and the interval of its checks.
+/// How long a complete download waits for its peers to finish.
 const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
 
-/// How long a seeder waits for the port of the load before it.
+/// How long a seeder waits for the preceding load to release the port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
-/// The part of its link that a seeder leaves to its program: one in so many.
+/// A seeder uses its link's speed divided by this number, and leaves the rest to its program.
 const SEEDER_LINK_DIVISOR: u64 = 2;
 const BYTES_PER_MEGABIT: u64 = 125_000;
 
-/// How planned and background blocks are chosen now.
+/// How planned and background blocks are currently chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerMode {
     /// Blocks are chosen as if there were no peers.
     NoPeers,
-    /// No blocks, while the first polls of the seeds are under way.
+    /// No blocks are chosen while the first polls of the seeds are in flight.
     Starting,
-    /// Only blocks that readers wait for, until a peer is known or discovery has ended.
+    /// Only blocks that readers wait for are chosen, until a peer is known or discovery ends.
     Discovering,
     /// Each block is chosen by [`Peers::pick_block`].
     Sharing,
@@ -116,7 +117,8 @@ pub struct Peers {
     runtime: Arc<Mutex<PeerRuntime>>,
 }
 
-/// The threads; None after shutdown. Shutdown does not wait for them, because the agent's event loop must not block.
+/// The runtime, or `None` after shutdown. Shutdown does not join its threads, because the agent's event loop must not
+/// block.
 struct PeerRuntime(Option<Runtime>);
 
 impl std::fmt::Debug for Peers {
@@ -126,9 +128,10 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Starts the server and the discovery of peers. Called by the agent after it has laid out the store. `buckets` are
-    /// those of the sources, as parts of the object ids, `peer_slots` is the most blocks that are requested from
-    /// peers at a time, and `audit` gets a line for each request to a peer.
+    /// Starts the server and peer discovery. Called by the agent after it lays out the store.
+    ///
+    /// `buckets` are the sources' buckets, which are part of the object ids. `peer_slots` limits the number of blocks
+    /// requested from peers at a time. Each request to a peer is logged to `audit`.
     ///
     /// # Errors
     /// If the address cannot be listened on, or a key, certificate or manifest cannot be used.
@@ -143,8 +146,8 @@ impl Peers {
         Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
     }
 
-    /// Serves complete files, and fetches nothing. Unless the settings have a rate, that takes at most half of its
-    /// physical links.
+    /// Serves complete files, and fetches nothing. Unless a rate is configured, uploads use at most half the speed of
+    /// the physical links.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -178,6 +181,7 @@ impl Peers {
         let sockets = sockets.into_iter().map(|socket| runtime.register(socket));
         let sockets =
             sockets.collect::<Result<Vec<_>, _>>().map_err(|error| Error::Listen(address, error))?;
+
         let me = config.node_name(address);
         let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
         let sources = config.sources.clone();
@@ -201,6 +205,7 @@ impl Peers {
         };
         let scheduler =
             PeerScheduler::new(settings, me.clone(), config.weight, files, fastrand::u64(..), started);
+
         let inner = Arc::new(PeerContext {
             me,
             instance: fastrand::u64(..),
@@ -239,6 +244,7 @@ impl Peers {
             async move { inner.auth.reload_periodically().await }
         });
         runtime.spawn(Arc::clone(&inner).measure_origin());
+
         if config.gossip && address.ip().is_unspecified() {
             return Err(Error::UnspecifiedAddress(address));
         }
@@ -249,6 +255,7 @@ impl Peers {
             alternate_ports,
             gossip_address,
         ));
+
         tracing::info!(
             event = "peer_exchange_started",
             %address,
@@ -259,7 +266,7 @@ impl Peers {
         Ok(Self { inner, runtime: Arc::new(Mutex::new(runtime)) })
     }
 
-    /// Connects the exchange to the fetcher. Called once, when the fetcher runs.
+    /// Connects the exchange to the fetcher. Called once, after the fetcher starts.
     pub fn set_block_provider(&self, provider: Arc<dyn BlockProvider>) {
         *lock(&self.inner.block_provider) = Some(provider);
     }
@@ -269,7 +276,7 @@ impl Peers {
         lock(&self.inner.run_delay).add_this_thread();
     }
 
-    /// How blocks are chosen now. Called by the queue of `fetch` before each choice.
+    /// How blocks are currently chosen. Called by the queue of `fetch` before each choice.
     #[must_use]
     pub fn mode(&self) -> PeerMode {
         if self.inner.scheduler().is_sharing(Instant::now()) {
@@ -285,22 +292,22 @@ impl Peers {
         }
     }
 
-    /// Claims the first block that can be fetched now, of blocks that readers wait for. None if no slot is free for any
-    /// of them; they then stay queued.
+    /// Claims the first block that can be fetched immediately, among blocks that readers wait for. Returns `None` if no
+    /// slot is free for any of them; they then stay queued.
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
         Iterator::find(&mut &mut *wanted, |at| scheduler.claim(*at, now))
     }
 
-    /// Picks and claims one of the wanted blocks, which are given in order of priority. None until discovery has
-    /// ended; until then, peers exchange only blocks that readers wait for.
+    /// Picks and claims one of the wanted blocks, which are given in order of priority. Returns `None` until discovery
+    /// ends; until then, peers exchange only blocks that readers wait for.
     pub fn pick_block(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         self.inner.discovered.get()?;
         self.inner.scheduler().pick_block(wanted, Instant::now())
     }
 
-    /// This node's share of the cluster-wide rate limit for the origin. Called by `fetch` for each chunk if there is such a
-    /// limit.
+    /// This node's share of the cluster-wide rate limit for the origin. Called by `fetch` for each chunk if such a
+    /// limit is set.
     #[must_use]
     pub fn origin_share(&self) -> f64 {
         self.inner.scheduler().origin_share()
@@ -318,29 +325,30 @@ impl Peers {
         if scheduler.fallback.is_reading() { 1 } else { scheduler.ownership.owner_count() }
     }
 
-    /// Counts bytes that have arrived from the origin.
+    /// Counts bytes received from the origin.
     pub fn on_origin_bytes(&self, bytes: u64) {
         self.inner.origin_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Has all nodes read less, because the origin has throttled this one.
+    /// Makes all nodes back off, because the origin throttled this one.
     pub fn on_throttled(&self) {
         self.inner.scheduler().on_throttled(Instant::now());
     }
 
-    /// Whether more reads from the origin are in flight than this node may have.
+    /// Whether more origin reads are in flight than this node is allowed.
     #[must_use]
     pub fn has_surplus_reads(&self) -> bool {
         let scheduler = self.inner.scheduler();
         scheduler.fetches().0 > scheduler.max_demanded_reads()
     }
 
-    /// Records that a transfer has waited long for the bandwidth limit of this node, so that no sender is to blame.
+    /// Records that this node's own bandwidth limit delayed a transfer for a long time, so that no sender is blamed.
     pub fn on_bandwidth_limited(&self) {
         self.inner.scheduler().slow_senders.restart();
     }
 
-    /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted.
+    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block. If
+    /// so, they are charged to the hedging budget.
     #[must_use]
     pub fn try_hedge(&self, at: BlockId, bytes: u64) -> bool {
         self.inner.scheduler().try_hedge(at, bytes, Instant::now())
@@ -366,7 +374,7 @@ impl Peers {
         lock(&self.inner.name_conflicts).iter().copied().collect()
     }
 
-    /// Summary of each peer, including those that have left.
+    /// A summary of each peer, including those that left.
     #[must_use]
     pub fn peer_summaries(&self) -> Vec<PeerSummary> {
         self.inner.scheduler().nodes.peers().map(Node::summary).collect()
@@ -383,8 +391,8 @@ impl Peers {
         self.inner.scheduler().drain();
     }
 
-    /// Serves the peers for a moment longer, unless they are complete. Nodes that have started together would otherwise read the
-    /// last blocks of this one from the origin again.
+    /// Serves the peers for a moment longer, unless they are complete. Nodes that started together would otherwise read
+    /// this node's last blocks from the origin again.
     pub async fn serve_last_blocks(&self) {
         let end = Instant::now() + LAST_BLOCKS_WAIT.0;
         while Instant::now() < end && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
@@ -398,7 +406,7 @@ impl Peers {
         self.inner.upload_slots.drain(UPLOAD_DRAIN_TIMEOUT).await;
     }
 
-    /// Stops the exchange and closes all connections, even those in use. Called by the agent at its end.
+    /// Stops the exchange and closes all connections, even those in use. Called by the agent before it exits.
     pub fn shutdown(&self) {
         *lock(&self.inner.block_provider) = None;
         *lock(&self.inner.order_exchange) = None;

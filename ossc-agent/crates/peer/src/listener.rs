@@ -3,11 +3,11 @@
 //! If the settings name an address, the node listens only there, and only at that port. The NICs for the store may
 //! include a public one, so they are no reason to listen anywhere else.
 //!
-//! Without an address in the settings, the node listens where the route to its first seed leaves. If the seed is this machine, or has no
-//! address yet, other nodes may know this one by any address, so it listens on all of them.
+//! Without a configured address, the node listens on the source address of the route to its first seed. If the seed is
+//! this machine, or does not resolve yet, other nodes may know this one by any address, so it listens on all of them.
 //!
-//! If another job has the port, such a node takes one of a few alternate ports that follow from its key, where its
-//! peers look, too.
+//! If another job occupies the port, such a node falls back to one of a few alternate ports that are derived from its
+//! key. Its peers poll those ports, too.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -22,11 +22,11 @@ use super::{Config, Error};
 use ossc_base::Nic;
 use ossc_sys::interfaces;
 
-/// Longest wait for the address of the first seed.
+/// Timeout for resolving the first seed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of tries at a port that is in use.
+/// How often to retry a port that is in use.
 const BIND_INTERVAL: Duration = Duration::from_millis(10);
-/// Number of a job's alternate ports, and how far they are above its port at most.
+/// Number of a job's alternate ports.
 const ALTERNATE_PORTS: (u16, u16) = (4, 64);
 /// Addresses that only a default route covers (RFC 5737, RFC 3849). No packet is sent there.
 const DISTANT: [IpAddr; 2] =
@@ -42,12 +42,13 @@ pub(super) struct Listeners {
     pub(super) alternate_ports: Vec<u16>,
 }
 
-/// The ports that the nodes of this job take if another process has theirs. A node with an address in its settings has
-/// none.
+/// The ports that this job's nodes fall back to if another process occupies theirs. Empty for a node with a configured
+/// address.
 pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
     let Some(key) = shared_key(&config.security)?.filter(|_| config.is_automatic) else {
         return Ok(Vec::new());
     };
+
     let [first, ..] = *key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize().as_bytes();
     let offsets = (0..ALTERNATE_PORTS.0).map(|number| 1 + (u16::from(first) + number) % ALTERNATE_PORTS.1);
     Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
@@ -68,7 +69,7 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
     let open = || {
         let listener = match bind(address, patience) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
-                // A node on a random port is found by way of the nodes that have the others.
+                // Port 0 comes last. A node on a random port is discovered through the nodes on the other ports.
                 let others =
                     alternate_ports.iter().chain(&[0]).map(|port| SocketAddr::new(address.ip(), *port));
                 TcpListener::bind(others.collect::<Vec<_>>().as_slice())
@@ -76,6 +77,7 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
             result => result,
         }?;
         listener.set_nonblocking(true)?;
+
         let own = SocketAddr::new(reachable, listener.local_addr()?.port());
         let (mut sockets, nic_addresses) = open_on_nics(config, &listener, config.advertised(own))?;
         sockets.push(listener);
@@ -115,7 +117,7 @@ fn open_on_nics(
         return Ok((sockets, addresses));
     }
 
-    // Only after bind(2), so that a second node still finds the port in use.
+    // Set this only after bind(2), so that a second node still finds the port in use.
     SockRef::from(main).set_reuse_port(true)?;
     for (nic, address) in nics {
         if address != advertised.ip() {
@@ -162,7 +164,7 @@ fn route_to(seed: &str) -> Option<(IpAddr, IpAddr)> {
     addresses.find_map(|address| Some((source_towards(address.ip())?, address.ip())))
 }
 
-/// That of IPv6 also takes connections of IPv4 (ipv6(7)).
+/// The wildcard address of the same family. The IPv6 wildcard also accepts IPv4 connections (ipv6(7)).
 fn every_address_like(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }

@@ -1,8 +1,9 @@
-//! Signed manifest of a model, with the BLAKE3 hash of each block. The publisher of the model signs it with Ed25519
-//! (RFC 8032). A checksum detects damage in transit, and the manifest detects blocks that a peer forged. With a
-//! manifest, a block from a peer is accepted only if it has the hash listed there, so an authenticated but malicious
-//! node is found at its first block. Bytes from the origin need no such check. Created and verified by `agent::manifest`,
-//! used by `client`.
+//! Signed manifest of a model, with the BLAKE3 hash of each block.
+//!
+//! The publisher of the model signs it with Ed25519 (RFC 8032). A checksum detects damage in transit, and the manifest
+//! detects blocks that a peer forged. With a manifest, a block from a peer is accepted only if it matches the listed
+//! hash, so an authenticated but malicious node is caught at its first block. Bytes from the origin need no such check.
+//! Created and verified by `agent::manifest`, used by `client`.
 //!
 //! The file has one line with the format's version and the signature in base64, followed by the JSON, exactly as it
 //! was signed.
@@ -121,6 +122,7 @@ impl Manifest {
     /// If a file cannot be read, or the signature does not match.
     pub fn read_and_verify(path: &Path, public_key: &Path) -> Result<Self, Error> {
         let key = read_public_key(public_key).map_err(Error::file("verify the manifest with", public_key))?;
+
         let read = || -> Result<Self, Cause> {
             let bytes = small_file::read(path, LONGEST)?;
             let bytes = text::to_utf_8(&bytes);

@@ -1,7 +1,8 @@
-//! Cluster membership: polls all members for their blocks, and detects dead members. The members come from the settings,
-//! from gossip, from their own polls of this node, and from the first answer of each. Only failed polls end a
-//! membership, because gossip is late on a full link. New members are polled at once. In each round, all members are
-//! polled while they are few, and a changing part of them when they are many.
+//! Polls the members of the cluster for their blocks, and detects dead members.
+//!
+//! A node learns of members from the settings, from gossip, from their own polls, and from each member's first answer.
+//! Only failed polls end a membership, because gossip lags on a saturated link. New members are polled at once. Each
+//! round polls all members of a small cluster, and a rotating subset of a large one.
 
 pub(super) mod gossip;
 
@@ -20,28 +21,29 @@ use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 use super::{PeerContext, protocol};
 use ossc_base::{error_chain, lock};
 
-/// Time without an answer after which a member is gone, ...
+/// Time without an answer after which a member is gone, provided that [`MAX_FAILURES`] is reached, too.
 const GONE_TIMEOUT: Duration = Duration::from_secs(3);
-/// ... if this many polls in a row have failed, too: one answer may be late on a busy node.
+/// Consecutive failed polls after which a member may be gone. A single answer may be late on a busy node.
 const MAX_FAILURES: u32 = 3;
-/// Longest wait for the first answers of the seeds at the start.
+/// How long to wait at startup for the seeds' first answers.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// Longest wait at the start while the first polls of a member are unanswered, as with busy processors or a full link.
+/// How long to wait at startup while a member's first polls are unanswered, as with busy CPUs or a saturated link.
 const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
+/// Poll interval during discovery and while draining. Nodes that start together are a few milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Shortest wait at the start if members are found by gossip, for nodes that start at the same time. Seeds that name this node among others are
-/// usually all nodes, and need no such wait.
+/// Minimum wait at startup if members are found by gossip, for nodes that start at the same time. A seed list that
+/// names this node among others is usually complete, and needs no such wait.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
-/// Age of an unanswered poll from which a member gets no requests for blocks, because all of them would wait with it.
-/// This does not hold while other data arrives from the member.
+/// Once a poll is unanswered for this long, the member receives no block requests, because they would all stall, too.
+/// This does not apply while other data arrives from the member.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to send its bitmaps.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Most seeds whose alternate ports are polled. One node of the job is enough, because it tells the others.
+/// Maximum number of seeds whose alternate ports are polled. Finding one node of the job is enough, because it names
+/// the others.
 const MAX_SEEDS_WITH_ALTERNATES: usize = 2;
 
-/// Polls of one member.
+/// The state of the polls of one member.
 #[derive(Debug, Default)]
 struct MemberState {
     asked: Option<Instant>,
@@ -54,14 +56,16 @@ struct MemberState {
     failures: u32,
     /// It is polled even if it does not answer, because it is a seed, or alive according to gossip.
     is_expected: bool,
-    /// The node has given itself this address. A seed may be one that only this machine has for it.
+    /// The node advertises this address. A seed's address, in contrast, may be valid only on this machine.
     is_advertised: bool,
-    /// Its host has answered the last poll, but no node of this job has the port.
+    /// The last poll reached the host, but no node of this job listens on the port.
     is_vacant: bool,
 }
 
-/// Polls the members until the runtime shuts down. With an address at which other nodes reach this one, the seeds tell
-/// further members by gossip. Otherwise the seeds are all members.
+/// Polls the members until the runtime shuts down.
+///
+/// Given `gossip_address`, at which other nodes reach this one, further members are discovered by gossip with the
+/// seeds. Otherwise the seeds are the only members.
 pub(super) async fn run(
     inner: Arc<PeerContext>,
     seeds: Vec<String>,
@@ -89,6 +93,7 @@ pub(super) async fn run(
     let mut polls = JoinSet::new();
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {
@@ -203,7 +208,7 @@ fn until(start: Option<SystemTime>) -> Duration {
 }
 
 impl MemberState {
-    /// Whether the member is gone, or has never answered.
+    /// Whether the member is gone, or never answered.
     fn has_failed(&self) -> bool {
         self.heard.is_none() && self.failures >= MAX_FAILURES
     }
@@ -212,7 +217,7 @@ impl MemberState {
         !self.is_me && (self.is_expected || !self.has_failed())
     }
 
-    /// Reports the member as gone, if it has ever answered.
+    /// Reports the member as gone, if it ever answered.
     fn on_gone(mut self, inner: &PeerContext) {
         if let Some(name) = self.name.take() {
             tracing::warn!(
@@ -229,7 +234,7 @@ impl MemberState {
 type Answer = (PeerAnnouncement, protocol::ResponseHead);
 type PollResult = (SocketAddr, std::io::Result<Answer>);
 
-/// Polls some members, first those whose last poll is oldest. A slow member does not delay the others.
+/// Polls the members that were polled least recently. A slow member does not delay the others.
 fn poll_members(
     inner: &Arc<PeerContext>,
     states: &mut HashMap<SocketAddr, MemberState>,
@@ -244,9 +249,10 @@ fn poll_members(
     for name in states.iter().filter(is_silent).filter_map(|(_, state)| state.name.as_ref()) {
         inner.scheduler().on_poll_timeout(name, Instant::now());
     }
+
     let mut next: Vec<_> =
         states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
-    // Each node has a random order of its own, so that the nodes do not all know the same peers.
+    // Each node polls in its own random order, so that the nodes do not all know the same peers.
     fastrand::shuffle(&mut next);
     next.sort_by_key(|(_, state)| state.asked);
     let new = next.iter().filter(|(_, state)| state.asked.is_none()).count();
@@ -331,24 +337,28 @@ pub(super) async fn poll_member(
         headers: address.as_slice(),
         ..OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)
     };
+
     let (reply, body) = pool.exchange(request).await?;
     if reply.status != 200 {
         return Err(std::io::Error::other(format!("unexpected HTTP status {}", reply.status)));
     }
+
     let announcement = protocol::parse_announcement(&reply, &body).map_err(std::io::Error::other)?;
     Ok((announcement, reply))
 }
 
-/// Interval between two look-ups.
+/// How often to resolve the seeds.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval while a name has no address.
+/// How often to retry while a seed does not resolve.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The addresses of the seeds, and when to look them up again: one name may stand for all nodes (a headless service).
+/// Resolves the seeds. Returns their addresses, and when to resolve them again: one name may stand for all nodes (a
+/// headless service).
 async fn look_up(inner: &PeerContext, seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
     let now = Instant::now();
     let mut found = BTreeSet::new();
     let mut interval = RESOLVE_INTERVAL;
+
     for seed in seeds {
         match tokio::net::lookup_host(seed).await {
             Ok(addresses) => found.extend(addresses),
@@ -365,5 +375,6 @@ async fn look_up(inner: &PeerContext, seeds: &[String]) -> (BTreeSet<SocketAddr>
             }
         }
     }
+
     (found, now + interval)
 }

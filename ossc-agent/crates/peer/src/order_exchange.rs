@@ -1,5 +1,7 @@
-//! Exchange of learned read orders among nodes. A node that has learned no order asks its peers, one after the other, until
-//! one of them has some. The agent parses and checks the orders; here they are bytes.
+//! Exchange of learned read orders among nodes.
+//!
+//! A node without a learned order asks its peers in turn, until one of them supplies some. The agent parses and
+//! validates the orders; here they are opaque bytes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,15 +17,15 @@ use ossc_base::lock;
 
 /// Request line.
 const LINE: &str = "GET /v1/order";
-/// How often this node looks for peers that it has not asked.
+/// How often to check for peers that were not asked yet.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Rounds after which this node stops to ask: by then, the order would help little.
+/// Rounds after which this node stops asking: by then, an order would help little.
 const ROUNDS: u32 = 40;
 /// How long a peer may take to read its orders from the disk.
 const WAIT: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// Gives this node's learned orders to peers, and asks them for theirs if this node has none. Called once.
+    /// Serves this node's learned orders to peers, and asks them for theirs if this node has none. Called once.
     pub fn exchange_orders(&self, exchange: Arc<dyn OrderExchange>) {
         *lock(&self.inner.order_exchange) = Some(Arc::clone(&exchange));
         if exchange.needs_order() {
@@ -52,13 +54,14 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
                         return;
                     }
                 }
-                // The peer has learned no order either, or is of an earlier version.
+                // The peer knows no order either, or runs an earlier version.
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(event = "peer_order_failed", %error, address = %peer, "cannot get a peer's order");
                 }
             }
         }
+
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -18,21 +18,20 @@ use super::cluster_state::BlockId;
 const SHORT_WINDOW: Duration = Duration::from_millis(300);
 /// Measurement that shows a slowdown of peers, and not only a busy moment.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
-/// Longest trial. The connections to a distant store grow within this time. Peers that complete the load sooner get
-/// none.
+/// Longest trial. Connections to a distant store ramp up within this time. No trial starts if the peers would complete
+/// the load sooner.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
-/// Time from a failed trial to the next one, unless the peers slow down. The shorter one holds if the store has sent
-/// nothing.
+/// Time from a failed trial to the next one, unless the peers slow down.
 const TRIAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(120));
 /// The trials of all loading nodes together read one in so many of the missing bytes.
 const TRIAL_RATIO: u64 = 40;
 /// A smaller ratio of two throughputs is noise.
 const MIN_GAIN: f64 = 1.1;
-/// A node that waits for a processor for this share of the time is its own limit.
+/// A node that waits for a CPU for this share of the time is its own bottleneck.
 const MAX_RUN_DELAY: f64 = 0.5;
 /// Noise in a ratio of two throughputs at that delay. It grows with the square of the delay.
 const MAX_NOISE: f64 = 8.0;
-/// Share of an earlier throughput below which peers have slowed down.
+/// Peers count as slowed down below this share of an earlier throughput.
 const SLOWDOWN: f64 = 0.75;
 /// Factor by which the time between two measurements of the peers alone grows.
 const RECHECK_BACKOFF: f64 = 8.0;
@@ -41,17 +40,18 @@ const RECHECK_BACKOFF: f64 = 8.0;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
     pub(super) at: Instant,
-    /// Bytes so far from the store and from peers.
+    /// Total bytes received from the store.
     pub(super) origin_bytes: u64,
+    /// Total bytes received from peers.
     pub(super) peer_bytes: u64,
     pub(super) missing_bytes: u64,
-    /// Time that the node has waited for a processor so far.
+    /// Total time spent waiting for a CPU.
     pub(super) run_delay: Duration,
     /// The node waits for a block that the asked peer has.
     pub(super) waits_for_holder: bool,
-    /// Nodes that lack blocks, with this one.
+    /// Number of nodes that lack blocks, including this one.
     pub(super) loading_nodes: u64,
-    /// Best bytes per second from the store. `None` for a late node, which has had no reason to read it.
+    /// Peak throughput from the store, in bytes per second. `None` for a late node, which had no reason to read it.
     pub(super) origin_peak: Option<f64>,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Sample {
 struct Rates {
     origin: f64,
     peers: f64,
-    /// Share of the time in which the node has waited for a processor.
+    /// Share of the time spent waiting for a CPU.
     run_delay: f64,
 }
 
@@ -78,7 +78,7 @@ impl Rates {
         self.origin + self.peers
     }
 
-    /// Smallest ratio to another throughput that is no noise.
+    /// The smallest ratio to another throughput that is more than noise.
     fn min_gain(self) -> f64 {
         MIN_GAIN + MAX_NOISE * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
     }
@@ -93,7 +93,7 @@ impl Rates {
 /// Each `baseline` is the throughput before the trial, in bytes per second.
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    /// The store has not been tried lately.
+    /// The store was not tried recently.
     Untried,
     /// The store may send `budget` more bytes, and must prove `gain` times as fast.
     Trial { began: Sample, baseline: f64, budget: u64, gain: f64 },
@@ -102,7 +102,7 @@ enum Phase {
     /// The peers alone are measured against the `rate` of both sources, because the store displaces them on a full
     /// link.
     Recheck { at: Instant, rate: f64 },
-    /// The store has not helped.
+    /// The store did not help.
     Rejected { until: Instant, baseline: f64 },
 }
 
@@ -114,7 +114,7 @@ pub(super) struct OriginFallback {
     /// Blocks that are read from the store in place of their holders.
     blocks: HashSet<BlockId>,
     block_bytes: u64,
-    /// Seconds that the bytes of peers must have saved before a recheck, which costs time.
+    /// Seconds that the peers' bytes must save before a recheck, which itself costs time.
     recheck_price: f64,
 }
 
@@ -129,12 +129,12 @@ impl OriginFallback {
         }
     }
 
-    /// Whether the store has proved faster than the peers.
+    /// Whether the store proved faster than the peers.
     pub(super) fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Active { .. })
     }
 
-    /// Whether the store is read beside the peers, also on trial.
+    /// Whether the store is read in addition to the peers, including during a trial.
     pub(super) fn is_reading(&self) -> bool {
         matches!(self.phase, Phase::Active { .. } | Phase::Trial { .. })
     }
@@ -144,12 +144,12 @@ impl OriginFallback {
         self.is_reading() || matches!(self.phase, Phase::Recheck { at, .. } if now < at + TRIAL_TIME)
     }
 
-    /// Whether the store may get another block.
+    /// Whether another block may be read from the store.
     pub(super) fn has_budget(&self) -> bool {
         matches!(self.phase, Phase::Active { .. } | Phase::Trial { budget: 1.., .. })
     }
 
-    /// Gives the store a block of this length, until [`Self::remove`].
+    /// Assigns a block of this length to the store, until [`Self::remove`].
     pub(super) fn insert(&mut self, at: BlockId, bytes: u64) {
         if let Phase::Trial { budget, .. } = &mut self.phase {
             *budget = budget.saturating_sub(bytes);
@@ -165,12 +165,12 @@ impl OriginFallback {
         self.blocks.remove(&at);
     }
 
-    /// Whether the node's own processors are the limit while it waits for peers.
+    /// Whether the node's own CPUs are the bottleneck while it waits for peers.
     pub(super) fn lacks_processors(&self) -> bool {
         self.rates(LONG_WINDOW).is_some_and(|rates| rates.run_delay >= MAX_RUN_DELAY)
     }
 
-    /// Records a sample. Due at each [`super::origin_limit::MEASURE_INTERVAL`].
+    /// Records a sample. Must be called every [`super::origin_limit::MEASURE_INTERVAL`].
     pub(super) fn measure(&mut self, sample: Sample) {
         let is_void = match self.phase {
             Phase::Untried | Phase::Rejected { .. } => !sample.waits_for_holder,
@@ -179,6 +179,7 @@ impl OriginFallback {
             Phase::Recheck { .. } => !self.blocks.is_empty(),
             Phase::Active { .. } => false,
         };
+
         if is_void {
             self.samples.clear();
         }
@@ -188,6 +189,7 @@ impl OriginFallback {
         if let Some(oldest) = self.samples.iter().position(|old| sample.at >= old.at + LONG_WINDOW) {
             self.samples.truncate(oldest + 1);
         }
+
         if let Some(phase) = self.next_phase(sample) {
             tracing::debug!(
                 event = "origin_fallback_changed",
@@ -204,7 +206,7 @@ impl OriginFallback {
         match self.phase {
             Phase::Untried => match now.origin_peak {
                 Some(peak) => self.trial_below(peak * SLOWDOWN, LONG_WINDOW, now),
-                // Even one block is much of a small load.
+                // Even one block is a large part of a small load.
                 None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
                     self.trial_below(f64::INFINITY, LONG_WINDOW, now)
                 }
@@ -243,17 +245,18 @@ impl OriginFallback {
         }
     }
 
-    /// A trial, if the throughput of at least this window is at most `rate`, and the load is not about to end.
+    /// Returns a trial if the throughput over at least `window` is at most `rate`, and the load is not about to end.
     fn trial_below(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
         let rates = self.baseline(window)?;
         let (baseline, gain) = (rates.total(), rates.min_gain());
         let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
+
         let is_recheck = matches!(self.phase, Phase::Recheck { .. });
         let lasts = is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
         (baseline <= rate && lasts).then_some(Phase::Trial { began: now, baseline, budget, gain })
     }
 
-    /// The rates of all samples, if they cover this time. Noisy ones must cover more.
+    /// The rates over all samples, if they cover `window`. Noisy samples must cover more.
     fn baseline(&self, window: Duration) -> Option<Rates> {
         let rates = Rates::between(self.samples.back()?, self.samples.front()?);
         self.rates(window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW)).map(|_| rates)

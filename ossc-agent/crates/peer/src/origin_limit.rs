@@ -1,12 +1,13 @@
 //! Limits the reads from the origin that a whole cluster has in flight. Pure; part of [`PeerScheduler`].
 //!
-//! The connection controller of each node decides how many blocks it reads at a time. It sees only its own throughput. On a
-//! path that the nodes share, that grows with each connection, at the cost of the others, and all would open ever more. So
-//! the nodes announce their reads and their throughput, and together take few more reads than the sum of the throughputs has
-//! needed. If each node has its own path, the sum grows with the reads, and the limit stays ahead of the controllers.
+//! Each node's connection controller decides how many blocks the node reads at a time, and sees only that node's
+//! throughput. On a shared path, each new connection raises it at the expense of the other nodes, so all of them would
+//! keep opening more. Instead, the nodes announce their reads and their throughput, and together allow only a few more
+//! reads than their total throughput needed. If each node has its own path, the total grows with the reads, and the
+//! limit stays ahead of the controllers.
 //!
-//! Any node may change the limit, and announces it with a higher serial number. All nodes adopt the latest one, so they probe
-//! and back off together.
+//! Any node may change the limit, and announces it with a higher serial number. All nodes adopt the latest limit, so
+//! they probe and back off together.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -25,16 +26,16 @@ pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A smaller ratio of two throughputs is noise.
 const MIN_GAIN: f64 = 1.2;
-/// A smaller ratio counts only if it lasts. The nodes measure at different times, so their sum is too high for a moment when
+/// A smaller ratio counts only if it lasts. The nodes measure at different times, so their sum is briefly too high when
 /// some take throughput from others.
 const SURE_GAIN: f64 = 1.6;
-/// Reads that are tried for each one that the throughput has needed, and those that remain if they bring nothing.
+/// How the limit grows with the throughput.
 const STEP: (f64, f64) = (2.5, 1.75);
 /// The same once the origin has throttled a node.
 const SMALL_STEP: (f64, f64) = (1.5, 1.1);
 /// Share of the reads that remains after throttling, as in the connection controller.
 const BACKOFF: f64 = 0.75;
-/// Shortest time between two such reductions: the nodes hear of the first one, and their requests end.
+/// Minimum time between two such reductions, so that the nodes learn of the first one and their requests finish.
 const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which new connections are opened and measured.
 const TRIAL_TIME: Duration = Duration::from_millis(1500);
@@ -42,7 +43,8 @@ const TRIAL_TIME: Duration = Duration::from_millis(1500);
 const TRIALS_PER_PROBE: u32 = 3;
 /// The nodes are at the limit if they use this share of it. With more, reads of an earlier limit are still in flight.
 const AT_LIMIT: Range<f64> = 0.75..1.5;
-/// Reads that each node may have, so that one block arrives while the next is requested. One remains after throttling.
+/// Reads that each node is always allowed, so that one block arrives while the next is requested. After throttling,
+/// only one is allowed.
 const MIN_READS: u32 = 2;
 
 /// What one node or all nodes read from the origin.
@@ -59,13 +61,13 @@ pub struct OriginLoad {
 pub struct ClusterLimit {
     /// Number of changes so far.
     pub serial: u64,
-    /// Most reads of all nodes together.
+    /// Maximum number of concurrent reads of all nodes together.
     pub reads: u32,
     /// Value to which `reads` returns unless the throughput grows.
     pub fallback: u32,
     /// The throughput to exceed, and the reads that it needs.
     pub base: OriginLoad,
-    /// The origin has throttled a node.
+    /// Whether the origin throttled a node.
     pub was_throttled: bool,
 }
 
@@ -81,14 +83,15 @@ pub struct OriginReport {
 /// This node's view of the limit.
 pub(super) struct OriginLimit {
     own: OriginReport,
-    /// When the limit changed last, and when it fell last because of throttling.
+    /// When the limit last changed.
     changed: Instant,
+    /// When the limit last fell because of throttling.
     backed_off: Option<Instant>,
-    /// Highest throughput since the limit has taken effect.
+    /// Highest throughput since the limit took effect.
     peak_rate: f64,
-    /// Since when the throughput is above that of the limit's base.
+    /// When the throughput rose above the limit's base, if it is still above.
     gaining: Option<Instant>,
-    /// Number and load of the peers that share the limit.
+    /// Number of peers that share the limit.
     peers: (u32, OriginLoad),
     /// This node's part of the limit.
     share: f64,
@@ -104,7 +107,7 @@ impl OriginLimit {
         self.own
     }
 
-    /// Sets the peers that share the limit, each with its weight and its latest report. This node has `weight`.
+    /// Sets the peers that share the limit, each with its weight and its latest report. `weight` is this node's own.
     pub(super) fn set_peers(
         &mut self,
         weight: f64,
@@ -125,13 +128,15 @@ impl OriginLimit {
         }
     }
 
-    /// Most reads of all nodes; `None` if no peer shares the limit. The controller of this node allows it `wanted` reads. The
-    /// cluster begins with as many, as one node would.
+    /// Maximum number of reads of all nodes, or `None` if no peer shares the limit.
+    ///
+    /// `wanted` is the number of reads that this node's controller allows. The cluster starts with that many, as a
+    /// single node would.
     pub(super) fn cluster_reads(&self, wanted: u32) -> Option<u32> {
         (self.peers.0 > 0).then(|| self.own.limit.map_or(wanted, |limit| limit.reads))
     }
 
-    /// Most reads of this node, whose controller allows it `wanted`.
+    /// Maximum number of reads of this node, whose controller allows `wanted`.
     pub(super) fn own_reads(&self, wanted: u32) -> u32 {
         let Some(reads) = self.cluster_reads(wanted) else { return wanted };
         let least = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
@@ -144,19 +149,21 @@ impl OriginLimit {
         Duration::try_from_secs_f64(bytes as f64 * total.reads / total.rate).ok()
     }
 
-    /// Records the load of this node, and changes the limit if the load of all nodes asks for it.
+    /// Records this node's load, and adjusts the limit to the load of all nodes.
     pub(super) fn on_load(&mut self, load: OriginLoad, wanted: u32, now: Instant) {
         self.own.load = load;
         let total = self.total();
         if self.peers.0 == 0 || total.rate <= 0.0 || total.reads <= 0.0 {
             return;
         }
+
         let limit = self.limit_or(wanted);
         let (step, headroom) = if limit.was_throttled { SMALL_STEP } else { STEP };
         let (age, trial) = (now.saturating_duration_since(self.changed), self.trial_time());
         if age >= trial {
             self.peak_rate = self.peak_rate.max(total.rate);
         }
+
         let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial);
         let gain = total.rate / limit.base.rate;
         self.gaining = (gain >= MIN_GAIN && !is_backing_off).then(|| self.gaining.unwrap_or(now));
@@ -165,6 +172,7 @@ impl OriginLimit {
             if gain < SURE_GAIN && now < since + trial / 2 {
                 return;
             }
+
             // Reads that only slow the others down do not count. `min` skips the NaN of an empty base.
             let needed = total.reads.min(limit.base.reads * gain);
             let reads = count(needed * step).max(limit.reads);
@@ -172,16 +180,17 @@ impl OriginLimit {
             let base = OriginLoad { reads: needed, rate: total.rate };
             self.change(ClusterLimit { reads, fallback, base, ..limit }, now);
         } else if limit.reads > limit.fallback && age >= trial {
+            // The trial gained nothing.
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
         } else if age >= trial * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
-            // The path may have changed.
+            // Probe again, because the path may have changed.
             let reads = count(allowed * headroom.max(SMALL_STEP.0));
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
             self.change(ClusterLimit { reads, base, ..limit }, now);
         }
     }
 
-    /// Reduces the limit, because the origin has throttled this node.
+    /// Reduces the limit, because the origin throttled this node.
     pub(super) fn on_throttled(&mut self, wanted: u32, now: Instant) {
         if self.peers.0 == 0 || self.backed_off.is_some_and(|at| now < at + BACKOFF_INTERVAL) {
             return;
@@ -191,11 +200,12 @@ impl OriginLimit {
         let used = total.reads.max(f64::from(limit.reads) / STEP.0).min(limit.reads.into());
         let reads = count((used * BACKOFF).floor());
         let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
+
         self.change(ClusterLimit { reads, fallback: reads, base, was_throttled: true, ..limit }, now);
         self.backed_off = Some(now);
     }
 
-    /// Whether the origin has throttled a node within this time.
+    /// Whether the origin throttled a node within this time.
     pub(super) fn was_throttled_within(&self, time: Duration, now: Instant) -> bool {
         self.backed_off.is_some_and(|at| now < at + time)
     }
@@ -204,7 +214,7 @@ impl OriginLimit {
         self.own.load + self.peers.1
     }
 
-    /// The limit, or the one with which a cluster begins.
+    /// The current limit, or else an initial limit of `reads`.
     fn limit_or(&self, reads: u32) -> ClusterLimit {
         let base = OriginLoad::default();
         self.own.limit.unwrap_or(ClusterLimit {
@@ -216,7 +226,7 @@ impl OriginLimit {
         })
     }
 
-    /// Time until all nodes have heard of a limit, have measured it, and have been heard.
+    /// The time that all nodes need to learn of a limit, measure its effect, and report back.
     fn trial_time(&self) -> Duration {
         let rounds = self.peers.0.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
         let window = self.read_time(MIN_BYTES).unwrap_or_default().min(WINDOW.1);
@@ -228,7 +238,7 @@ impl OriginLimit {
     }
 
     fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
-        // At the end of a trial, the reads fall to a fallback that stays.
+        // Returning to the fallback value at the end of a trial does not count as a cut.
         let is_cut = |before: ClusterLimit| limit.reads < before.reads && limit.reads != before.fallback;
         if limit.was_throttled && self.own.limit.is_none_or(is_cut) {
             self.backed_off = Some(now);
@@ -238,7 +248,7 @@ impl OriginLimit {
 }
 
 impl ClusterLimit {
-    /// Reads that each node may have in any case.
+    /// Reads that each node is allowed regardless of its share.
     fn min_reads(self) -> u32 {
         if self.was_throttled { 1 } else { MIN_READS }
     }
@@ -262,11 +272,13 @@ impl OriginReport {
         format!("{} {serial} {reads} {fallback} {} {was_throttled}", load(self.load), load(base))
     }
 
-    /// Parses that value; `None` if it is malformed. Further words are ignored, so that later versions can add some.
+    /// Parses the header `x-ossc-origin`, or returns `None` if it is malformed. Extra words are ignored, so that later
+    /// versions can add some.
     pub(super) fn from_header(text: &str) -> Option<Self> {
         let number =
             |text: &str| text.parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
         let load = |reads, rate| Some(OriginLoad { reads: number(reads)?, rate: number(rate)? });
+
         match *text.split(' ').collect::<Vec<_>>() {
             [reads, rate] => Some(Self { load: load(reads, rate)?, limit: None }),
             [reads, rate, serial, most, fallback, base_reads, base_rate, was_throttled, ..] => {
@@ -290,7 +302,7 @@ fn count(reads: f64) -> u32 {
     (reads.ceil() as u32).max(1)
 }
 
-/// Shortest and longest duration of the window.
+/// Shortest measurement window.
 const WINDOW: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(3));
 /// Bytes that the window needs of each read: `fetch` counts them in steps of up to this size.
 const MIN_BYTES: u64 = 256 << 10;
@@ -305,12 +317,13 @@ struct Point {
     reads: u32,
 }
 
-/// The latest states, the newest first.
+/// Measures this node's load over a sliding window. The newest point comes first.
 #[derive(Default)]
 pub(crate) struct OriginMeter(VecDeque<Point>);
 
 impl OriginMeter {
-    /// Records that `bytes` have arrived so far and `reads` are in flight. Returns the load, which is zero until a window is full.
+    /// Records the total `bytes` received and the `reads` in flight. Returns the load, which is zero until a window is
+    /// full.
     pub(crate) fn measure(&mut self, bytes: u64, reads: u32, now: Instant) -> OriginLoad {
         // The time in which the first connections are opened says nothing about the path.
         if bytes > 0 {
@@ -319,6 +332,7 @@ impl OriginMeter {
         if let Some(oldest) = self.0.iter().position(|point| now >= point.at + WINDOW.1) {
             self.0.truncate(oldest + 1);
         }
+
         let mut read_seconds = 0.0;
         for (later, start) in self.0.iter().zip(self.0.iter().skip(1)) {
             read_seconds +=
@@ -330,6 +344,7 @@ impl OriginMeter {
                 return load;
             }
         }
+
         OriginLoad::default()
     }
 }

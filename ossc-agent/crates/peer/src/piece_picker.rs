@@ -1,4 +1,4 @@
-//! Piece picker: chooses the next block for a free connection, and its source. Pure; part of [`PeerScheduler`].
+//! Chooses the next block for a free connection, and its source. Pure; part of [`PeerScheduler`].
 //!
 //! Blocks that readers wait for are handed out as they come. For all other blocks, the node's own share comes first,
 //! in order, up to a limit ahead of the most advanced peer. Then come the blocks of other nodes, in order, within a
@@ -10,32 +10,36 @@ use std::time::Instant;
 use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::scheduler::PeerScheduler;
 
-/// Most wanted blocks that are scanned for one choice, besides those that other nodes are reading: a window of 4 GiB in blocks
-/// of 2 MiB, and as much again.
+/// Maximum number of wanted blocks scanned for one choice, not counting those that other nodes are reading. It is twice
+/// a window of 4 GiB in blocks of 2 MiB.
 const MAX_SCANNED_BLOCKS: u64 = 4096;
 
 /// How far this node reads its own blocks ahead of the most advanced peer, bytes. Slow nodes read further ahead.
 const LOOK_AHEAD: u64 = 8 << 30;
 /// How far ahead of its own first missing block this node requests blocks from peers, bytes.
 const WINDOW: u64 = 4 << 30;
-/// Both distances are at most 1/32 of the load, because blocks far ahead delay a reader that reads in order.
+/// The look-ahead and the window are at most 1/32 of the load, because blocks far ahead delay a sequential reader.
 const MAX_WINDOW_DIVISOR: u64 = 32;
 /// Lower bound of this limit, in blocks.
 const MIN_WINDOW_BLOCKS: u64 = 32;
-/// Both distances have at least so many blocks for each node.
+/// The look-ahead and the window cover at least this many blocks for each node.
 const MIN_BLOCKS_PER_NODE: u64 = 4;
-/// Both distances are at least this many times what all nodes read from the origin at a time. The blocks before these are on
-/// their way to the peers, and the nodes own unequal parts of a window.
+/// The look-ahead and the window are at least this many times what all nodes read from the origin at a time. Earlier
+/// blocks are still on their way to the peers, and the nodes own unequal parts of a window.
 const WINDOWS_PER_FLIGHT: u64 = 4;
-/// Both distances at the start of a load: 1/800 of it. All nodes start at once, and the blocks that they read together
-/// arrive together. With a larger value, the first blocks, which readers wait for, arrive late; with a smaller one, a
-/// fast path to the origin is idle. They always cover the reads that the nodes may have in flight.
+/// The look-ahead and the window start at 1/800 of the load.
+///
+/// All nodes start at once, and the blocks that they read together arrive together. With a larger distance, the first
+/// blocks, which readers wait for, arrive late; with a smaller one, a fast path to the origin is idle. Both distances
+/// always cover the reads that the nodes may have in flight.
 const INITIAL_WINDOW_DIVISOR: u64 = 800;
-/// Upper bound of the initial distance, bytes, and lower bound, in blocks.
+/// Upper bound of the initial distance, in bytes.
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
+/// Lower bound of the initial distance, in blocks.
 const MIN_INITIAL_WINDOW_BLOCKS: u64 = 5;
-/// Up to so many nodes, the initial look-ahead has some blocks of each, and twice the blocks in flight. A node with few own blocks in
-/// it would leave its path to the origin idle. With more nodes, so many blocks would delay the first ones.
+/// With up to this many nodes, the initial look-ahead covers a few blocks of each node, and twice the blocks in flight.
+/// A node that owns few blocks in it would leave its path to the origin idle. With more nodes, that many blocks would
+/// delay the first ones.
 const MAX_NODES_FOR_WIDE_START: u64 = 16;
 /// Number of blocks by which the initial distance grows with each completed block.
 const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
@@ -44,8 +48,8 @@ const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 /// all other nodes wait for these blocks, which share its link with the blocks from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
-/// Reads from the origin for each request to a peer during the fallback, and the fewest such requests. On a full link,
-/// the origin needs most of the connections to show that it is faster.
+/// Origin reads for each request to a peer during the fallback. On a saturated link, the origin needs most of the
+/// connections to show that it is faster.
 const FALLBACK_READS_PER_REQUEST: (u32, u32) = (4, 2);
 
 /// Best block to request from a peer so far.
@@ -69,6 +73,7 @@ impl PeerScheduler {
             false if self.has_free_peer_slot() => FROM_HOLDER,
             _ => return false,
         };
+
         self.in_flight.start(at, source, now);
         true
     }
@@ -100,6 +105,7 @@ impl PeerScheduler {
             if !peer_free && !origin_free {
                 break;
             }
+
             let position = self.files.position(at);
             // The first block sets the position of the window.
             let (own_limit, peer_limit) = *limits.get_or_insert_with(|| self.limits(at));
@@ -107,6 +113,7 @@ impl PeerScheduler {
                 // Planned blocks come before the others and may be anywhere in the model.
                 continue;
             }
+
             if self.should_read_origin(at, now) {
                 if origin_free && position <= own_limit {
                     return Some((at, BlockSource::Origin));
@@ -117,6 +124,7 @@ impl PeerScheduler {
             if !peer_free || position > peer_limit {
                 continue;
             }
+
             let number = position / self.files.block_bytes(at.0);
             let (group, turn) = (number / nodes, (number % nodes + nodes - own_turn) % nodes);
             match &best {
@@ -135,7 +143,7 @@ impl PeerScheduler {
         fallback.or(best.map(|best| (best.at, best.source)))
     }
 
-    /// Gives the origin a block that a peer has, if the fallback allows that and a read is free.
+    /// Assigns a block that a peer holds to the origin, if the fallback allows it and a read slot is free.
     fn try_fall_back(&mut self, at: BlockId) -> bool {
         let is_allowed = self.may_fall_back(at) && self.in_flight.origin_count() < self.max_origin_reads();
         if is_allowed {
@@ -155,15 +163,14 @@ impl PeerScheduler {
         self.in_flight.peer_count() < self.settings.peer_slots.min(limit)
     }
 
-    /// About how many blocks all nodes read from the origin at a time.
+    /// The approximate number of blocks that all nodes read from the origin at a time.
     fn cluster_reads(&self) -> u64 {
         let all_alike = u64::from(self.max_origin_reads()) * self.ownership.owner_count();
         let limit = self.origin_limit.cluster_reads(self.settings.origin_slots);
         limit.map_or(all_alike, |limit| all_alike.min(limit.into()))
     }
 
-    /// Positions up to which this node reads its own blocks, and requests others from peers. The first missing block of
-    /// the load is `first`.
+    /// Computes how far ahead this node may fetch. `first` is the first missing block of the load.
     fn limits(&self, first: BlockId) -> (u64, u64) {
         let (position, bytes) = (self.files.position(first), self.files.len(first));
         let (load, block) = (self.files.total_bytes(), self.files.max_block_bytes());
@@ -186,7 +193,8 @@ impl PeerScheduler {
         (self.nodes.frontier().max(position) + ahead, position + window)
     }
 
-    /// Whether this node is to read the block from the origin, because of its ranks or because it was assigned.
+    /// Whether this node must read the block from the origin, because of its rank or because the block was assigned to
+    /// it.
     fn should_read_origin(&mut self, at: BlockId, now: Instant) -> bool {
         self.taken_over.contains(&at) || self.origin_only.contains(&at) || self.is_assigned_to_me(at, now)
     }

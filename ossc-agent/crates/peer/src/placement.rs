@@ -6,8 +6,9 @@
 //! distributed values, so that a node of twice the weight wins twice as many blocks (Schindelhauer and Schomaker,
 //! "Weighted distributed hash tables", SPAA 2005).
 //!
-//! Of a small model, one node would own far more blocks than the others, and all would wait for it. There, a node that has its
-//! share passes further blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018).
+//! With a small model, one node would own far more blocks than the others, and all would wait for it. In that case, a
+//! node that reaches its share passes further blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with
+//! bounded loads", SODA 2018).
 
 use std::collections::BTreeMap;
 
@@ -19,13 +20,14 @@ use ossc_base::BlockIndex;
 /// Number of ranks for each block: the owner and two backups.
 pub(super) const RANKS: usize = 3;
 
-/// Most blocks for each node with bounded loads. With more, chance seldom gives a node an eighth more than its share.
+/// Loads are bounded up to this many blocks for each node. With more, a node rarely exceeds its share by an eighth.
 const MAX_BOUNDED_SHARE: usize = 256;
-/// Most nodes with bounded loads. A node that comes or goes also moves blocks of others, which are read twice until all nodes know of it.
-/// That takes longer in a larger cluster.
+/// Loads are bounded up to this many nodes. A node that joins or leaves then also moves other nodes' blocks, which are
+/// read twice until all nodes know of the change. That takes longer in a larger cluster.
 const MAX_BOUNDED_NODES: usize = 16;
 
-/// Nodes that are to read a block from the origin, the owner first; fewer if there are fewer.
+/// The nodes responsible for reading a block from the origin, the owner first. With fewer nodes, the last ranks are
+/// `None`.
 pub(super) type Ranks = [Option<NodeIndex>; RANKS];
 
 /// Node that can own blocks.
@@ -55,9 +57,10 @@ impl Candidate {
 /// The best candidates for a block.
 pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockIndex) -> Ranks {
     let id = [&object.bytes()[..], &block.0.to_le_bytes()].concat();
+
     let mut best = [None; RANKS];
     for candidate in candidates.iter().filter(|candidate| candidate.weight > 0.0) {
-        // Equal scores are all but impossible. The key then decides, on every node alike.
+        // Equal scores are all but impossible. The key breaks a tie in the same way on every node.
         let mut next = Some((candidate.score(&id), candidate.key, candidate.node));
         for slot in &mut best {
             if next > *slot {
@@ -68,23 +71,27 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     best.map(|slot| slot.map(|(.., node)| node))
 }
 
-/// The ranks of all blocks of a model in their order, such that no node owns more than its share. `None` for a large model or cluster.
+/// The ranks of all blocks of a model, in order, such that no node owns more than its share. Returns `None` for a large
+/// model or cluster.
 pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)]) -> Option<Vec<Vec<Ranks>>> {
     let blocks = files.iter().map(|(_, blocks)| *blocks as usize).fold(0, usize::saturating_add);
     if blocks > MAX_BOUNDED_SHARE * candidates.len() || candidates.len() > MAX_BOUNDED_NODES {
         return None;
     }
-    // In the order of the keys, the sum is rounded alike on every node.
+
+    // Sort by key, so that the sum is rounded in the same way on every node.
     let mut open = candidates.to_vec();
     open.sort_by_key(|candidate| candidate.key);
     let weights: f64 = open.iter().map(|candidate| candidate.weight).sum();
     let mut room: BTreeMap<NodeIndex, f64> =
         open.iter().map(|candidate| (candidate.node, blocks as f64 * candidate.weight / weights)).collect();
+
     let mut place = |object, block| {
         let mut best = ranks(candidates, object, block);
         let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);
         let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&open, object, block)[0]);
-        // The nodes before it become its backups.
+
+        // The nodes that rank above the owner become its backups.
         let at = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
         if let (Some((node, room)), Some(moved)) =
             (owner.and_then(|node| Some((node, room.get_mut(&node)?))), best.get_mut(..=at))

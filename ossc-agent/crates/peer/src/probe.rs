@@ -1,5 +1,5 @@
-//! Connectivity check of the configured seed peers, for `doctor`. It detects before a load whether the seeds can be
-//! reached and accept this node.
+//! Connectivity check of the configured seed peers, for `doctor`. It detects before a load whether the seeds are
+//! reachable and accept this node.
 //!
 //! It polls each seed as `membership` does, over a connection of its own, and receives the beginning of a block.
 
@@ -23,16 +23,16 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub struct SeedProbe {
     /// The seed as configured.
     pub seed: String,
-    /// Result for each of its addresses, or the error of the look-up.
+    /// Result for each of its addresses, or the error of the DNS lookup.
     pub addresses: io::Result<Vec<(SocketAddr, ProbeOutcome)>>,
 }
 
 /// Result for one address.
 #[derive(Debug)]
 pub enum ProbeOutcome {
-    /// A node of this cluster has answered, after this time.
+    /// A node of this cluster answered, after this time.
     Reachable(Name, Duration),
-    /// A node of this cluster has answered, but a block of it has not arrived.
+    /// A node of this cluster answered, but a block from it did not arrive.
     NoBlock(Name, io::Error),
     /// The connection failed, or no reply arrived.
     Unreachable(io::Error),
@@ -82,7 +82,8 @@ async fn probe_host(
     (seed, outcome)
 }
 
-/// Receives the beginning of a block, of the object of which the peer has most. A poll fits into one small packet.
+/// Receives the beginning of a block from the fullest word of the peer's bitmaps. A poll alone does not test the MTU,
+/// because it fits into one small packet.
 async fn receive_block(
     pool: &Arc<ConnectionPool>,
     to: SocketAddr,

@@ -12,13 +12,13 @@ use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
 use ossc_base::BlockIndex;
 
-/// Longest head, bytes; the agent's own heads have less than 600, besides lists of addresses.
+/// Maximum size of a head, in bytes. The agent's own heads take less than 600, apart from lists of addresses.
 const MAX_HEAD: usize = 8 << 10;
-/// Most headers of a head; the agent's own heads have a dozen.
+/// Maximum number of headers. The agent's own heads have a dozen.
 const MAX_HEADERS: usize = 32;
-/// Most NICs of a peer that are used. Machines with eight GPUs have up to 32.
+/// Maximum number of a peer's NICs that are used. Machines with eight GPUs have up to 32.
 const MAX_NICS: usize = 32;
-/// Most members in a reply, so that those of IPv6 fit into its head. Each of them names others.
+/// Maximum number of members in a reply, so that IPv6 addresses fit into its head. Each member names others.
 pub(super) const MAX_MEMBERS: usize = 100;
 /// Longest body that is kept in memory: the bitmaps of 100 million blocks, or a gossip message.
 pub(super) const MAX_BODY: u64 = 16 << 20;
@@ -77,7 +77,7 @@ pub(super) struct ResponseHead {
     pub(super) nics: Vec<IpAddr>,
     /// Other members, for a node that the peer does not know yet.
     pub(super) members: Vec<SocketAddr>,
-    /// Why the peer refuses this node, with status 403.
+    /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,
     pub(super) signature: Option<String>,
     /// Keyed hash of the body, if peers share a key.
@@ -103,7 +103,7 @@ pub(super) fn block_line(object: ObjectId, block: BlockIndex) -> String {
 /// Names and values of headers.
 pub(super) type Headers = Vec<(&'static str, String)>;
 
-/// A header with these words, if there are any.
+/// A header that lists these words, or `None` if there are none.
 pub(super) fn list_header(name: &'static str, words: &[impl Display]) -> Option<(&'static str, String)> {
     (!words.is_empty()).then(|| (name, words.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")))
 }
@@ -143,7 +143,7 @@ fn head(first_line: &str, headers: &[(&str, String)]) -> String {
     format!("{first_line}\r\n{headers}\r\n")
 }
 
-/// Further headers of a request for a block.
+/// The additional headers of a block request.
 pub(super) fn block_headers(role: Role, hop: u8, urgent: bool) -> Headers {
     vec![
         ("x-ossc-role", if role == Role::Owner { "owner" } else { "holder" }.to_owned()),
@@ -170,10 +170,12 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
     let (Some(method), Some(path)) = (parsed.method, parsed.path) else {
         return Err(bad("the request line is missing"));
     };
+
     let fields = Fields::new(parsed.headers)?;
     if fields.text("transfer-encoding")?.is_some() {
         return Err(bad("transfer-encoding is not supported"));
     }
+
     let name =
         |header| fields.parse::<Name>(header)?.ok_or_else(|| bad(format!("header {header} is missing")));
     let (cluster, from) = (name("x-ossc-cluster")?, name("x-ossc-node")?);
@@ -228,10 +230,12 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
     let mut parsed = httparse::Response::new(&mut headers);
     let Some(length) = head_length(parsed.parse(bytes), bytes)? else { return Ok(None) };
     let status = parsed.code.ok_or_else(|| bad("the status is missing"))?;
+
     let fields = Fields::new(parsed.headers)?;
     let crc64 = fields.text("x-ossc-crc64")?;
     let crc64 = crc64.map(|text| hex64(text).ok_or_else(|| bad("header x-ossc-crc64 is invalid")));
     let weight = fields.parse::<f64>("x-ossc-weight")?;
+
     let head = ResponseHead {
         nics: fields.list("x-ossc-nics", MAX_NICS)?,
         members: fields.list("x-ossc-members", MAX_MEMBERS)?,
@@ -282,7 +286,7 @@ impl<'a> Fields<'a> {
         value.transpose().map_err(|_| bad(format!("header {name} is invalid")))
     }
 
-    /// The first `max` words of a header that are valid, so that later versions can add others.
+    /// The first `max` valid words of a header. Invalid words are skipped, so that later versions can add new kinds.
     fn list<T: FromStr>(&self, name: &str, max: usize) -> Result<Vec<T>, Malformed> {
         Ok(self
             .text(name)?
@@ -309,6 +313,7 @@ fn digits<T: FromStr>(text: &str) -> Option<T> {
     plain.then(|| text.parse().ok()).flatten()
 }
 
+/// Parses exactly 16 hexadecimal digits.
 fn hex64(text: &str) -> Option<u64> {
     let plain = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
@@ -322,7 +327,8 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
         body.extend(blocks.to_le_bytes());
         words.iter().for_each(|word| body.extend(word.to_le_bytes()));
     }
-    // An object without blocks ends the list. Earlier versions have a second list after it.
+
+    // An object without blocks ends the list. Earlier versions send a second list after it.
     body.extend([0; 20]);
     body
 }
@@ -344,6 +350,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
         haves.push((ObjectId::from_bytes(*object), words.collect()));
         rest = after;
     }
+
     Ok(PeerAnnouncement {
         name,
         weight: reply.weight.unwrap_or(1.0),
@@ -362,7 +369,7 @@ pub(super) fn words_for(blocks: u32) -> usize {
     blocks.div_ceil(64) as usize
 }
 
-/// Room for a head; the start of a body may come with it.
+/// Buffer space for receiving a head, in bytes. The start of a body may arrive with it.
 pub(super) const HEAD_ROOM: usize = 4 << 10;
 
 #[cfg(test)]

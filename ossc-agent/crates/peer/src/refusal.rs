@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::id::Name;
 use ossc_base::lock;
 
-/// Shortest time between two warnings about refused requests. A peer sends several a second.
+/// Minimum time between two warnings about refused requests. A peer sends several requests a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a node refuses another one.
@@ -60,7 +60,7 @@ impl Refusal {
         }
     }
 
-    /// The reason for which a connection or a request failed; None if the network or the peer has failed.
+    /// The refusal behind a failed connection or request, or `None` if the network or the peer itself failed.
     pub(super) fn of(error: &io::Error) -> Option<Self> {
         let inner = error.get_ref()?;
         match inner.downcast_ref::<rustls::Error>() {
@@ -90,7 +90,7 @@ pub(super) struct RefusalLog {
 }
 
 impl RefusalLog {
-    /// A peer does not accept this node. Each reason is logged once, however many peers and requests it concerns.
+    /// Logs that a peer refused this node. Each reason is logged once, however many peers and requests it affects.
     pub(super) fn on_refused_by(&self, peer: SocketAddr, refusal: &Refusal) {
         if lock(&self.reported).insert(discriminant(refusal)) {
             tracing::warn!(
@@ -102,12 +102,12 @@ impl RefusalLog {
         }
     }
 
-    /// Whether a peer has refused this node.
+    /// Whether any peer refused this node.
     pub(super) fn was_refused(&self) -> bool {
         !lock(&self.reported).is_empty()
     }
 
-    /// This node has refused a peer.
+    /// Logs that this node refused a peer, at most once every [`WARNING_INTERVAL`].
     pub(super) fn on_refused(&self, from: SocketAddr, node: Option<&Name>, refusal: &Refusal) {
         let mut refused = lock(&self.refused);
         refused.1 += 1;

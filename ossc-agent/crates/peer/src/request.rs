@@ -5,32 +5,32 @@ use std::time::Duration;
 use super::id::{Name, ObjectId};
 use ossc_base::BlockIndex;
 
-/// Most redirects followed in a row.
+/// Maximum number of consecutive redirects.
 pub const MAX_HOPS: u8 = 2;
 
 /// How long a peer may hold a request for a block that it is reading from the origin. In all other cases, it answers at
 /// once.
 pub const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the asked peer is to do for a request.
+/// What a request asks the peer to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Send the block, and read it from the origin if necessary.
     Owner,
-    /// Send the block only if it is there.
+    /// Send the block only if it is already present.
     Holder,
 }
 
-/// Request for a block, checked for form.
+/// A well-formed request for a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockRequest {
-    /// Node that asks.
+    /// The requesting node.
     pub from: Name,
     /// Object.
     pub object: ObjectId,
     /// Block of the object.
     pub block: BlockIndex,
-    /// What this node is to do for the request.
+    /// What the request asks this node to do.
     pub role: Role,
     /// Number of redirects so far.
     pub hop: u8,
@@ -45,11 +45,11 @@ pub enum RequestOutcome {
     Got,
     /// The peer neither has the block nor is reading it.
     NotHere,
-    /// The peer is still getting the block.
+    /// The peer is still fetching the block.
     NotYet,
     /// The peer named another node.
     Redirected(Name),
-    /// The peer has too many requests, and asks for this pause.
+    /// The peer is overloaded, and asks for a retry after this delay.
     Busy(Duration),
     /// No connection, no reply in time, or a broken reply.
     Failed,
@@ -62,13 +62,13 @@ pub enum RequestOutcome {
 /// Interval between two rounds of polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Most members polled in a round, unless more are new.
+/// Maximum number of members polled in a round, unless more than that are new.
 pub const MAX_POLLS_PER_ROUND: usize = 8;
 
-/// How long a peer whose answers time out counts as busy, and keeps its blocks. A killed one refuses connections at
-/// once.
+/// How long a peer whose replies time out counts as busy, and keeps owning its blocks. A killed peer refuses
+/// connections at once.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
-/// average duration of a block, if that is longer.
+/// Time after which a block that no peer delivers may be read from the origin, within the budget. Eight times the
+/// average duration of a block applies instead if that is longer.
 pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);

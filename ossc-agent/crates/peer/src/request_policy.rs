@@ -1,4 +1,4 @@
-//! Request policy: decides how to answer a peer that asks for a block. Pure; part of [`PeerScheduler`].
+//! Decides how to answer a peer that asks for a block. Pure; part of [`PeerScheduler`].
 //!
 //! A node that has the block sends it, or names another holder if its upload queue is long. A node that is reading
 //! the block from the origin lets the peer wait. A node that is itself asking others for the block answers "later" at
@@ -12,10 +12,11 @@ use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
-/// Upload queue length, in the requests of so many peers, from which a block is refused, unless a reader waits for it. The nodes that have the block
-/// already then pass it on. Otherwise, a block that all nodes want would leave this node copy by copy, while the others
-/// have nothing to send. Higher than the share of a peer in `upload_slots`, so that one peer that reads nothing does not keep out the
-/// others.
+/// A block is refused once the upload queue holds this many peers' worth of requests, unless a reader waits for it.
+///
+/// The nodes that already hold the block then pass it on. Otherwise, a block that all nodes want would leave this node
+/// one copy at a time, while the others have nothing to send. The limit is higher than one peer's share in
+/// `upload_slots`, so that a peer that reads nothing cannot lock out the others.
 pub(super) const REJECT_QUEUE_PEERS: u32 = 3;
 
 /// Decision about a request.
@@ -27,11 +28,11 @@ pub enum Decision {
     WaitForOrigin(FileId),
     /// Begin to read the block from the origin, and let the peer wait.
     StartOrigin(FileId),
-    /// The block is on its way from another peer. The asking peer is to try again here, and at no other node instead.
+    /// The block is on its way from another peer. The requester should retry here, and not at another node.
     RetryLater,
     /// Name another node to ask.
     Redirect(Name),
-    /// Too many uploads: the peer is to try again, because other nodes will have the block soon.
+    /// There are too many uploads. The requester should retry, because other nodes will soon hold the block.
     Busy,
     /// This node does not have the block, or it does not exist.
     NotHere,
@@ -52,8 +53,10 @@ impl PeerScheduler {
         if self.files.len(at) == 0 {
             return Decision::NotHere;
         }
+
         self.refresh(now);
         let asker = self.find(&request.from);
+
         if is_ready(file) {
             let per_peer = self.settings.per_peer;
             if queue > per_peer
@@ -63,12 +66,14 @@ impl PeerScheduler {
             {
                 return Decision::Redirect(self.name(other).clone());
             }
+
             let is_overloaded = queue >= REJECT_QUEUE_PEERS * per_peer && !request.urgent;
             return if is_overloaded { Decision::Busy } else { Decision::Send(file) };
         }
+
         let waits_for_asker = asker.is_some_and(|asker| self.in_flight.waits_for(at, asker));
         match self.in_flight.source(at) {
-            // Two nodes that both take themselves for the owner ask each other before they read the block.
+            // Two nodes that both consider themselves the owner ask each other before they read the block.
             Some(BlockSource::Origin) if !waits_for_asker || request.role == Role::Owner => {
                 return Decision::WaitForOrigin(file);
             }
@@ -77,12 +82,14 @@ impl PeerScheduler {
             Some(_) => return Decision::RetryLater,
             None => {}
         }
+
         if request.role == Role::Holder || self.nodes.is_draining(now) {
             return Decision::NotHere;
         }
         if !self.ranks(at).contains(&Some(NodeIndex::ME)) {
             return Decision::NotHere;
         }
+
         self.taken_over.insert(at);
         Decision::StartOrigin(file)
     }

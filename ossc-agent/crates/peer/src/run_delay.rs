@@ -1,6 +1,6 @@
-//! Measures how long the threads that receive blocks wait for a processor.
+//! Measures how long the threads that receive blocks wait for a CPU.
 //!
-//! Peers only seem slow to a node that is short of processors, as it may be while its engine starts.
+//! Peers seem slow to a node that is short of CPU time, as it may be while its engine starts.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -16,7 +16,7 @@ impl RunDelay {
         self.0.extend(File::open("/proc/thread-self/schedstat"));
     }
 
-    /// The mean time that a thread has waited so far.
+    /// The total time spent waiting for a CPU, averaged over the threads.
     pub(super) fn mean(&self) -> Duration {
         let nanos = |file: &File| {
             // Three numbers of up to 20 digits, of which the second is the wait.

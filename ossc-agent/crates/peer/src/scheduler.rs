@@ -1,8 +1,9 @@
-//! Scheduler of the peer exchange, which decides where each block comes from. It combines the parts of the state that
-//! one node has: `PeerTable` (the nodes), `SharedFiles` (who has which block), `Ownership` (who reads which block from
-//! the origin) and `InFlight` (what this node is fetching). `piece_picker` chooses the next block, `block_lookup` the
-//! node to ask for it, and `request_policy` the answer to a peer. Pure, so that the same code runs against simulated
-//! links.
+//! Scheduler of the peer exchange, which decides where each block comes from.
+//!
+//! It combines the parts of a node's state: `PeerTable` (the nodes), `SharedFiles` (who holds which block), `Ownership`
+//! (who reads which block from the origin) and `InFlight` (what this node is fetching). `piece_picker` chooses the next
+//! block, `block_lookup` the node to ask for it, and `request_policy` the answer to a peer. Pure, so that the same code
+//! runs against simulated links.
 //!
 //! Each of these rules comes from simulations of 50 and 500 nodes:
 //! - Read the node's own share of the blocks first, and get everything else from peers.
@@ -29,14 +30,15 @@ use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
 use ossc_base::Layout;
 
-/// Reads beyond a node's part of the cluster's limit, which may be small, so that a reader need not wait for one to end.
+/// Extra reads beyond a node's share of the cluster's limit, so that a reader need not wait for a read to end. That
+/// share may be small.
 const READS_FOR_READERS: u32 = 2;
 /// All nodes together hedge at most one in this many bytes of the load for their readers.
 const HEDGE_RATIO: u64 = 25;
 /// Bytes that each node may hedge, even of a small model.
 const MIN_HEDGED_BYTES: u64 = 1 << 20;
-/// Time from its start in which a node leaves its first reads to their owners. Nodes that have begun without knowing
-/// each other all read the same blocks. Later, too much of these would have arrived.
+/// For this long after its start, a node abandons its first reads to the blocks' owners. Nodes that started without
+/// knowing each other all read the same blocks. Later, too much of those blocks would already have arrived.
 const EARLY_READ_TIME: Duration = Duration::from_secs(5);
 
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
@@ -57,11 +59,11 @@ pub struct PeerScheduler {
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
     pub(super) slow_senders: SlowSenderDetector,
-    /// Blocks whose read from the origin is not given up for a peer, because peers have had their chance.
+    /// Blocks whose origin read is not abandoned for a peer, because the peers already had their chance.
     not_to_overtake: HashSet<BlockId>,
-    /// Blocks in flight that this node has requested at its start, before it knew a peer.
+    /// Blocks in flight that this node requested at startup, before it knew any peer.
     early_reads: HashSet<BlockId>,
-    /// Bytes that were requested from the origin for readers, besides their blocks.
+    /// Bytes requested from the origin for readers, in addition to the whole blocks.
     hedged_bytes: u64,
     pub(super) stats: PeerStats,
 }
@@ -118,10 +120,12 @@ impl PeerScheduler {
         let load = announcement.origin.map(|report| report.load);
         let is_avoided = announcement.avoids_receiver;
         let was_draining = is_avoided && self.nodes.is_draining(now);
+
         let node =
             self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)?;
         let weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, load, weight, now);
+
         if is_avoided {
             self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
         }
@@ -131,10 +135,11 @@ impl PeerScheduler {
                 "most peers avoid this node as a slow sender, so it leaves the store to them; check its network and --peers-serve-rate"
             );
         }
+
         Some(node)
     }
 
-    /// Removes a peer that has left according to the membership.
+    /// Marks a peer as gone, because the membership reports that it left.
     pub fn on_peer_gone(&mut self, name: &Name) {
         self.ownership.expire();
         self.nodes.on_gone(name);
@@ -147,15 +152,15 @@ impl PeerScheduler {
         }
     }
 
-    /// Pauses requests for blocks to a peer whose answer to a poll is late. It keeps its blocks for a while, because
-    /// its processors may only be busy.
+    /// Pauses block requests to a peer whose answer to a poll is late. The peer keeps owning its blocks for a while,
+    /// because its CPUs may only be busy.
     pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
         if let Some(node) = self.find(name).filter(|node| !self.nodes[*node].is_silent) {
             (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, Some(now + BUSY_TIMEOUT));
         }
     }
 
-    /// Takes no more blocks from this peer. True if it was not quarantined before.
+    /// Stops accepting blocks from this peer. Returns true if it was not already quarantined.
     pub(super) fn quarantine(&mut self, node: NodeIndex) -> bool {
         self.ownership.expire();
         self.nodes[node].quarantine()
@@ -197,18 +202,20 @@ impl PeerScheduler {
         self.settings.origin_slots = slots;
     }
 
-    /// Most reads of this node at a time: what its controller allows, within its part of the cluster's limit.
+    /// Maximum number of concurrent origin reads: what this node's controller allows, within its share of the cluster's
+    /// limit.
     #[must_use]
     pub fn max_origin_reads(&self) -> u32 {
         self.origin_limit.own_reads(self.settings.origin_slots)
     }
 
-    /// The same with the reads that only waiting readers may add.
+    /// [`Self::max_origin_reads`], plus the reads that are reserved for waiting readers.
     pub(super) fn max_demanded_reads(&self) -> u32 {
         self.max_origin_reads().saturating_add(READS_FOR_READERS).min(self.settings.origin_slots)
     }
 
-    /// Records that `bytes` have arrived from the origin so far. Due at each [`super::origin_limit::MEASURE_INTERVAL`].
+    /// Records the total `bytes` received from the origin. Must be called every
+    /// [`super::origin_limit::MEASURE_INTERVAL`].
     pub fn measure_origin(&mut self, bytes: u64, now: Instant) {
         self.refresh(now);
         let load = self.origin_meter.measure(bytes, self.in_flight.origin_count(), now);
@@ -216,7 +223,7 @@ impl PeerScheduler {
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
-    /// Compares the peers with the origin, from which `bytes` have arrived so far.
+    /// Compares the peers with the origin. `bytes` is the total received from the origin.
     pub(super) fn measure_senders(
         &mut self,
         bytes: u64,
@@ -246,6 +253,7 @@ impl PeerScheduler {
             loading_nodes,
             origin_peak: (!is_late).then(|| self.slow_senders.peak_rate()),
         });
+
         if loading_nodes == 1 || self.fallback.lacks_processors() {
             self.slow_senders.restart();
         }
@@ -283,13 +291,14 @@ impl PeerScheduler {
         now < self.nodes[NodeIndex::ME].started + EARLY_READ_TIME
     }
 
-    /// Whether the read of a block from the origin is to be given up, because a peer has got the block meanwhile, or
-    /// has turned out to own it.
+    /// Whether to abandon the origin read of a block, because a peer received the block in the meantime, or turned out
+    /// to own it.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
         let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
         if self.fallback.is_reading() || self.fallback.contains(at) {
             return is_held && !self.fallback.keeps_reads(now);
         }
+
         let is_duplicate = self.is_early(now)
             && self.early_reads.contains(&at)
             && self.is_sharing(now)
@@ -297,7 +306,7 @@ impl PeerScheduler {
         (is_held || is_duplicate) && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
     }
 
-    /// Records that the origin has throttled this node.
+    /// Records that the origin throttled this node.
     pub fn on_throttled(&mut self, now: Instant) {
         self.refresh(now);
         self.origin_limit.on_throttled(self.settings.origin_slots, now);
@@ -309,10 +318,11 @@ impl PeerScheduler {
         self.origin_limit.report()
     }
 
-    /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted. A
-    /// peer that has the block sends it sooner.
+    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block. If
+    /// so, they are charged to the budget. A block that a peer holds is not hedged, because the peer sends it sooner.
     pub(super) fn try_hedge(&mut self, at: BlockId, bytes: u64, now: Instant) -> bool {
         self.refresh(now);
+
         let budget = self.files.total_bytes() / HEDGE_RATIO / self.ownership.owner_count();
         let is_allowed = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES)
             && bytes < self.files.len(at)
@@ -323,7 +333,7 @@ impl PeerScheduler {
 
     // Nodes that can send a block.
 
-    /// Computes the owners of blocks again if they may have changed, and what they read from the origin.
+    /// Recomputes the owners of blocks if they may have changed, and what they read from the origin.
     pub(super) fn refresh(&mut self, now: Instant) {
         if self.ownership.refresh(&self.nodes, now) {
             let reports = self.ownership.owners().filter_map(|node| self.nodes[node].origin_report());
@@ -331,7 +341,7 @@ impl PeerScheduler {
         }
     }
 
-    /// Nodes that are to read a block from the origin, the owner first.
+    /// The nodes responsible for reading a block from the origin, the owner first.
     pub(super) fn ranks(&mut self, at: BlockId) -> Ranks {
         self.ownership.ranks(&self.files, at)
     }
@@ -349,7 +359,7 @@ impl PeerScheduler {
         holders.filter(move |node| self.nodes.is_usable(*node, now))
     }
 
-    /// Whether this node is to read the block from the origin because of its rank: no peer has the block, and all
+    /// Whether this node must read the block from the origin because of its rank: no peer holds the block, and all
     /// nodes with a better rank are unusable or stragglers.
     pub(super) fn is_assigned_to_me(&mut self, at: BlockId, now: Instant) -> bool {
         let ranks = self.ranks(at);
@@ -380,7 +390,7 @@ impl PeerScheduler {
 
     /// Records that the read of a block from the origin begins.
     pub fn start_origin_read(&mut self, at: BlockId, now: Instant) {
-        // These holders have not delivered it.
+        // The known holders did not deliver the block, so do not abandon this read for them.
         if self.files.holders(at).next().is_some() {
             self.not_to_overtake.insert(at);
         }

@@ -33,11 +33,11 @@ const PROGRESS: Duration = Duration::from_secs(10);
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Size of a chunk, bytes.
 const CHUNK: usize = 256 << 10;
-/// Pause that a busy or refusing node asks for.
+/// The retry delay that a busy or refusing node asks for.
 const RETRY: Duration = Duration::from_millis(100);
-/// Pause after a failed accept, for example without free descriptors.
+/// Delay after a failed accept, for example if the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Most connections: a cluster of 500 nodes with 4 each, before these are scaled to the processors.
+/// Maximum number of connections, before scaling by the CPU count: 4 each for a cluster of 500 nodes.
 const MAX_CONNECTIONS: u32 = 2048;
 
 /// Accepts connections until the runtime shuts down.
@@ -79,6 +79,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
         inner.refusals.on_refused(from, None, &refusal);
     }
     let mut stream = accepted?;
+
     let mut received = BytesMut::new();
     loop {
         let request = stream.receive_head(&mut received, HEAD_ROOM, protocol::parse_request);
@@ -92,10 +93,12 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
                 return Err(error);
             }
         };
+
         if let Err(refusal) = inner.auth.check(&stream, &request, &inner.cluster) {
             inner.refusals.on_refused(from, Some(&request.from), &refusal);
             return refuse(&mut stream, 403, &[("x-ossc-refused", refusal.header())]).await;
         }
+
         let mut responder = Responder { inner, stream: &mut stream, request_signature: request.signature };
         match request.kind {
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
@@ -136,6 +139,7 @@ impl Responder<'_> {
     async fn block(&mut self, request: BlockRequest, wait: Duration) -> io::Result<()> {
         let inner = self.inner;
         let deadline = Instant::now() + wait;
+
         let mut decision = inner.decide(&request);
         if let Decision::WaitForOrigin(file) | Decision::StartOrigin(file) = decision {
             // Local readers come first: the block is fetched after all blocks that they wait for.
@@ -146,6 +150,7 @@ impl Responder<'_> {
                 Err(_) => Decision::WaitForOrigin(file),
             };
         }
+
         let queue = ("x-ossc-queue", inner.upload_slots.queue().to_string());
         let retry = ("x-ossc-retry-ms", RETRY.as_millis().to_string());
         match decision {
@@ -179,6 +184,7 @@ impl Responder<'_> {
         let Some((file, crc64, fetched_by)) = inner.block(id, block) else {
             return self.small(404, vec![], &[]).await;
         };
+
         let range = file.layout().range_of(block);
         let mut headers = vec![
             ("x-ossc-crc64", format!("{crc64:016x}")),
@@ -188,6 +194,7 @@ impl Responder<'_> {
         if inner.auth.key().is_some() {
             headers.push(("x-ossc-body", inner.block_hash(id, block).await?));
         }
+
         let head = self.head(200, range.len(), headers);
         with_timeout(PROGRESS, self.stream.write_all(head.as_bytes())).await?;
         send_range(inner, self.stream, file, range).await?;
@@ -195,7 +202,7 @@ impl Responder<'_> {
         Ok(())
     }
 
-    /// Sends a small body, or the status of a resource that does not exist.
+    /// Sends a small body, or status 404 if there is none.
     async fn found(&mut self, body: Option<Vec<u8>>) -> io::Result<()> {
         match body {
             Some(body) => self.small(200, vec![], &body).await,
@@ -208,6 +215,7 @@ impl Responder<'_> {
         if let Some(key) = self.inner.auth.key().filter(|_| !body.is_empty()) {
             headers.push(("x-ossc-body", key.hash_body(body)));
         }
+
         let mut message = self.head(status, body.len() as u64, headers).into_bytes();
         message.extend_from_slice(body);
         send_all(self.stream, &message).await
@@ -232,9 +240,11 @@ async fn send_range(
 ) -> io::Result<()> {
     let mut at = range.start();
     let mut buffer = AlignedBuffer::default();
+
     while at < range.end() {
         let length = usize::try_from(range.end() - at).unwrap_or(CHUNK).min(CHUNK);
         inner.upload_slots.throttle(length).await;
+
         let sent = match stream {
             Stream::Plain(stream) => {
                 with_timeout(PROGRESS, send_from_cache(stream, file, at, length)).await?
@@ -250,11 +260,13 @@ async fn send_range(
                 read
             }
         };
+
         if sent == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         at += sent as u64;
     }
+
     stream.flush().await
 }
 
@@ -282,6 +294,7 @@ pub(super) async fn receive_body(
     let length = usize::try_from(length).map_err(io::Error::other)?;
     let mut body = Vec::with_capacity(length);
     body.put(received.take(length));
+
     let missing = length - body.len();
     if stream.take(missing as u64).read_to_end(&mut body).await? < missing {
         return Err(io::ErrorKind::UnexpectedEof.into());

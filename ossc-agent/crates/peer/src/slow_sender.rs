@@ -1,8 +1,8 @@
 //! Detects peers that send blocks far more slowly than the store would.
 //!
-//! Pure; part of [`PeerScheduler`], which avoids such a peer for a while. The speed of one block proves nothing, because this node's own
-//! link or disk may be the limit. So the detector compares a sender with the other sources of the same time, and all that the node
-//! receives with its best throughput from the store.
+//! Pure; part of [`PeerScheduler`], which avoids such a peer for a while. The speed of one block proves nothing,
+//! because this node's own link or disk may be the bottleneck. So the detector compares a sender with the other sources
+//! over the same period, and the node's total throughput with its peak throughput from the store.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -16,21 +16,21 @@ use super::straggler::{MIN_SPEEDUP, RECOVERY_RATIO};
 /// How long a slow sender is avoided. Trying it again costs [`FALLBACK_TIMEOUT`].
 pub(super) const AVOID_TIME: Duration = Duration::from_secs(120);
 
-/// A longer time without any byte is a stall of this node, or of a sender that its timeouts deal with.
+/// A longer silence means that this node stalled, or that a sender did, which its timeouts handle.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 /// What a node receives from one source.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Inflow {
     pub(super) bytes: u64,
-    /// Requests in flight. Of a peer, only those for blocks which it has.
+    /// Requests in flight. For a peer, only requests for blocks that it holds count.
     pub(super) requests: u64,
 }
 
 /// Result of a measurement.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The node has waited for these peers, and would be faster without them.
+    /// The node waited for these peers, and would be faster without them.
     Slow(BTreeSet<NodeIndex>),
     /// The store is no faster than the slow senders were.
     StoreIsSlow,
@@ -39,9 +39,9 @@ pub(super) enum Verdict {
 /// A measurement in progress.
 struct Window {
     began: Instant,
-    /// For each source, the bytes before it began and the sum of the requests of all its samples.
+    /// For each source, its byte count at the start of the window, and the sum of its requests over all samples.
     sources: Vec<Inflow>,
-    /// Sources that have been awaited in each sample.
+    /// Sources with a request in flight in every sample.
     awaited: BTreeSet<NodeIndex>,
 }
 
@@ -61,13 +61,16 @@ impl SlowSenderDetector {
         self.peak_rate
     }
 
-    /// Discards the measurement, because this node has held back its own transfers.
+    /// Discards the current measurement, because this node delayed its own transfers.
     pub(super) fn restart(&mut self) {
         self.window = None;
     }
 
-    /// Records a sample: the bytes so far and the present requests for each node, where this node stands for the store.
-    /// `origin_rate` is the present throughput from the store in bytes per second, and `owners` the number of nodes that read it.
+    /// Records a sample.
+    ///
+    /// `sources` holds each node's total bytes and current requests; this node's entry stands for the store.
+    /// `origin_rate` is the current throughput from the store in bytes per second, and `owners` the number of nodes
+    /// that read the store.
     pub(super) fn measure(
         &mut self,
         sources: &[Inflow],
@@ -78,6 +81,7 @@ impl SlowSenderDetector {
         self.peak_rate = self.peak_rate.max(origin_rate);
         let mut window = self.window.take().unwrap_or_else(|| Window::new(sources, now));
         window.add(sources);
+
         let total = sum(sources.iter()).bytes;
         let (bytes, since) = *self.progress.get_or_insert((total, now));
         if total > bytes {
@@ -134,12 +138,13 @@ impl Window {
     }
 }
 
-/// Whether a sender delivers far less than an owner's share, and each request far more slowly than another source does. If this
-/// node's own link or disk is the limit, all requests are about as fast.
+/// Whether a sender delivers far less than an owner's share, and serves each request far more slowly than another
+/// source. If this node's own link or disk is the bottleneck, all requests are about equally fast.
 fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     let (Some(origin), Some(sender)) = (received.first(), received.get(node.get())) else { return false };
     let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);
     let peers = sum(others.map(|(_, peer)| peer));
+
     let share = origin.bytes.min((origin.bytes + peers.bytes) / owners.saturating_sub(1).max(1));
     let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
     sender.bytes as f64 * MIN_SPEEDUP < share as f64

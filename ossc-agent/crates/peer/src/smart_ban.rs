@@ -1,9 +1,12 @@
-//! Smart ban: finds the peers that sent wrong blocks with matching checksums. The checksum of each block is verified
-//! when it arrives, so the network cannot change a block. But a node may have read, stored or forged wrong bytes, and
-//! computed their checksum. The checksum of the whole file then shows that some block is wrong. To find it, this node
-//! asks peers for their checksums of all blocks. Blocks that differ are suspects; if none differs, all blocks from
-//! peers are. Suspects are read again from the origin. If such a block turns out different, the nodes that read and
-//! sent it are quarantined.
+//! Smart ban: finds the peers that sent wrong blocks with matching checksums.
+//!
+//! The checksum of each block is verified when it arrives, so the network cannot change a block. But a node may have
+//! read, stored or forged wrong bytes, and computed their checksum. The checksum of the whole file then shows that some
+//! block is wrong.
+//!
+//! To find it, this node asks peers for their checksums of all blocks. Blocks that differ are suspects; if none
+//! differs, all blocks from peers are. Suspects are read again from the origin. If such a block turns out different,
+//! the nodes that read and sent it are quarantined.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,14 +19,15 @@ use super::protocol::ResponseHead;
 use super::{Name, PeerContext, Peers};
 use ossc_base::{BlockIndex, FileId, lock};
 
-/// Most peers that are asked for their checksums.
+/// Maximum number of peers that are asked for their checksums.
 const MAX_PEERS_ASKED: usize = 3;
 /// Timeout for an answer: 42 000 lines of 40 bytes.
 const CHECKSUMS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Blocks of a file with a wrong checksum that are to be read again from the origin. None if no block came from a
-    /// peer, or the file had suspects before. Called by `fetch`, which invalidates these blocks and fetches them.
+    /// Chooses the blocks to read again from the origin after a file's checksum turned out wrong. Returns no blocks if
+    /// none came from a peer, or suspects were chosen for the file before. Called by `fetch`, which invalidates and
+    /// refetches these blocks.
     pub async fn suspect_blocks(&self, file: FileId) -> Vec<BlockIndex> {
         let inner = &self.inner;
         let received: Vec<_> = {
@@ -31,6 +35,7 @@ impl Peers {
             let of_file = provenance.iter().filter(|((of, _), _)| *of == file);
             of_file.map(|((_, block), nodes)| (*block, nodes.clone())).collect()
         };
+
         let is_first_time = !lock(&inner.suspects).contains_key(&file);
         // The second time, the whole file is fetched, and only from the origin.
         if !is_first_time || received.is_empty() {
@@ -38,6 +43,7 @@ impl Peers {
             inner.scheduler().origin_only.extend((0..blocks).map(|block| (file, BlockIndex(block))));
             return Vec::new();
         }
+
         let disputed = inner.disputed(file).await;
         let all = !received.iter().any(|(block, _)| disputed.contains(block));
         let chosen = received.into_iter().filter(|(block, _)| all || disputed.contains(block));
@@ -47,6 +53,7 @@ impl Peers {
                 Some(SuspectBlock { block, crc64, provenance })
             })
             .collect();
+
         let blocks: Vec<_> = suspects.iter().map(|suspect| suspect.block).collect();
         inner.scheduler().origin_only.extend(blocks.iter().map(|block| (file, *block)));
         lock(&inner.suspects).insert(file, suspects);
@@ -55,19 +62,22 @@ impl Peers {
 }
 
 impl PeerContext {
-    /// Blocks for which a peer has another checksum.
+    /// The blocks for which a peer reports a different checksum.
     async fn disputed(self: &Arc<Self>, file: FileId) -> BTreeSet<BlockIndex> {
         let mut peers: Vec<SocketAddr> = lock(&self.addresses).values().copied().collect();
         fastrand::shuffle(&mut peers);
+
         let object = self.scheduler().files.object(file);
         let (Some(object), Some(found)) = (object, self.store.file(file)) else { return BTreeSet::new() };
         let line = format!("GET /v1/o/{object}/digests");
+
         let mut disputed = BTreeSet::new();
         for to in peers.into_iter().take(MAX_PEERS_ASKED) {
             let request = OutgoingRequest::get(to, &line, CHECKSUMS_TIMEOUT);
             let Ok((ResponseHead { status: 200, .. }, body)) = self.pool.exchange(request).await else {
                 continue;
             };
+
             let text = String::from_utf8_lossy(&body);
             let lines = text.lines().filter_map(digest);
             disputed.extend(
@@ -79,7 +89,7 @@ impl PeerContext {
         disputed
     }
 
-    /// Quarantines the nodes that read or sent a suspect, if the origin has just delivered other bytes for it.
+    /// Quarantines the nodes that read or sent a suspect block, if the origin just delivered different bytes for it.
     pub(super) fn quarantine_senders(&self, file: FileId, blocks: std::ops::Range<u32>) {
         let senders: Vec<BlockProvenance> = {
             let mut all = lock(&self.suspects);
@@ -91,10 +101,12 @@ impl PeerContext {
             };
             read.filter(differs).map(|suspect| suspect.provenance).collect()
         };
+
         for block in blocks.map(BlockIndex) {
             lock(&self.provenance).remove(&(file, block));
             lock(&self.hashes).remove(&(file, block));
         }
+
         for BlockProvenance { fetched_by, sender } in senders {
             self.quarantine(&fetched_by);
             self.quarantine(&sender);

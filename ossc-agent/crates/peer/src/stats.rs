@@ -1,7 +1,8 @@
-//! Statistics of the peer exchange during one load. They show how much a node read from the origin and why, how much
-//! came from peers, and how often peers gave each kind of answer. [`super::scheduler::PeerScheduler`] counts with
-//! each decision, and the agent logs the numbers once, at the end of a load. The fields have these names in the status,
-//! too.
+//! Statistics of the peer exchange during one load.
+//!
+//! They show how much a node read from the origin and why, how much came from peers, and how often peers gave each kind
+//! of answer. [`super::scheduler::PeerScheduler`] updates them with each decision, and the agent logs them once, at the
+//! end of a load. The status uses the same field names.
 
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +80,7 @@ pub struct PeerSummary {
 pub enum PeerState {
     /// It is alive and loads the same model.
     There,
-    /// It has left, or loads another model.
+    /// It left, or loads another model.
     Gone,
     /// No blocks are taken from it, because it sent wrong bytes.
     Quarantined,
@@ -104,7 +105,7 @@ impl PeerStats {
 #[derive(Debug)]
 pub struct PeerReport {
     pub(super) stats: PeerStats,
-    /// Why the peers have given nothing, if that is so.
+    /// Why no blocks came from peers, if none did.
     pub(super) why_nothing: Option<String>,
 }
 
@@ -118,6 +119,7 @@ impl PeerReport {
                 "peers are set, but the model came from the store"
             );
         }
+
         let PeerStats { bytes, requests } = self.stats;
         tracing::info!(
             event = "peer_stats_reported",

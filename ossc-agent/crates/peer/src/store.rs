@@ -1,7 +1,7 @@
 //! The files whose blocks a node serves: those of its load, or complete ones.
 //!
-//! A complete file stays open without a lock on its directory. Its program may need all memory, so blocks that peers bring into the page
-//! cache leave it again.
+//! A complete file stays open without a lock on its directory. Its program may need all memory, so blocks that were
+//! read into the page cache for peers are evicted again.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -17,9 +17,10 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::page_cache;
 
-/// Most blocks that stay in the page cache for peers alone. That is more than the uploads at a time, whose pages the kernel cannot drop.
+/// Maximum number of blocks that stay in the page cache only for peers. It exceeds the number of concurrent uploads,
+/// whose pages the kernel cannot evict.
 const MAX_CACHED_BLOCKS: usize = 32;
-/// Bytes of one read, which stay in the processor's cache.
+/// Size of one read, small enough to stay in the CPU cache.
 const READ_SIZE: u64 = 256 << 10;
 
 /// A file that has all bytes of its object.
@@ -35,7 +36,7 @@ impl CompleteFile {
     /// `crcs` are the CRC-64 of the blocks. Without them, each is computed when a peer asks for its block.
     #[must_use]
     pub fn new(object: Object, layout: Layout, file: fs::File, crcs: &[u64]) -> Self {
-        // Readahead would cache blocks that no peer has asked for.
+        // Readahead would cache blocks that no peer asked for. This is only advice, so a failure is harmless.
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM).ok();
         let known =
             |block: BlockIndex| crcs.get(block.0 as usize).map_or_else(OnceLock::new, |it| (*it).into());
@@ -50,6 +51,7 @@ impl CompleteFile {
             posix_fadvise(&self.file, at.cast_signed(), request.min(range.end() - at).cast_signed(), advice)
                 .ok();
         }
+
         self.file.read_exact_at(&mut [0], range.end().saturating_sub(1))
     }
 }
@@ -106,7 +108,7 @@ impl StoredFile {
         }
     }
 
-    /// As pread(2).
+    /// Reads at an offset, like pread(2).
     pub(crate) fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Loading(file) => file.read_at(offset, buffer).map_err(io::Error::other),
@@ -118,12 +120,14 @@ impl StoredFile {
     pub(crate) fn read_block(&self, block: BlockIndex, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
         let (range, mut buffer) = (self.layout().range_of(block), Vec::new());
         let mut at = range.start();
+
         while at < range.end() {
             buffer.resize(usize::try_from(READ_SIZE.min(range.end() - at)).map_err(io::Error::other)?, 0);
             let read = self.read_at(at, &mut buffer)?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             consume(buffer.get(..read).unwrap_or_default());
             at += read as u64;
         }
@@ -153,7 +157,7 @@ impl Store {
         self.files.get(id.index())
     }
 
-    /// About how many bytes are not ready.
+    /// The approximate number of bytes that are not ready.
     pub(crate) fn missing_bytes(&self) -> u64 {
         let missing = |(_, file): (_, &StoredFile)| {
             let ready: u64 = file.ready_words().iter().map(|word| u64::from(word.count_ones())).sum();
@@ -166,7 +170,7 @@ impl Store {
         (0..).map(FileId).zip(&self.files)
     }
 
-    /// Has a block of a complete file in the page cache, and its checksum known. Waits for the disk.
+    /// Reads a block of a complete file into the page cache, and computes its checksum if needed. Blocks on the disk.
     pub(crate) fn prepare(&self, (id, block): BlockId) -> io::Result<()> {
         let Some(stored @ StoredFile::Complete(found)) = self.file(id) else { return Ok(()) };
         let range = found.layout.range_of(block);
@@ -174,7 +178,7 @@ impl Store {
         if cached != Some(range.len()) {
             found.read_into_page_cache(range)?;
         }
-        // A block that was mostly there belongs to the program.
+        // A block that was mostly cached already belongs to the program, and is not evicted.
         if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
             self.evict_oldest_for((id, block));
         }
@@ -186,7 +190,8 @@ impl Store {
         Ok(())
     }
 
-    /// The kernel keeps the pages that a program has mapped (posix_fadvise(2)).
+    /// Records a newly cached block, and evicts the oldest one if there are too many. The kernel keeps the pages that a
+    /// program mapped (posix_fadvise(2)).
     fn evict_oldest_for(&self, new: BlockId) {
         let mut cached = lock(&self.cached);
         cached.push_back(new);

@@ -1,7 +1,8 @@
 //! Detects owners that read the store far more slowly than this node.
 //!
-//! Pure; part of [`PeerScheduler`], which gives the blocks of such a straggler to their backups (speculative execution). The
-//! straggler is not told. It goes on with the blocks that no peer has yet, so its reports show when it has recovered.
+//! Pure; part of [`PeerScheduler`], which assigns such a straggler's blocks to their backups (speculative execution).
+//! The straggler is not told. It continues with the blocks that no peer holds yet, so its reports show when it
+//! recovers.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -12,19 +13,22 @@ use super::cluster_state::NodeIndex;
 use super::origin_limit::OriginLoad;
 use super::request::FALLBACK_TIMEOUT;
 
-/// This node is at least so many times as fast as a straggler. Equal nodes differ by up to half of that for a while.
+/// A peer is a straggler if this node is at least this many times as fast. Equal nodes can differ by up to half of that
+/// for a while.
 pub(super) const MIN_SPEEDUP: f64 = 3.0;
-/// A straggler stays one while this node's latest throughput is so many times its own. Its reads get faster as they get fewer.
+/// A peer remains a straggler while this node's latest throughput is this many times the peer's. A straggler's reads
+/// speed up as their number falls.
 pub(super) const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
 pub(super) struct StragglerDetector {
-    /// Highest throughput of this node, and the latest one with a read in flight, in bytes per second.
+    /// This node's highest throughput, in bytes per second.
     peak_rate: f64,
+    /// This node's latest throughput with a read in flight, in bytes per second.
     latest_rate: f64,
-    /// Bytes per second of one of its latest reads. Infinite if they ended before they were measured.
+    /// Bytes per second of a single recent read of this node. Infinite if the reads ended before they were measured.
     speed: f64,
-    /// Since when all reports of a peer are slow. Those of a peer without work are, too.
+    /// When each peer's current run of slow reports began. An idle peer's reports count as slow, too.
     slow_since: BTreeMap<NodeIndex, Instant>,
     stragglers: BTreeSet<NodeIndex>,
 }
@@ -55,14 +59,17 @@ impl StragglerDetector {
         }
     }
 
-    /// Records the load of a peer, which has `weight` times the weight of this node. A low throughput alone may be a small part
-    /// of a shared path, and slow reads alone may be many that fill the peer's own path.
+    /// Records the load of a peer whose weight is `weight` times this node's.
+    ///
+    /// A slow peer shows both a low throughput and slow reads. A low throughput alone may be a small share of a shared
+    /// path, and slow reads alone may be many reads that saturate the peer's own path.
     pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
         let is_slow = |load: OriginLoad| {
             let rate = load.rate * MIN_SPEEDUP;
             rate <= self.peak_rate * weight && rate / load.reads.max(1.0) < self.speed
                 || self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight
         };
+
         if load.is_some_and(is_slow) {
             self.slow_since.entry(node).or_insert(now);
         } else {
@@ -71,8 +78,9 @@ impl StragglerDetector {
         }
     }
 
-    /// Records that a peer still lacks a block of `bytes` that this node has wanted since `began`. True if that makes it a
-    /// straggler: it has been slow for as long as this node would need for the block.
+    /// Records that a peer still lacks a block of `bytes` that this node first wanted at `began`.
+    ///
+    /// Returns true if the peer becomes a straggler: it stayed slow for as long as this node would need for the block.
     pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
         let own_time = Duration::try_from_secs_f64(bytes as f64 / self.speed).unwrap_or(Duration::MAX);
         let waited = self.slow_since.get(&node).map(|since| now.saturating_duration_since(began.max(*since)));

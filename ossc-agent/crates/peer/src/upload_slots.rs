@@ -18,7 +18,7 @@ use ossc_flow::{TokenBucket, transfer_time};
 
 /// Additional slots for blocks that readers wait for.
 const URGENT_SLOTS: usize = 4;
-/// Most blocks queued for all peers; further requests are refused.
+/// Maximum number of blocks queued for all peers together. Further requests are refused.
 const MAX_QUEUED: u32 = 256;
 
 /// Upload slots and rate limiter.
@@ -31,11 +31,11 @@ pub(super) struct UploadSlots {
     /// Bytes of the blocks that were sent completely.
     sent_bytes: AtomicU64,
     by_peer: Mutex<HashMap<Name, u32>>,
-    /// Bytes per second, and their accounting.
+    /// The rate limit in bytes per second, and the token bucket that enforces it.
     rate: Option<(u64, Mutex<TokenBucket>)>,
     /// No new uploads are accepted.
     closed: AtomicBool,
-    /// Notified when an upload has ended.
+    /// Notified when an upload ends.
     ended: Notify,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct UploadPermit {
 }
 
 impl UploadSlots {
-    /// `slots` is the most blocks sent at a time, `rate` the most bytes per second.
+    /// `slots` limits the number of concurrent uploads, and `rate` their bytes per second.
     pub(super) fn new(slots: NonZeroU32, rate: Option<u64>) -> Self {
         Self {
             prefetch_slots: Arc::new(Semaphore::new(slots.get() as usize)),
@@ -83,20 +83,23 @@ impl UploadSlots {
         if self.closed.load(Ordering::Acquire) {
             return None;
         }
+
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        // A peer gets its usual requests, and as many again for its readers.
+        // Allow a peer its usual number of requests, and as many again for its readers.
         if *count >= 2 * per_peer() || self.queue() >= MAX_QUEUED {
             return None;
         }
+
         *count += 1;
         self.queued.fetch_add(1, Ordering::Relaxed);
         Some(UploadPermit { slots: Arc::clone(self), peer: peer.clone(), urgent, permit: None })
     }
 
-    /// Accepts no new uploads, and waits until the others have ended, for `timeout` at most.
+    /// Stops accepting uploads, and waits up to `timeout` for the running ones to end.
     pub(super) async fn drain(&self, timeout: Duration) {
         self.closed.store(true, Ordering::Release);
+
         let idle = async {
             loop {
                 let ended = self.ended.notified();
@@ -145,6 +148,7 @@ impl UploadPermit {
 impl Drop for UploadPermit {
     fn drop(&mut self) {
         self.slots.queued.fetch_sub(1, Ordering::Relaxed);
+
         let mut by_peer = lock(&self.slots.by_peer);
         if let Some(count) = by_peer.get_mut(&self.peer) {
             *count -= 1;
@@ -152,6 +156,7 @@ impl Drop for UploadPermit {
                 by_peer.remove(&self.peer);
             }
         }
+
         self.slots.ended.notify_waiters();
     }
 }

@@ -1,8 +1,11 @@
-//! Authentication by a key that all nodes of a cluster share. A request carries an HMAC-SHA256 over all its fields, a
-//! timestamp and a nonce: it is accepted once, and only for half a minute. A reply carries an HMAC over its fields
-//! and over the signature of the request, so that it fits no other request. Bodies are included by their keyed BLAKE3
-//! hash, which costs a quarter of an HMAC and is computed once for each block. Nothing is encrypted: this is for
-//! networks on which no other party can listen.
+//! Authentication by a key that all nodes of a cluster share.
+//!
+//! A request carries an HMAC-SHA256 over all its fields, a timestamp and a nonce. It is accepted once, and only for
+//! half a minute. A reply carries an HMAC over its fields and over the signature of the request, so that it matches no
+//! other request. Bodies are covered by their keyed BLAKE3 hash, which costs a quarter of an HMAC and is computed once
+//! for each block.
+//!
+//! Nothing is encrypted: this is for networks on which no other party can listen.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -26,8 +29,8 @@ const SKEW: u64 = 30;
 const MIN_KEY: usize = 16;
 /// Longest key file, bytes.
 const MAX_KEY: u64 = 4 << 10;
-/// Most nonces remembered. Beyond this number of requests within a minute, further ones are refused until some are
-/// old.
+/// Maximum number of remembered nonces. Beyond this many requests within a minute, further requests are refused until
+/// some nonces expire.
 const MAX_SEEN: usize = 1 << 20;
 
 /// Shared key, and the nonces of recent requests.
@@ -39,27 +42,29 @@ pub(crate) struct PreSharedKey {
 }
 
 impl PreSharedKey {
-    /// Reads the key: the content of the file without white space at its ends. Only its owner and its group may
-    /// read the file; Kubernetes gives a pod's `fsGroup` that right to each secret.
+    /// Reads the key: the content of the file without leading and trailing white space. Only the file's owner and group
+    /// may read it; Kubernetes makes each secret readable by the pod's `fsGroup`.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(Error::file("use the shared key in", path))
     }
 
     fn read(path: &Path) -> Result<Self, Cause> {
         use std::os::unix::fs::PermissionsExt as _;
+
         let metadata = std::fs::metadata(path)?;
         if metadata.permissions().mode() & 0o027 != 0 {
             return Err("other users have access to the file; set its mode to 0600 or 0440".into());
         }
+
         let bytes = small_file::read(path, MAX_KEY)?;
-        // A text is the same key in every encoding of an editor; other bytes are used unchanged.
+        // A text yields the same key whichever encoding an editor saved it in. Other bytes are used unchanged.
         let text = text::decode(&bytes).ok().filter(|text| text.is_ascii());
         let content =
             Zeroizing::new(text.map_or_else(|| bytes.to_vec(), |text| text.into_owned().into_bytes()));
         Self::new(&content)
     }
 
-    /// The key in a variable. It equals that of a file with the same text.
+    /// The key from an environment variable. It equals the key from a file with the same text.
     pub(crate) fn of_text(text: &str) -> Result<Self, Cause> {
         if text.starts_with('/') && Path::new(text).is_file() {
             return Err("it is the path of a file; set OSSC_PEERS_PSK_FILE instead".into());
@@ -75,6 +80,7 @@ impl PreSharedKey {
             )
             .into());
         }
+
         let body_key = Zeroizing::new(blake3::derive_key("ossc peers 2026-11 body", &secret));
         Ok(Self { secret, body_key, seen: Mutex::default() })
     }
@@ -84,7 +90,7 @@ impl PreSharedKey {
         blake3::keyed_hash(&self.body_key, body).to_string()
     }
 
-    /// The same hash for a body that comes in parts.
+    /// Computes the same hash as [`Self::hash_body`] incrementally.
     pub(crate) fn body_hasher(&self) -> blake3::Hasher {
         blake3::Hasher::new_keyed(&self.body_key)
     }
@@ -117,10 +123,12 @@ impl PreSharedKey {
             parse(signature).ok_or(Refusal::Other("the signature of the request is malformed"))?;
         let expected = self.request_hmac(time, nonce, &request.signed_fields);
         expected.verify_slice(&sum).map_err(|_| Refusal::Key)?;
+
         let now = now();
         if time.abs_diff(now) > SKEW {
             return Err(Refusal::Clocks(time.abs_diff(now)));
         }
+
         let mut seen = lock(&self.seen);
         if seen.len() >= MAX_SEEN {
             seen.retain(|_, time| time.abs_diff(now) <= SKEW);
@@ -173,17 +181,18 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// Time, nonce and HMAC of a signature.
+/// Parses a signature into its time, nonce and HMAC.
 pub(crate) fn parse(signature: &str) -> Option<(u64, u128, [u8; 32])> {
     let mut words = signature.split(' ');
     let (time, nonce, sum) = (words.next()?.parse().ok()?, words.next()?, words.next()?);
     if words.next().is_some() || nonce.len() != 32 {
         return None;
     }
+
     Some((time, u128::from_str_radix(nonce, 16).ok()?, unhex(sum)?))
 }
 
-// BLAKE3's hash prints and reads any 32 bytes.
+// `blake3::Hash` serves as a hex codec here: it formats and parses any 32 bytes.
 
 fn hex(hmac: Hmac<Sha256>) -> String {
     blake3::Hash::from_bytes(hmac.finalize().into_bytes().into()).to_string()

@@ -1,7 +1,8 @@
-//! Mutual TLS 1.3 with a private certificate authority, one for each cluster. A certificate carries two names. Both
-//! ends demand `CLUSTER.peers.ossc` of each other. `NODE.CLUSTER.peers.ossc` must be that of the node that a request
-//! claims to come from. Changed files are loaded without a restart; if they do not fit together, this is reported and
-//! the old ones stay in use.
+//! Mutual TLS 1.3 with a private certificate authority, one for each cluster.
+//!
+//! A certificate carries two names. Both ends require `CLUSTER.peers.ossc` of each other, and `NODE.CLUSTER.peers.ossc`
+//! must match the node that a request claims to come from. Changed files are reloaded without a restart. If they are
+//! inconsistent, a warning is logged and the old ones stay in use.
 
 use std::io;
 use std::path::Path;
@@ -27,7 +28,7 @@ use ossc_sys::small_file;
 /// such a name.
 const DOMAIN: &str = "peers.ossc";
 
-/// Largest file that is read; certificates and keys have a few KiB.
+/// Maximum file size. Certificates and keys take a few KiB.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Certificate of this node, and the authority that it trusts.
@@ -35,7 +36,7 @@ pub(crate) struct Certificates {
     files: TlsFiles,
     cluster: Name,
     node: Name,
-    /// Last usable content of the files, and the times of the files that were read last, usable or not.
+    /// The last valid configuration, and the modification times at the last attempt to load one, successful or not.
     current: Mutex<(Configs, Stamp)>,
 }
 
@@ -61,12 +62,13 @@ impl Certificates {
         })
     }
 
-    /// Reloads the files if they have changed.
+    /// Reloads the files if they changed.
     pub(crate) fn reload(&self) {
         let stamp = stamp(&self.files);
         if std::mem::replace(&mut lock(&self.current).1, stamp) == stamp {
             return;
         }
+
         match configs(&self.files, &self.cluster, &self.node) {
             Ok(configs) => {
                 lock(&self.current).0 = configs;
@@ -115,7 +117,7 @@ pub(crate) fn cluster_name(cluster: &Name) -> String {
     format!("{cluster}.{DOMAIN}")
 }
 
-/// Name that only the certificate of this node has.
+/// The name that is unique to this node's certificate.
 pub(crate) fn node_name(cluster: &Name, node: &Name) -> String {
     format!("{node}.{cluster}.{DOMAIN}")
 }
@@ -161,6 +163,7 @@ fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Err
         roots.add(root).map_err(Error::certificate(&files.authority))?;
     }
     let roots = Arc::new(roots);
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
     let verifier = verifier.build().map_err(Error::certificate(&files.authority))?;
@@ -173,6 +176,7 @@ fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Err
     let client = client
         .with_protocol_versions(&versions)
         .and_then(|client| client.with_root_certificates(roots).with_client_auth_cert(chain, key));
+
     Ok(Configs {
         client: Arc::new(client.map_err(Error::certificate(&files.certificate))?),
         server: Arc::new(server.map_err(Error::certificate(&files.certificate))?),

@@ -1,5 +1,7 @@
-//! Table of the blocks in flight to this node. For each block it records the source, when the block was picked, and
-//! whether a reader waits for it. It measures how long blocks take. Pure. Part of [`crate::scheduler::PeerScheduler`].
+//! Table of the blocks in flight to this node.
+//!
+//! For each block, it records the source, when the block was picked, and whether a reader waits for it. It also
+//! measures how long blocks take. Pure; part of [`crate::scheduler::PeerScheduler`].
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -25,7 +27,7 @@ struct InFlightBlock {
     urgent: bool,
     /// Peer that was asked last.
     asked: Option<NodeIndex>,
-    /// It comes with the request for the block before it.
+    /// The block is part of the preceding block's request.
     is_continuation: bool,
 }
 
@@ -37,8 +39,9 @@ pub(crate) struct InFlight {
     origin_reads: u32,
     from_holders: u32,
     speculative: u32,
-    /// Average time of a block from its choice to its end, and the number of completed blocks.
+    /// Moving average of the time from picking a block to finishing it.
     ewma_latency: Duration,
+    /// Number of finished blocks.
     pub(crate) completed: u64,
 }
 
@@ -53,7 +56,7 @@ impl InFlight {
         self.from_holders + self.speculative
     }
 
-    /// Number of those that no peer was known to have.
+    /// Number of blocks requested from peers although no peer was known to hold them.
     pub(crate) fn speculative_count(&self) -> u32 {
         self.speculative
     }
@@ -76,7 +79,7 @@ impl InFlight {
         self.insert(at, source, false, now);
     }
 
-    /// Records a block that comes from the origin with the request for the block before it.
+    /// Records a block that is read from the origin as part of the preceding block's request.
     pub(crate) fn start_continuation(&mut self, at: BlockId, now: Instant) {
         self.insert(at, BlockSource::Origin, true, now);
     }
@@ -93,7 +96,7 @@ impl InFlight {
         Some(block)
     }
 
-    /// Marks those of these blocks that are in flight as urgent, because a reader waits for them.
+    /// Marks the in-flight blocks in this range as urgent, because a reader waits for them.
     pub(crate) fn prioritize(&mut self, file: FileId, blocks: &std::ops::Range<u32>) {
         for ((of, number), block) in &mut self.blocks {
             block.urgent |= *of == file && blocks.contains(&number.0);
@@ -117,7 +120,7 @@ impl InFlight {
         self.blocks.get(&at).is_some_and(|block| block.asked == Some(node))
     }
 
-    /// The blocks for which a peer was asked, each with the one that was asked last.
+    /// The blocks that were requested from peers, each with the peer that was asked last.
     pub(crate) fn asked_peers(&self) -> impl Iterator<Item = (BlockId, NodeIndex)> {
         self.blocks.iter().filter_map(|(at, block)| Some((*at, block.asked?)))
     }

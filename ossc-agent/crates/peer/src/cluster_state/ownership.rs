@@ -1,5 +1,6 @@
-//! Ownership of blocks: which nodes can own any, and the ranks of each block. The ranks are cached until the owners
-//! change. Pure. Part of [`crate::scheduler::PeerScheduler`].
+//! Tracks which nodes can own blocks, and how they rank for each block.
+//!
+//! The ranks are cached until the owners change. Pure; part of [`crate::scheduler::PeerScheduler`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use ossc_base::FileId;
 
 /// Interval between checks whether elapsed time alone has changed the owners of blocks.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Highest value of `slowdown_factor`; slower nodes have this value, too.
+/// Upper bound of [`Ownership::slowdown_factor`].
 const MAX_SLOWDOWN_FACTOR: u32 = 16;
 
 /// Owners of the blocks.
@@ -26,7 +27,7 @@ pub(crate) struct Ownership {
     changed: Instant,
     /// Ranks of each block of each file; None until they are needed.
     ranks: Vec<Vec<Option<Ranks>>>,
-    /// The generation of the files for which they are valid; None after a change of the owners.
+    /// The generation of the files for which `ranks` is valid; `None` after the owners change.
     generation: Option<u64>,
 }
 
@@ -43,12 +44,12 @@ impl Ownership {
         }
     }
 
-    /// Has the owners computed again with the next [`Self::refresh`], because a node has changed.
+    /// Makes the next [`Self::refresh`] recompute the owners, because a node changed.
     pub(crate) fn expire(&mut self) {
         self.checked = None;
     }
 
-    /// Computes the owners of blocks again, if they may have changed. False if no node has changed.
+    /// Recomputes the owners if they may have changed. Returns false if the previous result is still fresh.
     pub(crate) fn refresh(&mut self, nodes: &PeerTable, now: Instant) -> bool {
         if self.checked.is_some_and(|checked| now < checked + REFRESH_INTERVAL) {
             return false;
@@ -92,22 +93,24 @@ impl Ownership {
         (1..=MAX_SLOWDOWN_FACTOR).take_while(is_slower).count() as u64
     }
 
-    /// Whether the owners have been the same for longer than `duration`.
+    /// Whether the owners last changed more than `duration` ago.
     pub(crate) fn is_stable_for(&self, duration: Duration, now: Instant) -> bool {
         now.saturating_duration_since(self.changed) > duration
     }
 
-    /// Nodes that are to read a block from the origin, the owner first.
+    /// The nodes responsible for reading a block from the origin, the owner first.
     pub(crate) fn ranks(&mut self, files: &SharedFiles, (file, block): BlockId) -> Ranks {
         if self.generation.replace(files.generation) != Some(files.generation) {
             self.reset_ranks(files);
         }
+
         let ranks = self.ranks.get_mut(file.index()).and_then(|blocks| blocks.get_mut(block.0 as usize));
         let (Some(ranks), Some(object)) = (ranks, files.object(file)) else { return Ranks::default() };
         *ranks.get_or_insert_with(|| placement::ranks(&owners_of(&self.owners, files, file), object, block))
     }
 
-    /// Forgets the ranks, and computes those with bounded loads, together for the files that have the same owners.
+    /// Clears the cached ranks, and precomputes those with bounded loads. Files with the same owners are placed
+    /// together.
     fn reset_ranks(&mut self, files: &SharedFiles) {
         self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
         let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
@@ -118,6 +121,7 @@ impl Ownership {
                 .or_default()
                 .extend(files.object(file).map(|object| (file, (object, blocks))));
         }
+
         for group in groups.into_values() {
             let (ids, objects): (Vec<_>, Vec<_>) = group.into_iter().unzip();
             let owners = ids.first().map(|file| owners_of(&self.owners, files, *file)).unwrap_or_default();
@@ -132,7 +136,7 @@ impl Ownership {
     }
 }
 
-/// The owners that have a file. During a rollout, the others have another version of it.
+/// The owners that share this version of a file. During a rollout, the other owners load another version.
 fn owners_of(owners: &[Candidate], files: &SharedFiles, file: FileId) -> Vec<Candidate> {
     owners.iter().filter(|owner| files.is_shared_with(file, owner.node)).copied().collect()
 }

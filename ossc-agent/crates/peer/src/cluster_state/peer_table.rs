@@ -1,5 +1,7 @@
-//! Peer table: this node and all nodes that it has heard from. It knows which of them can be asked, and how far they
-//! are. Pure. Part of [`crate::scheduler::PeerScheduler`].
+//! The table of known nodes, including this one.
+//!
+//! It tracks which nodes can be asked for blocks, and the progress of their loads. Pure; part of
+//! [`crate::scheduler::PeerScheduler`].
 
 use std::collections::HashMap;
 use std::ops::{Index, IndexMut};
@@ -15,9 +17,9 @@ use crate::request::RequestOutcome;
 use crate::stats::{PeerState, PeerSummary};
 use ossc_flow::CircuitBreaker;
 
-/// How long a node that joins others owns no blocks, until all nodes know it.
+/// How long a node that joins a running cluster owns no blocks, so that all nodes can learn of it first.
 pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
-/// Most nodes in the table, far more than gossip carries.
+/// Maximum size of the table, far more than gossip can carry.
 const MAX_NODES: u16 = 1 << 15;
 /// Corrupt blocks after which a peer is quarantined. A single one may come from a broken network.
 const MAX_CORRUPT_BLOCKS: u32 = 3;
@@ -33,11 +35,11 @@ pub struct PeerAnnouncement {
     pub age: Duration,
     /// The node stops soon, or is a slow sender: it still serves blocks, but must not own any.
     pub draining: bool,
-    /// It avoids the node that gets the announcement, as a slow sender.
+    /// The node avoids the receiver of this announcement as a slow sender.
     pub avoids_receiver: bool,
     /// Length of its upload queue, in blocks.
     pub queue: u32,
-    /// Blocks that it has: a bitmap of each object, whose lowest bit is the first block.
+    /// The blocks that it holds: a bitmap for each object, whose lowest bit is the first block.
     pub haves: Vec<(ObjectId, Vec<u64>)>,
     /// Zone of the node, if it has one.
     pub zone: Option<Name>,
@@ -45,7 +47,7 @@ pub struct PeerAnnouncement {
     pub origin: Option<OriginReport>,
 }
 
-/// Table of the nodes. It never removes one.
+/// The known nodes. Entries are never removed.
 pub(crate) struct PeerTable {
     /// The first one is this node.
     nodes: Vec<Node>,
@@ -54,8 +56,7 @@ pub(crate) struct PeerTable {
     keep_up_until: Option<Instant>,
 }
 
-/// A node as others see it. The record of this node itself has only the properties that other nodes learn from its
-/// announcements.
+/// A node as others see it. This node's own record holds only the properties that it announces.
 pub(crate) struct Node {
     pub(crate) name: Name,
     /// Network speed.
@@ -71,31 +72,33 @@ pub(crate) struct Node {
     heard: Option<Instant>,
     /// It did not answer the last poll.
     pub(crate) is_silent: bool,
-    /// Until when that silence may be one of busy processors.
+    /// Until this time, the silence is attributed to busy CPUs.
     pub(crate) busy_until: Option<Instant>,
-    /// Until when it gets no requests, because it has sent blocks too slowly.
+    /// Until this time, the node receives no requests, because it sent blocks too slowly.
     pub(crate) avoided_until: Option<Instant>,
-    /// It does the same to this node.
+    /// It avoids this node as a slow sender.
     avoids_me: bool,
-    /// Bytes of its blocks that have arrived, also of incomplete ones. The transfers add to it.
+    /// Bytes received from it, including those of incomplete blocks. Updated by the transfers.
     pub(crate) arrived: Arc<AtomicU64>,
     progress: LoadProgress,
-    /// What it has last reported about the origin.
+    /// Its latest report about the origin.
     origin: Option<OriginReport>,
     /// Requests to it that are not completely answered.
     outstanding_requests: u32,
     /// Length of its upload queue, as last reported.
     pub(crate) queue: u32,
-    /// Numbers of requests to it, and of bytes received from and sent to it.
+    /// Number of requests sent to it.
     asked: u64,
+    /// Bytes received from it.
     received: u64,
+    /// Bytes sent to it.
     pub(crate) served: u64,
 }
 
 impl Index<NodeIndex> for PeerTable {
     type Output = Node;
 
-    /// Cannot panic, because only the table makes indexes.
+    /// Cannot panic, because only the table creates indexes.
     fn index(&self, NodeIndex(index): NodeIndex) -> &Node {
         &self.nodes[usize::from(index)]
     }
@@ -116,7 +119,7 @@ impl PeerTable {
         table
     }
 
-    /// Adds a node that has not announced anything. None if the table is full.
+    /// Adds a node before its first announcement is applied. Returns `None` if the table is full.
     fn add(&mut self, name: Name, weight: f64, started: Instant) -> Option<NodeIndex> {
         let node = u16::try_from(self.nodes.len()).ok().filter(|index| *index < MAX_NODES).map(NodeIndex)?;
         self.by_name.insert(name.clone(), node);
@@ -161,7 +164,8 @@ impl PeerTable {
         self.nodes.iter().skip(1)
     }
 
-    /// Updates a peer from its announcement. None if the announcement is from this node itself, or the table is full.
+    /// Updates a peer from its announcement. Returns `None` if the announcement is this node's own, or the table is
+    /// full.
     pub(crate) fn on_announcement(
         &mut self,
         announcement: PeerAnnouncement,
@@ -176,11 +180,13 @@ impl PeerTable {
             Some(known) => known,
             None => self.add(name, weight, started)?,
         };
+
         let mut progress = files.replace_blocks(index, haves);
         // Nodes of other zones neither send blocks nor own any.
         progress.has_shared_files &= announcement.zone.as_ref() == zone;
+
         let node = &mut self[index];
-        // Another start time means that the node has restarted; small differences come from the network.
+        // A later start time means that the node restarted; small differences come from network delay.
         if !node.is_alive || node.started + JOIN_DELAY < started {
             node.started = started;
         }
@@ -188,23 +194,26 @@ impl PeerTable {
         (node.is_alive, node.is_silent, node.heard, node.origin) = (true, false, Some(now), origin);
         node.avoids_me = announcement.avoids_receiver;
         node.breaker.on_reply();
+
         Some(index)
     }
 
-    /// Records that a peer has left.
+    /// Records that a peer left.
     pub(crate) fn on_gone(&mut self, name: &Name) {
         if let Some(node) = self.find(name).filter(|node| *node != NodeIndex::ME) {
             self[node].is_alive = false;
         }
     }
 
-    /// Lets the slow senders get requests again.
+    /// Stops avoiding all slow senders.
     pub(crate) fn avoid_none(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.avoided_until = None);
     }
 
-    /// Whether this node must not own blocks: it stops soon, or most of the owners that lack blocks avoid it and would read its
-    /// blocks again. It relies on these only while they keep up.
+    /// Whether this node must not own blocks.
+    ///
+    /// That is the case if it stops soon, or if most owners that still lack blocks avoid it and would read its blocks
+    /// again. It relies on those owners only while they keep up.
     pub(crate) fn is_draining(&self, now: Instant) -> bool {
         let avoiding = self.loading_owners(now).filter(|node| node.avoids_me).count();
         self[NodeIndex::ME].is_draining
@@ -236,7 +245,7 @@ impl PeerTable {
         self.peers().any(|node| node.is_usable(now) && !node.progress.is_complete)
     }
 
-    /// Whether a node is known, and has had the time to learn of the others.
+    /// Whether a node is known, and is old enough to know the others.
     pub(crate) fn is_settled(&self, name: &Name, now: Instant) -> bool {
         self.find(name).is_some_and(|node| self[node].is_alive && now >= self[node].started + JOIN_DELAY)
     }
@@ -246,12 +255,12 @@ impl PeerTable {
         self.peers().any(|node| node.is_sharing() && node.progress.is_complete)
     }
 
-    /// Number of the nodes that share blocks and lack some, with this one.
+    /// Number of nodes that share blocks and still lack some, including this one.
     pub(crate) fn loading_count(&self) -> u64 {
         1 + self.peers().filter(|node| node.is_sharing() && !node.progress.is_complete).count() as u64
     }
 
-    /// Whether a peer has had one of this node's files in its last announcement.
+    /// Whether any peer listed one of this node's files in its last announcement.
     pub(crate) fn has_shared_files(&self) -> bool {
         self.peers().any(|node| node.progress.has_shared_files)
     }
@@ -267,8 +276,8 @@ impl PeerTable {
         (count(Node::is_sharing), count(|node| node.is_quarantined))
     }
 
-    /// Part of this node in the total weight of the live nodes that still lack blocks, even of other models. A peer whose blocks
-    /// are left to others does not count while it gets nothing from the origin.
+    /// This node's share of the total weight of the live nodes that still lack blocks, even of other models. A peer
+    /// whose blocks are left to others does not count while it receives nothing from the origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let me = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
@@ -281,7 +290,7 @@ impl PeerTable {
         if share > 0.0 { share } else { 1.0 }
     }
 
-    /// Position of the first block that the most advanced peer misses.
+    /// Position of the first block that the most advanced peer lacks.
     pub(crate) fn frontier(&self) -> u64 {
         let peers = self.peers().filter(|node| node.is_sharing());
         peers.map(|node| node.progress.frontier).max().unwrap_or(0)
@@ -324,7 +333,7 @@ impl Node {
         Some((self.weight, self.origin.filter(|_| !self.progress.is_complete)?))
     }
 
-    /// Takes no more blocks from the node. True if it was not quarantined before.
+    /// Stops accepting blocks from the node. Returns true if it was not already quarantined.
     pub(crate) fn quarantine(&mut self) -> bool {
         !std::mem::replace(&mut self.is_quarantined, true)
     }
@@ -335,14 +344,15 @@ impl Node {
         self.asked += 1;
     }
 
-    /// Records that a request has ended, or that its answer is no longer needed.
+    /// Records that a request ended, or that its answer is no longer needed.
     pub(crate) fn on_request_ended(&mut self) {
         self.outstanding_requests = self.outstanding_requests.saturating_sub(1);
     }
 
-    /// Records the answer to a request for a block of this length. True if the node gets quarantined.
+    /// Records the answer to a request for a block of this length. Returns true if this quarantines the node.
     pub(crate) fn on_answer(&mut self, outcome: &RequestOutcome, bytes: u64, now: Instant) -> bool {
         self.on_request_ended();
+
         match outcome {
             RequestOutcome::Got => {
                 self.received += bytes;
@@ -362,7 +372,7 @@ impl Node {
         false
     }
 
-    /// Number of blocks that the node is to send: its upload queue, and the requests of this node.
+    /// Number of blocks that the node still has to send: its upload queue, plus this node's requests.
     pub(crate) fn load(&self) -> u32 {
         self.outstanding_requests + self.queue
     }

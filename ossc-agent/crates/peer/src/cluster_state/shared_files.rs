@@ -1,6 +1,7 @@
-//! Files that are shared with peers: where each block is, and which peers have it. Positions count the bytes of all
-//! files in the order in which they are loaded, so that the progress of two nodes can be compared. Pure. Part of
-//! [`crate::scheduler::PeerScheduler`].
+//! The files shared with peers: where each block is, and which peers hold it.
+//!
+//! A position is a byte offset across all files in load order, so that the progress of two nodes can be compared. Pure;
+//! part of [`crate::scheduler::PeerScheduler`].
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -24,20 +25,20 @@ struct SharedFile {
     start: u64,
     /// Peers that have each block: a row of bits for each, so that choosing a peer reads one place in memory.
     holders: Vec<u64>,
-    /// Words of a row.
+    /// Number of words in a row.
     width: usize,
     /// Peers that load or have this version of the file.
     sharers: BTreeSet<NodeIndex>,
 }
 
-/// How far the load of a node is.
+/// The progress of a node's load.
 #[derive(Default)]
 pub(crate) struct LoadProgress {
-    /// Whether it loads a file of this node, too.
+    /// Whether it loads any of this node's files.
     pub(crate) has_shared_files: bool,
     /// Whether it has all blocks, even of files that this node does not load.
     pub(crate) is_complete: bool,
-    /// Position of the first block that it misses.
+    /// Position of the first block that it lacks.
     pub(crate) frontier: u64,
 }
 
@@ -45,6 +46,7 @@ impl SharedFiles {
     /// `files` are in the order in which they are loaded.
     pub(crate) fn new(files: Vec<(ObjectId, Layout)>) -> Self {
         let by_object = (0..).zip(&files).map(|(number, (object, _))| (*object, FileId(number))).collect();
+
         let mut start = 0;
         let shared = |(object, layout): (ObjectId, Layout)| {
             let holders = vec![0; layout.block_count() as usize];
@@ -145,6 +147,7 @@ impl SharedFiles {
             first_missing = first_missing.or(missing);
             end = Some(file.start + file.layout.size());
         }
+
         LoadProgress {
             has_shared_files: end.is_some(),
             is_complete: complete > 0 && complete == haves.len(),
@@ -165,13 +168,14 @@ impl SharedFile {
             self.holders = self.holders.chunks(self.width).flat_map(|row| [row, &padding].concat()).collect();
             self.width = word + 1;
         }
+
         if let Some(word) = self.holders.get_mut(block.0 as usize * self.width + word) {
             *word = if has_block { *word | bit } else { *word & !bit };
         }
     }
 }
 
-/// Numbers of the bits that are set, the lowest first.
+/// The indexes of the set bits, the lowest first.
 fn ones(mut word: u64) -> impl Iterator<Item = u16> {
     std::iter::from_fn(move || {
         let bit = u16::try_from(word.trailing_zeros()).ok().filter(|_| word != 0)?;

@@ -1,8 +1,8 @@
 //! Chooses the NIC of this node and the address of a peer for each request.
 //!
 //! The first NIC is paired with the peer's first address, and so on, which also suits a separate network for each pair.
-//! A request takes the path with the fewest requests, so a faster one carries more. If no pair works, the peer is
-//! reached at the address by which it is a member.
+//! A request takes the path with the fewest requests, so a faster path carries more. If no pair works, requests fall
+//! back to the peer's membership address.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,9 +29,9 @@ pub(super) struct Paths {
 
 #[derive(Default)]
 struct State {
-    /// The addresses that each member has announced.
+    /// The addresses that each member announced.
     addresses: HashMap<SocketAddr, Vec<IpAddr>>,
-    /// Paths whose last request has failed.
+    /// Paths whose last request failed.
     breakers: HashMap<Path, CircuitBreaker>,
     /// The path of each request in flight.
     requests: Vec<Path>,
@@ -66,15 +66,17 @@ impl Paths {
                 |other: &Path| usize::from(other.nic == path.nic) + usize::from(other.to == path.to);
             (is_down, !pairs.contains(path), state.requests.iter().map(shared_ends).sum::<usize>())
         })?;
+
         state.requests.push(path);
         Some(PathLease { paths: Arc::clone(self), path })
     }
 
-    /// Pairs the NICs with these addresses of a member, so that each of both has a path.
+    /// Pairs the NICs with these addresses of a member, so that every NIC and every address is part of a path.
     fn pairs(&self, member: SocketAddr, addresses: &[IpAddr]) -> Vec<Path> {
         let nics = self.nics.iter().enumerate().filter(|(_, nic)| nic.can_connect_to(member.ip()));
         let count = nics.clone().count().max(addresses.len());
         let mut nics = nics.map(|(number, _)| number).cycle();
+
         let path = |address: &IpAddr| {
             let mut to = member;
             to.set_ip(*address);

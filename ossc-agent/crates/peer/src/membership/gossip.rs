@@ -1,6 +1,8 @@
-//! Cluster membership by gossip, with the chitchat protocol. A node that knows one other node learns of all the
-//! others with the first reply. The messages travel as `POST /v1/gossip` on the port that
-//! serves blocks, so they are authenticated as blocks are, and may be longer than a datagram.
+//! Cluster membership by gossip, with the chitchat protocol.
+//!
+//! A node that knows one other node learns of all the others from the first reply. The messages travel as `POST
+//! /v1/gossip` on the port that serves blocks, so they are authenticated like blocks, and may be longer than a
+//! datagram.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,7 +25,7 @@ use ossc_base::lock;
 const ROUND: Duration = Duration::from_secs(10);
 /// How long dead nodes and deleted keys are remembered.
 const GRACE: Duration = Duration::from_secs(600);
-/// Most messages that are being sent; further ones are dropped, as datagrams would be.
+/// Maximum number of outgoing messages in flight. Further ones are dropped, as datagrams would be.
 const MOST_SENT: usize = 32;
 /// Most received messages in the queue; further ones are dropped.
 const MAX_RECEIVED: usize = 256;
@@ -52,13 +54,14 @@ pub(super) async fn start(
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
+
     let transport = HttpTransport { inner: Arc::downgrade(inner), address };
     spawn_chitchat(config, Vec::new(), &transport).await
 }
 
-/// Addresses of the nodes that gossip knows, with that of this node.
+/// Addresses of the nodes that gossip knows, including this one.
 pub(super) struct Members {
-    /// Also those that have died lately. A new node counts as dead until two of its heartbeats have arrived.
+    /// Includes nodes that died recently. A new node counts as dead until two of its heartbeats arrive.
     pub(super) known: BTreeSet<SocketAddr>,
     pub(super) live: BTreeSet<SocketAddr>,
 }
@@ -111,6 +114,7 @@ impl Socket for HttpSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let inner = self.inner.upgrade().ok_or_else(|| anyhow::anyhow!("the peer exchange has stopped"))?;
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() else { return Ok(()) };
+
         let body = message.serialize_to_vec();
         let headers = [("x-ossc-address", self.address.to_string())];
         tokio::spawn(async move {
@@ -135,8 +139,8 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
-    /// Tells the membership of nodes that have polled this one, or that a peer has named. Without gossip, the seeds are
-    /// all members.
+    /// Tells the membership about nodes that polled this one, or that a peer named. Does nothing without gossip,
+    /// because the seeds are then the only members.
     pub(crate) fn add_members(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         if lock(&self.gossip).is_some() {
             lock(&self.callers).extend(addresses);
