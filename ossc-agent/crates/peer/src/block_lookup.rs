@@ -46,8 +46,9 @@ pub struct BlockLookup {
     /// A node asked in this round holds the block or is fetching it, so a second read would only burden the origin.
     is_available_soon: bool,
     /// The delay that the last busy peer asked for.
-    retry: Option<Duration>,
-    busy: u32,
+    retry_after: Option<Duration>,
+    /// Number of peers that were busy in this round.
+    busy_peers: u32,
 }
 
 /// Next step of a lookup.
@@ -81,8 +82,8 @@ impl BlockLookup {
             hops: 0,
             rounds: 0,
             is_available_soon: false,
-            retry: None,
-            busy: 0,
+            retry_after: None,
+            busy_peers: 0,
         }
     }
 
@@ -101,10 +102,15 @@ impl BlockLookup {
     /// Ends the round, and begins the next one after a pause.
     fn pause(&mut self) -> NextStep {
         self.tried.clear();
-        (self.is_available_soon, self.busy) = (false, 0);
-        let pause = PAUSE.max_delay(self.rounds);
+        self.is_available_soon = false;
+        self.busy_peers = 0;
+
+        let backoff = PAUSE.max_delay(self.rounds);
         self.rounds += 1;
-        NextStep::Wait(self.retry.take().map_or(pause, |retry| retry.max(pause).min(MAX_PAUSE)))
+        match self.retry_after.take() {
+            Some(retry_after) => NextStep::Wait(retry_after.max(backoff).min(MAX_PAUSE)),
+            None => NextStep::Wait(backoff),
+        }
     }
 
     /// Records the result of a request. `find` returns the index of a node.
@@ -114,11 +120,15 @@ impl BlockLookup {
             RequestOutcome::Redirected(name) => {
                 self.is_available_soon = true;
                 let hop = self.hops + 1;
-                self.redirect = find(name).filter(|_| hop <= MAX_HOPS).map(|node| (node, hop));
+                self.redirect = match find(name) {
+                    Some(node) if hop <= MAX_HOPS => Some((node, hop)),
+                    _ => None,
+                };
             }
-            RequestOutcome::Busy(retry) => {
-                (self.is_available_soon, self.retry) = (true, Some(*retry));
-                self.busy += 1;
+            RequestOutcome::Busy(retry_after) => {
+                self.is_available_soon = true;
+                self.retry_after = Some(*retry_after);
+                self.busy_peers += 1;
             }
             _ => {}
         }
@@ -177,7 +187,7 @@ impl PeerScheduler {
         if let Some((node, hop)) = redirect {
             return self.ask(lookup, node, Role::Owner, hop);
         }
-        if lookup.busy >= MAX_BUSY_PEERS && !self.has_timed_out(lookup, now) {
+        if lookup.busy_peers >= MAX_BUSY_PEERS && !self.has_timed_out(lookup, now) {
             return lookup.pause();
         }
 
@@ -197,12 +207,14 @@ impl PeerScheduler {
 
         let may_ask_backups =
             !lookup.is_available_soon && owner.is_none_or(|owner| !self.nodes[owner].is_busy(now));
-        for node in ranks.into_iter().flatten().filter(|_| may_ask_backups) {
-            if node == NodeIndex::ME {
-                return self.read_origin(at, |bytes| &mut bytes.backup, now);
-            }
-            if self.can_ask(lookup, node, now) {
-                return self.ask(lookup, node, Role::Owner, 0);
+        if may_ask_backups {
+            for node in ranks.into_iter().flatten() {
+                if node == NodeIndex::ME {
+                    return self.read_origin(at, |bytes| &mut bytes.backup, now);
+                }
+                if self.can_ask(lookup, node, now) {
+                    return self.ask(lookup, node, Role::Owner, 0);
+                }
             }
         }
 
@@ -215,12 +227,16 @@ impl PeerScheduler {
     /// Assigns a block to the fallback if the origin would have delivered it by now. Returns whether the block belongs
     /// to the fallback.
     pub(super) fn fall_back_if_overdue(&mut self, lookup: &BlockLookup, now: Instant) -> bool {
-        let (at, bytes) = (lookup.at, self.files.len(lookup.at));
+        let at = lookup.at;
+        let bytes = self.files.len(at);
+
         if self.may_fall_back(at) && !self.fallback.contains(at) {
             let read_time = self.origin_limit.read_time(bytes).unwrap_or_default().min(MAX_READ_TIME);
-            let timeout = match self.in_flight.origin_count() <= self.max_origin_reads() / 2 {
-                true => read_time.max(MEASURE_INTERVAL),
-                false => (read_time * OWNER_READS).max(MIN_PEER_TIME),
+            let is_origin_underused = self.in_flight.origin_count() <= self.max_origin_reads() / 2;
+            let timeout = if is_origin_underused {
+                read_time.max(MEASURE_INTERVAL)
+            } else {
+                (read_time * OWNER_READS).max(MIN_PEER_TIME)
             };
             if now >= lookup.began + timeout {
                 self.fallback.insert(at, bytes);
@@ -251,7 +267,7 @@ impl PeerScheduler {
         }
 
         // A busy peer will send the block soon, so wait for it unless a reader is blocked.
-        let is_available = lookup.busy > 0 && self.holders(lookup.at, now).next().is_some();
+        let is_available = lookup.busy_peers > 0 && self.holders(lookup.at, now).next().is_some();
         if is_available && !self.is_urgent(lookup) && !self.has_timed_out(lookup, now) {
             return lookup.pause();
         }
@@ -264,10 +280,10 @@ impl PeerScheduler {
     fn read_origin(
         &mut self,
         at: BlockId,
-        count: impl FnOnce(&mut PeerBytes) -> &mut u64,
+        counter: impl FnOnce(&mut PeerBytes) -> &mut u64,
         now: Instant,
     ) -> NextStep {
-        *count(&mut self.stats.bytes) += self.files.len(at);
+        *counter(&mut self.stats.bytes) += self.files.len(at);
         self.taken_over.remove(&at);
         self.start_origin_read(at, now);
         NextStep::Origin

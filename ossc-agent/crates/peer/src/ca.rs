@@ -54,12 +54,17 @@ pub fn issue(directory: &Path, node: &Name, days: u32, out: &Path) -> Result<(),
         let path = directory.join(name);
         fs::read_to_string(&path).map_err(Error::file("read the authority's file", &path))
     };
-    let cluster = read(CLUSTER)?.trim().parse::<Name>();
-    let cluster = cluster.map_err(Error::file("read the name in", &directory.join(CLUSTER)))?;
+    let cluster = read(CLUSTER)?
+        .trim()
+        .parse::<Name>()
+        .map_err(Error::file("read the name in", &directory.join(CLUSTER)))?;
+
     let authority_key = directory.join(AUTHORITY_KEY);
     let signer = KeyPair::from_pem(&Zeroizing::new(read(AUTHORITY_KEY)?));
-    let issuer = signer.and_then(|signer| Ok(Issuer::new(authority(&cluster)?, signer)));
-    let issuer = issuer.map_err(Error::file("use the authority's key", &authority_key))?;
+    let issuer = signer
+        .and_then(|signer| Ok(Issuer::new(authority(&cluster)?, signer)))
+        .map_err(Error::file("use the authority's key", &authority_key))?;
+
     let path = out.join(format!("{node}.pem"));
     let (certificate, key) =
         certificate(&cluster, node, days, &issuer).map_err(Error::file("create the certificate", &path))?;
@@ -67,8 +72,12 @@ pub fn issue(directory: &Path, node: &Name, days: u32, out: &Path) -> Result<(),
     fs::create_dir_all(out).map_err(Error::file("create the directory", out))?;
     create_file(&out.join(format!("{node}-key.pem")), key.as_bytes(), 0o600)?;
     create_file(&path, certificate.as_bytes(), 0o644)?;
-    let copy = out.join(AUTHORITY_CERTIFICATE);
-    if copy.exists() { Ok(()) } else { create_file(&copy, read(AUTHORITY_CERTIFICATE)?.as_bytes(), 0o644) }
+
+    let authority_copy = out.join(AUTHORITY_CERTIFICATE);
+    if !authority_copy.exists() {
+        create_file(&authority_copy, read(AUTHORITY_CERTIFICATE)?.as_bytes(), 0o644)?;
+    }
+    Ok(())
 }
 
 /// Certificate of a node and its private key, as PEM.
@@ -110,7 +119,10 @@ fn set_lifetime(params: &mut CertificateParams, days: u32) {
 
 /// Creates a file; an existing one is not overwritten.
 pub(super) fn create_file(path: &Path, content: &[u8], mode: u32) -> Result<(), Error> {
-    let open = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let written = open.and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()));
-    written.map_err(Error::file("write", path))
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+        file.write_all(content)?;
+        file.sync_all()
+    };
+    write().map_err(Error::file("write", path))
 }

@@ -36,11 +36,18 @@ pub struct BlockFetch {
     inner: Arc<PeerContext>,
     lookup: BlockLookup,
     /// Where the current body comes from.
-    from: Option<(NodeIndex, Option<Name>)>,
+    sender: Option<BodySender>,
     /// Number of requests for the block so far.
     asked: u32,
     /// Ends the fetch when this is dropped, unless the caller has taken the lease to read the origin.
     origin_lease: Option<OriginLease>,
+}
+
+/// The peer that sends a body.
+struct BodySender {
+    node: NodeIndex,
+    /// The node that read the block from the origin, as the sender reports it.
+    fetched_by: Option<Name>,
 }
 
 /// Source of the next bytes.
@@ -89,19 +96,26 @@ impl MinRateCheck {
     /// `buffered` bytes were received but not yet passed on.
     fn count(&self, buffered: usize) -> u64 {
         let bytes = self.lent + buffered as u64;
-        let new = bytes.saturating_sub(self.counted.fetch_max(bytes, Ordering::Relaxed));
-        self.arrived.fetch_add(new, Ordering::Relaxed);
+        let already_counted = self.counted.fetch_max(bytes, Ordering::Relaxed);
+        self.arrived.fetch_add(bytes.saturating_sub(already_counted), Ordering::Relaxed);
         bytes
     }
 
     /// Returns an error if the transfer is too slow.
     fn fault(&self, buffered: usize) -> Option<BodyError> {
-        let (took, bytes) = (self.began.elapsed(), self.count(buffered));
+        let took = self.began.elapsed();
+        let bytes = self.count(buffered);
+
         let (max_time, is_measured) = self.max_transfer_time;
-        let is_too_slow = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs())
-            || took > RECHECK_INTERVAL
-                && self.inner.scheduler().nodes[self.sender].is_avoided(Instant::now());
-        is_too_slow.then_some(BodyError::TooSlow { bytes, seconds: took.as_secs() })
+        let is_overdue = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs());
+        if is_overdue || (took > RECHECK_INTERVAL && self.is_sender_avoided()) {
+            return Some(BodyError::TooSlow { bytes, seconds: took.as_secs() });
+        }
+        None
+    }
+
+    fn is_sender_avoided(&self) -> bool {
+        self.inner.scheduler().nodes[self.sender].is_avoided(Instant::now())
     }
 }
 
@@ -177,10 +191,14 @@ impl BlockAttempt {
 
         let line = protocol::block_line(object, block);
         let headers = protocol::block_headers(role, hop, urgent);
-        let mut audited = inner.audit.as_ref().zip(inner.store.file(file)).map(|(audit, found)| {
-            let range = found.layout().range_of(block);
-            audit.start_peer_request(name.as_str(), &found.object().key, range, urgent, number)
-        });
+        let mut audited = match (&inner.audit, inner.store.file(file)) {
+            (Some(audit), Some(stored)) => {
+                let range = stored.layout().range_of(block);
+                Some(audit.start_peer_request(name.as_str(), &stored.object().key, range, urgent, number))
+            }
+            _ => None,
+        };
+
         let request = OutgoingRequest { to, line: &line, headers: &headers, body: &[], wait: HOLD_TIMEOUT };
         let response = inner.pool.send(request).await;
         if let Some(audited) = &mut audited {
@@ -209,7 +227,7 @@ impl Peers {
         BlockFetch {
             inner: Arc::clone(&self.inner),
             lookup,
-            from: None,
+            sender: None,
             asked: 0,
             origin_lease: Some(origin_lease),
         }
@@ -218,12 +236,14 @@ impl Peers {
     /// Registers blocks that are read from the origin without asking peers.
     #[must_use]
     pub fn register_origin_read(&self, file: FileId, blocks: std::ops::Range<u32>) -> OriginLease {
-        let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
+        let mut scheduler = self.inner.scheduler();
+        let now = Instant::now();
         for block in blocks.clone().map(BlockIndex) {
             scheduler.on_read_without_peers((file, block), now);
-            match block.0 == blocks.start {
-                true => scheduler.start_origin_read((file, block), now),
-                false => scheduler.in_flight.start_continuation((file, block), now),
+            if block.0 == blocks.start {
+                scheduler.start_origin_read((file, block), now);
+            } else {
+                scheduler.in_flight.start_continuation((file, block), now);
             }
         }
         OriginLease { inner: Arc::clone(&self.inner), file, blocks }
@@ -248,8 +268,14 @@ impl BlockFetch {
                 NextStep::Wait(pause) => tokio::time::sleep(pause).await,
                 NextStep::Ask { node, role, hop } => {
                     self.asked += 1;
-                    let (at, urgent) = (self.lookup.at(), self.lookup.is_urgent());
-                    let attempt = BlockAttempt { at, node, role, hop, urgent, number: self.asked };
+                    let attempt = BlockAttempt {
+                        at: self.lookup.at(),
+                        node,
+                        role,
+                        hop,
+                        urgent: self.lookup.is_urgent(),
+                        number: self.asked,
+                    };
                     if let Some(body) = self.request_with_hedge(attempt).await {
                         return FetchSource::Body(Box::new(body));
                     }
@@ -263,7 +289,9 @@ impl BlockFetch {
     async fn request_with_hedge(&mut self, first: BlockAttempt) -> Option<BlockBody> {
         let mut requests = JoinSet::new();
         requests.spawn(first.send(Arc::clone(&self.inner)));
-        let (mut waiting, mut may_hedge) = (vec![first.node], true);
+        let mut waiting = vec![first.node];
+        let mut may_hedge = true;
+
         loop {
             tokio::select! {
                 Some(response) = requests.join_next() => {
@@ -271,7 +299,7 @@ impl BlockFetch {
                     let (node, response) = response.ok()?;
                     waiting.retain(|other| *other != node);
                     if let Some(body) = self.on_response(node, response).await {
-                        waiting.into_iter().for_each(|other| self.inner.scheduler().on_cancelled(other));
+                        self.cancel(waiting);
                         return Some(body);
                     }
                     if waiting.is_empty() {
@@ -280,7 +308,7 @@ impl BlockFetch {
                 }
                 () = tokio::time::sleep(HEDGE_INTERVAL) => {
                     if self.is_overdue() {
-                        waiting.into_iter().for_each(|node| self.inner.scheduler().on_cancelled(node));
+                        self.cancel(waiting);
                         return None;
                     }
                     if !may_hedge {
@@ -290,16 +318,26 @@ impl BlockFetch {
                     // None if no reader waits, or no other node has the block. Both may change.
                     let second = self.inner.scheduler().hedge(&mut self.lookup, Instant::now());
                     if let Some(node) = second {
-                        self.asked += 1;
-                        let attempt = BlockAttempt {
-                            node, role: Role::Holder, hop: 0, urgent: true, number: self.asked, ..first
-                        };
+                        let attempt = self.hedged_attempt(first, node);
                         requests.spawn(attempt.send(Arc::clone(&self.inner)));
                         waiting.push(node);
                         may_hedge = false;
                     }
                 }
             }
+        }
+    }
+
+    /// Counts and returns a second request for the block of `first`.
+    fn hedged_attempt(&mut self, first: BlockAttempt, node: NodeIndex) -> BlockAttempt {
+        self.asked += 1;
+        BlockAttempt { node, role: Role::Holder, hop: 0, urgent: true, number: self.asked, ..first }
+    }
+
+    /// Records that the answers of these nodes are no longer needed.
+    fn cancel(&self, nodes: Vec<NodeIndex>) {
+        for node in nodes {
+            self.inner.scheduler().on_cancelled(node);
         }
     }
 
@@ -313,11 +351,10 @@ impl BlockFetch {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
             if self.is_overdue() {
-                return self
-                    .from
-                    .take()
-                    .into_iter()
-                    .for_each(|(node, _)| self.inner.scheduler().on_cancelled(node));
+                if let Some(sender) = self.sender.take() {
+                    self.inner.scheduler().on_cancelled(sender.node);
+                }
+                return;
             }
         }
     }
@@ -348,7 +385,7 @@ impl BlockFetch {
 
         match self.classify_response(&reply) {
             Ok(crc64) => {
-                self.from = Some((node, reply.fetched_by));
+                self.sender = Some(BodySender { node, fetched_by: reply.fetched_by });
                 let expected_hash = self.inner.expected_hash(self.lookup.at());
 
                 let scheduler = self.inner.scheduler();
@@ -388,7 +425,8 @@ impl BlockFetch {
         if let Some(audited) = &mut body.audited {
             audited.finish(result.err().map(|error| error as &dyn std::error::Error));
         }
-        let Some((node, fetched_by)) = self.from.take() else { return };
+
+        let Some(BodySender { node, fetched_by }) = self.sender.take() else { return };
         let outcome = match result {
             Ok(()) => RequestOutcome::Got,
             Err(BodyError::Transport(_)) => RequestOutcome::Failed,
@@ -432,8 +470,8 @@ impl BlockFetch {
 impl Drop for BlockFetch {
     fn drop(&mut self) {
         // If the load ends in the middle of a body, the request must still count as finished.
-        if let Some((node, _)) = self.from.take() {
-            self.report_outcome(node, &RequestOutcome::NotYet);
+        if let Some(sender) = self.sender.take() {
+            self.report_outcome(sender.node, &RequestOutcome::NotYet);
         }
     }
 }
@@ -454,8 +492,8 @@ impl OriginLease {
             let file = self.inner.store.file(self.file);
             let is_missing = |block: &BlockIndex| file.is_some_and(|file| !file.is_ready(*block));
             let next = self.blocks.clone().map(BlockIndex).find(is_missing);
-            if next
-                .is_some_and(|block| self.inner.scheduler().is_overtaken((self.file, block), Instant::now()))
+            if let Some(block) = next
+                && self.inner.scheduler().is_overtaken((self.file, block), Instant::now())
             {
                 return;
             }
@@ -466,7 +504,9 @@ impl OriginLease {
 impl Drop for OriginLease {
     fn drop(&mut self) {
         self.inner.quarantine_senders(self.file, self.blocks.clone());
-        let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
+
+        let mut scheduler = self.inner.scheduler();
+        let now = Instant::now();
         for block in self.blocks.clone().map(BlockIndex) {
             scheduler.finish_fetch((self.file, block), now);
         }
@@ -518,7 +558,11 @@ impl BlockBody {
         let received = self.body.receive_into(sink, max).await;
         let count = received.map_err(|error| self.min_rate_check.fault(0).unwrap_or_else(|| error.into()))?;
         self.record(count);
-        self.min_rate_check.fault(0).filter(|_| count < max).map_or(Ok(count), Err)
+
+        match self.min_rate_check.fault(0) {
+            Some(error) if count < max => Err(error),
+            _ => Ok(count),
+        }
     }
 
     /// Next bytes, at least one and at most `max`; None after the last one.

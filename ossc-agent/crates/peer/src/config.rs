@@ -62,12 +62,16 @@ impl Config {
     /// Name of this node, which listens at `address`. The default is derived from the advertised address. If that is
     /// unknown, because the node listens on every address, the default is derived from the host name.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
+        if let Some(name) = &self.node {
+            return name.clone();
+        }
+
         let address = self.advertised(address);
-        let default = || match address.ip().is_unspecified() {
-            true => Name::of_place(&ossc_sys::procfs::host_name(), address.port()),
-            false => Name::of_place(&address.ip().to_string(), address.port()),
-        };
-        self.node.clone().unwrap_or_else(default)
+        if address.ip().is_unspecified() {
+            Name::from_host_and_port(&ossc_sys::procfs::host_name(), address.port())
+        } else {
+            Name::from_host_and_port(&address.ip().to_string(), address.port())
+        }
     }
 }
 

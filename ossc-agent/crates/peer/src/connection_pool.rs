@@ -14,8 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use self::paths::{Path, PathLease, Paths};
 use super::auth::Auth;
 use super::id::Name;
-use super::protocol::HEAD_ROOM;
-use super::protocol::{self, MAX_BODY, ResponseHead};
+use super::protocol::{self, HEAD_ROOM, MAX_BODY, ResponseHead};
 use super::refusal::Refusal;
 use ossc_base::{Nic, lock};
 use ossc_http::{PieceBuffer, Sink, Stream, with_timeout};
@@ -82,9 +81,15 @@ impl<'a> OutgoingRequest<'a> {
 
 impl ConnectionPool {
     pub(super) fn new(auth: Arc<Auth>, cluster: Name, me: Name, sources: Vec<Nic>) -> Self {
-        let (idle, last_heard) = (Mutex::default(), Mutex::default());
-        let (paths, dialer) = (Arc::new(Paths::new(sources)), HappyEyeballs::default());
-        Self { idle, last_heard, auth, cluster, me, paths, dialer }
+        Self {
+            idle: Mutex::default(),
+            last_heard: Mutex::default(),
+            auth,
+            cluster,
+            me,
+            paths: Arc::new(Paths::new(sources)),
+            dialer: HappyEyeballs::default(),
+        }
     }
 
     /// Sends a request. Returns the head of the reply, and its body, which is small.
@@ -101,7 +106,9 @@ impl ConnectionPool {
         self: &Arc<Self>,
         request: OutgoingRequest<'_>,
     ) -> io::Result<(ResponseHead, ResponseBody)> {
-        let (mut tried, mut failure) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+        let mut tried = Vec::new();
+        let mut failure = io::ErrorKind::AddrNotAvailable.into();
+
         loop {
             let Some(lease) = self.paths.choose(request.to, &tried) else { return Err(failure) };
 
@@ -123,8 +130,8 @@ impl ConnectionPool {
 
             // Sign each attempt separately, because the peer accepts a signature only once.
             let (head, signature) = self.head(&request);
-            let limit = request.wait + RESPONSE_HEAD_TIMEOUT;
-            match connection.round_trip(&head, request.body, limit).await {
+            let timeout = request.wait + RESPONSE_HEAD_TIMEOUT;
+            match connection.round_trip(&head, request.body, timeout).await {
                 Ok(reply) => {
                     let (reply, body) =
                         self.verify_response(lease, connection, reply, signature.as_deref())?;
@@ -150,14 +157,17 @@ impl ConnectionPool {
         if !request.body.is_empty() {
             headers.push(("content-length", request.body.len().to_string()));
         }
-        let signature = self.auth.key().map(|key| {
-            if !request.body.is_empty() {
-                headers.push(("x-ossc-body", key.hash_body(request.body)));
-            }
-            key.sign_request(&protocol::signed_fields(request.line, &headers))
-        });
-        headers.extend(signature.iter().map(|signature| ("x-ossc-proof", signature.clone())));
-        (protocol::request_head(request.line, &headers), signature)
+
+        let Some(key) = self.auth.key() else {
+            return (protocol::request_head(request.line, &headers), None);
+        };
+
+        if !request.body.is_empty() {
+            headers.push(("x-ossc-body", key.hash_body(request.body)));
+        }
+        let signature = key.sign_request(&protocol::signed_fields(request.line, &headers));
+        headers.push(("x-ossc-proof", signature.clone()));
+        (protocol::request_head(request.line, &headers), Some(signature))
     }
 
     /// Accepts a reply if its sender is authentic.
@@ -186,9 +196,15 @@ impl ConnectionPool {
                 hash = Some((key.body_hasher(), expected));
             }
         }
-        let (pool, pieces) = (Arc::clone(self), PieceBuffer::default());
-        let mut body =
-            ResponseBody { pool, lease, connection: Some(connection), remaining: reply.length, pieces, hash };
+
+        let mut body = ResponseBody {
+            pool: Arc::clone(self),
+            lease,
+            connection: Some(connection),
+            remaining: reply.length,
+            pieces: PieceBuffer::default(),
+            hash,
+        };
         body.release_if_received();
         Ok((reply, body))
     }
@@ -197,8 +213,9 @@ impl ConnectionPool {
         let last_heard = Arc::clone(lock(&self.last_heard).entry(member).or_default());
         // A firewall may drop the packets to the member's other addresses.
         let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
-        let limit = if is_alive { CONNECT_ALIVE } else { CONNECT };
-        let (stream, _) = self.dialer.connect(&[lease.path.to], lease.nic(), limit).await?;
+        let timeout = if is_alive { CONNECT_ALIVE } else { CONNECT };
+
+        let (stream, _) = self.dialer.connect(&[lease.path.to], lease.nic(), timeout).await?;
         let stream = with_timeout(HANDSHAKE, self.auth.connect(stream)).await?;
         Ok(PeerConnection { stream: Stream::new(stream), last_heard })
     }
@@ -271,11 +288,14 @@ impl LastHeard {
         let mut future = pin!(future);
         loop {
             let last = lock(&self.0).map_or(began, |last| last.max(began));
-            let until = (last + idle_timeout).min(began + idle_timeout.max(MAX_IDLE_TIMEOUT));
-            if until <= Instant::now() {
+            let idle_deadline = last + idle_timeout;
+            let total_deadline = began + idle_timeout.max(MAX_IDLE_TIMEOUT);
+            let deadline = idle_deadline.min(total_deadline);
+            if deadline <= Instant::now() {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            if let Ok(result) = timeout_at(until, &mut future).await {
+
+            if let Ok(result) = timeout_at(deadline, &mut future).await {
                 return result;
             }
         }
@@ -306,10 +326,11 @@ impl ResponseBody {
             }
 
             let pieces = &mut self.pieces;
-            let count = Self::receive(&mut self.connection, wanted, async |stream| {
+            let receive = Self::receive(&mut self.connection, wanted, async |stream| {
                 pieces.receive(stream, wanted).await
             });
-            let count = count.await.inspect_err(|_| self.lease.on_failure())?;
+            let count = receive.await.inspect_err(|_| self.lease.on_failure())?;
+
             self.remaining = self.remaining.saturating_sub(count as u64);
             self.add_to_hash(count)?;
             self.release_if_received();
@@ -334,9 +355,11 @@ impl ResponseBody {
         if max == 0 {
             return Ok(0);
         }
-        let count =
+
+        let receive =
             Self::receive(&mut self.connection, max, async |stream| stream.receive_into(sink, max).await);
-        let count = count.await.inspect_err(|_| self.lease.on_failure())?;
+        let count = receive.await.inspect_err(|_| self.lease.on_failure())?;
+
         self.remaining = self.remaining.saturating_sub(count as u64);
         self.release_if_received();
         Ok(count)
@@ -367,7 +390,8 @@ impl ResponseBody {
         hash.update(received.get(received.len().saturating_sub(count)..).unwrap_or_default());
 
         if self.remaining == 0 && *hash.finalize().to_hex() != **expected {
-            (self.connection, self.pieces) = (None, PieceBuffer::default());
+            self.connection = None;
+            self.pieces = PieceBuffer::default();
             let why = "the body of the reply does not match its signed hash";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }

@@ -101,14 +101,17 @@ impl PeerContext {
 
             let may_read_more = {
                 let mut scheduler = self.scheduler();
-                let before = scheduler.max_origin_reads();
-                let (bytes, now) = (self.origin_bytes.load(Ordering::Relaxed), Instant::now());
+                let previous_max_reads = scheduler.max_origin_reads();
+                let bytes = self.origin_bytes.load(Ordering::Relaxed);
+                let now = Instant::now();
                 scheduler.measure_origin(bytes, now);
 
                 let is_loading = scheduler.fetches() != (0, 0);
                 let missing = if is_loading { self.store.missing_bytes() } else { 0 };
                 scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
-                if scheduler.fallback.is_active() && !std::mem::replace(&mut has_fallen_back, true) {
+
+                if scheduler.fallback.is_active() && !has_fallen_back {
+                    has_fallen_back = true;
                     // A warning, because `run` hides lower levels, and the store's traffic may cost money.
                     tracing::warn!(
                         event = "store_faster_than_peers",
@@ -116,7 +119,9 @@ impl PeerContext {
                          traffic, set --origin-max-rate"
                     );
                 }
-                scheduler.max_origin_reads() > before || is_loading && scheduler.fallback.has_budget()
+
+                scheduler.max_origin_reads() > previous_max_reads
+                    || (is_loading && scheduler.fallback.has_budget())
             };
             if may_read_more {
                 self.wake();
@@ -130,16 +135,18 @@ impl PeerContext {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;
         // A small file, such as config.json, passes even a path that loses full packets.
-        let least = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
-        if bytes.received >= least || self.refusals.was_refused() {
+        let min_received = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
+
+        if bytes.received >= min_received || self.refusals.was_refused() {
             None
         } else if bytes.fallback > 0 || requests.failed > 0 {
             Some("peers have answered, but no full block has arrived in time; check the MTU between the nodes, and their --peers-serve-rate".to_owned())
         } else if scheduler.nodes.peers().next().is_none() {
             lock(&self.discovery_failure).clone()
+        } else if scheduler.nodes.has_shared_files() {
+            None
         } else {
-            let why = "the peers have another model, version, --block-size or --peers-zone";
-            (!scheduler.nodes.has_shared_files()).then(|| why.to_owned())
+            Some("the peers have another model, version, --block-size or --peers-zone".to_owned())
         }
     }
 
@@ -172,7 +179,8 @@ impl PeerContext {
 
     /// Runs [`Store::prepare`] on a blocking thread.
     pub(super) async fn prepare(self: &Arc<Self>, at: BlockId) -> std::io::Result<()> {
-        if !matches!(self.store.file(at.0), Some(StoredFile::Complete(_))) {
+        let (file, _) = at;
+        if !matches!(self.store.file(file), Some(StoredFile::Complete(_))) {
             return Ok(());
         }
 
@@ -182,12 +190,13 @@ impl PeerContext {
 
     /// File and checksum of a ready block, and the node that read the block from the origin.
     pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&StoredFile, u64, Name)> {
-        let found = self.store.file(file)?;
-        let crc64 = found.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
-        let fetched_by = lock(&self.provenance)
-            .get(&(file, block))
-            .map_or_else(|| self.me.clone(), |provenance| provenance.fetched_by.clone());
-        Some((found, crc64, fetched_by))
+        let stored = self.store.file(file)?;
+        let crc64 = stored.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
+        let fetched_by = match lock(&self.provenance).get(&(file, block)) {
+            Some(provenance) => provenance.fetched_by.clone(),
+            None => self.me.clone(),
+        };
+        Some((stored, crc64, fetched_by))
     }
 
     /// Keyed hash of a block, if peers share a key. Computed once for each block.
@@ -202,12 +211,14 @@ impl PeerContext {
 
         let inner = Arc::clone(self);
         let compute = move || {
-            let (Some(key), Some(found)) = (inner.auth.key(), inner.store.file(file)) else {
+            let (Some(key), Some(stored)) = (inner.auth.key(), inner.store.file(file)) else {
                 return Err(std::io::Error::from(std::io::ErrorKind::NotFound));
             };
-            let mut hash = key.body_hasher();
-            found.read_block(block, |bytes| _ = hash.update(bytes))?;
-            Ok(hash.finalize().to_string())
+            let mut hasher = key.body_hasher();
+            stored.read_block(block, |bytes| {
+                hasher.update(bytes);
+            })?;
+            Ok(hasher.finalize().to_string())
         };
         let hash = tokio::task::spawn_blocking(compute).await.map_err(std::io::Error::other)??;
 
@@ -217,19 +228,22 @@ impl PeerContext {
 
     /// Headers and body of a `have` reply, which announces this node's blocks to a peer.
     pub(super) fn availability_reply(&self, to: &Name) -> (Vec<(&'static str, String)>, Vec<u8>) {
-        let (objects, draining, is_avoided, zone, origin) = {
-            let (scheduler, now) = (self.scheduler(), Instant::now());
-            let is_avoided = scheduler.find(to).is_some_and(|node| scheduler.nodes[node].is_avoided(now));
-            let files = self.store.files();
-            let objects: Vec<_> =
-                files.filter_map(|(id, file)| Some((scheduler.files.object(id)?, file))).collect();
-            let zone = scheduler.settings.zone.clone();
-            (objects, scheduler.nodes.is_draining(now), is_avoided, zone, scheduler.origin_report())
-        };
-        let words: Vec<_> = objects.iter().map(|(_, file)| file.ready_words()).collect();
-        let haves = objects.iter().zip(&words).filter(|((_, file), _)| file.layout().block_count() > 0);
-        let haves =
-            haves.map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
+        let scheduler = self.scheduler();
+        let now = Instant::now();
+        let is_avoided = scheduler.find(to).is_some_and(|node| scheduler.nodes[node].is_avoided(now));
+        let objects: Vec<_> =
+            self.store.files().filter_map(|(id, file)| Some((scheduler.files.object(id)?, file))).collect();
+        let zone = scheduler.settings.zone.clone();
+        let draining = scheduler.nodes.is_draining(now);
+        let origin = scheduler.origin_report();
+        drop(scheduler);
+
+        let bitmaps: Vec<_> = objects.iter().map(|(_, file)| file.ready_words()).collect();
+        let haves = objects
+            .iter()
+            .zip(&bitmaps)
+            .filter(|((_, file), _)| file.layout().block_count() > 0)
+            .map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
         let body = protocol::encode_announcement(haves);
 
         let mut headers = vec![
@@ -241,16 +255,23 @@ impl PeerContext {
             ("x-ossc-queue", self.upload_slots.queue().to_string()),
             ("x-ossc-origin", origin.to_header()),
         ];
-        headers.extend(is_avoided.then(|| ("x-ossc-avoided", "1".to_owned())));
-        headers.extend(zone.map(|zone| ("x-ossc-zone", zone.to_string())));
-        headers.extend(protocol::list_header("x-ossc-nics", &self.nic_addresses));
+        if is_avoided {
+            headers.push(("x-ossc-avoided", "1".to_owned()));
+        }
+        if let Some(zone) = zone {
+            headers.push(("x-ossc-zone", zone.to_string()));
+        }
+        if let Some(nics) = protocol::list_header("x-ossc-nics", &self.nic_addresses) {
+            headers.push(nics);
+        }
+
         if !self.scheduler().nodes.is_settled(to, Instant::now()) {
             let mut members = lock(&self.members).clone();
             members.extend(lock(&self.callers).iter());
-            headers.extend(protocol::list_header(
-                "x-ossc-members",
-                &fastrand::choose_multiple(members, protocol::MAX_MEMBERS),
-            ));
+            let sample = fastrand::choose_multiple(members, protocol::MAX_MEMBERS);
+            if let Some(header) = protocol::list_header("x-ossc-members", &sample) {
+                headers.push(header);
+            }
         }
 
         (headers, body)

@@ -22,10 +22,10 @@ pub struct BadName;
 
 impl Name {
     /// Derives a node's name from its host name or address, and its port.
-    pub(super) fn of_place(host: &str, port: u16) -> Self {
+    pub(super) fn from_host_and_port(host: &str, port: u16) -> Self {
         let port = format!("-{port}");
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-        let host: String = host.chars().map(plain).collect();
+        let sanitize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+        let host: String = host.chars().map(sanitize).collect();
         let host = host.trim_matches('-').replace("--", "-x-");
 
         // The end of a long host name says more about the node than its beginning.
@@ -46,10 +46,11 @@ impl FromStr for Name {
     type Err = BadName;
 
     fn from_str(text: &str) -> Result<Self, BadName> {
-        let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        let edge = text.starts_with('-') || text.ends_with('-');
-        let good = !text.is_empty() && text.len() <= MAX_NAME && text.bytes().all(plain) && !edge;
-        if good { Ok(Self(text.to_owned())) } else { Err(BadName) }
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let has_outer_hyphen = text.starts_with('-') || text.ends_with('-');
+        let is_valid =
+            !text.is_empty() && text.len() <= MAX_NAME && text.bytes().all(is_allowed) && !has_outer_hyphen;
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(BadName) }
     }
 }
 
@@ -149,9 +150,9 @@ mod tests {
             ("Node7.example.com", "node7-example-com-7600"),
             ("", "node-7600"),
         ] {
-            assert_eq!(Name::of_place(host, 7600).as_str(), name);
+            assert_eq!(Name::from_host_and_port(host, 7600).as_str(), name);
         }
-        let long = Name::of_place(&format!("{}.x7", "a".repeat(90)), 7600);
+        let long = Name::from_host_and_port(&format!("{}.x7", "a".repeat(90)), 7600);
         assert_eq!(long.as_str().parse(), Ok(long.clone()));
         assert!(long.as_str().ends_with("-x7-7600"));
     }

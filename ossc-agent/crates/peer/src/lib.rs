@@ -72,7 +72,7 @@ use connection_pool::ConnectionPool;
 use context::PeerContext;
 use listener::Listeners;
 use manifest::Manifest;
-use ossc_base::lock;
+use ossc_base::{Layout, lock};
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
 use ossc_sys::{interfaces, privileges, processors};
@@ -88,7 +88,9 @@ const MAX_THREADS: u32 = 4;
 const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a complete download waits for its peers to finish.
-const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
+const LAST_BLOCKS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often it checks whether they are finished.
+const LAST_BLOCKS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a seeder waits for the preceding load to release the port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
@@ -153,11 +155,14 @@ impl Peers {
     /// As [`Self::start`].
     pub fn seed(config: &Config, buckets: &[String], files: Vec<CompleteFile>) -> Result<Self, Error> {
         let listeners = listener::open(config, PORT_WAIT)?;
-        let mbits =
+        let link_mbits =
             interfaces::interface_of(listeners.address.ip()).and_then(|name| interfaces::speed(&name));
-        let nics = listeners.nic_addresses.len().max(1) as u64;
-        let share = mbits.map(|mbits| nics * u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
-        let config = Config { serve_rate: config.serve_rate.or(share), manifest: None, ..config.clone() };
+        let nic_count = listeners.nic_addresses.len().max(1) as u64;
+        let default_rate =
+            link_mbits.map(|mbits| nic_count * u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
+        let config =
+            Config { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
+
         Self::serve(&config, listeners, buckets, Store::of_complete(files), 0, None)
     }
 
@@ -169,15 +174,7 @@ impl Peers {
         peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(processors::threads(MAX_THREADS) as usize)
-            .thread_name("ossc-peer")
-            // The threads reload changed keys and certificates; all other files are open already.
-            .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
-            .enable_all()
-            .build()
-            .map_err(Error::Runtime)?;
-        let runtime = PeerRuntime(Some(runtime));
+        let runtime = PeerRuntime::start()?;
         let sockets = sockets.into_iter().map(|socket| runtime.register(socket));
         let sockets =
             sockets.collect::<Result<Vec<_>, _>>().map_err(|error| Error::Listen(address, error))?;
@@ -187,14 +184,14 @@ impl Peers {
         let sources = config.sources.clone();
         let pool =
             Arc::new(ConnectionPool::new(Arc::clone(&auth), config.cluster.clone(), me.clone(), sources));
-        let shared = |(_, file): (_, &StoredFile)| {
-            let bucket = buckets.get(usize::from(file.object().source.0)).map_or("", String::as_str);
-            (ObjectId::of(bucket, file.object(), file.layout()), file.layout())
-        };
-        let files = store.files().map(shared).collect();
+
+        let files = shared_objects(buckets, &store);
         let bucket = buckets.first().map_or("", String::as_str);
-        let expected_hashes =
-            config.manifest.as_ref().map(|files| expected_hashes(files, bucket, &store)).transpose()?;
+        let expected_hashes = match &config.manifest {
+            Some(manifest) => Some(expected_hashes(manifest, bucket, &store)?),
+            None => None,
+        };
+
         let started = Instant::now();
         let settings = cluster_state::Settings {
             peer_slots,
@@ -238,7 +235,10 @@ impl Peers {
             order_exchange: Mutex::new(None),
             gossip: Mutex::new(None),
         });
-        sockets.into_iter().for_each(|socket| runtime.spawn(server::serve(Arc::clone(&inner), socket)));
+
+        for socket in sockets {
+            runtime.spawn(server::serve(Arc::clone(&inner), socket));
+        }
         runtime.spawn({
             let inner = Arc::clone(&inner);
             async move { inner.auth.reload_periodically().await }
@@ -295,7 +295,8 @@ impl Peers {
     /// Claims the first block that can be fetched immediately, among blocks that readers wait for. Returns `None` if no
     /// slot is free for any of them; they then stay queued.
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
-        let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
+        let mut scheduler = self.inner.scheduler();
+        let now = Instant::now();
         Iterator::find(&mut &mut *wanted, |at| scheduler.claim(*at, now))
     }
 
@@ -339,7 +340,8 @@ impl Peers {
     #[must_use]
     pub fn has_surplus_reads(&self) -> bool {
         let scheduler = self.inner.scheduler();
-        scheduler.fetches().0 > scheduler.max_demanded_reads()
+        let (origin_reads, _) = scheduler.fetches();
+        origin_reads > scheduler.max_demanded_reads()
     }
 
     /// Records that this node's own bandwidth limit delayed a transfer for a long time, so that no sender is blamed.
@@ -394,9 +396,9 @@ impl Peers {
     /// Serves the peers for a moment longer, unless they are complete. Nodes that started together would otherwise read
     /// this node's last blocks from the origin again.
     pub async fn serve_last_blocks(&self) {
-        let end = Instant::now() + LAST_BLOCKS_WAIT.0;
-        while Instant::now() < end && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
-            tokio::time::sleep(LAST_BLOCKS_WAIT.1).await;
+        let deadline = Instant::now() + LAST_BLOCKS_TIMEOUT;
+        while Instant::now() < deadline && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
+            tokio::time::sleep(LAST_BLOCKS_POLL_INTERVAL).await;
         }
     }
 
@@ -416,6 +418,18 @@ impl Peers {
 }
 
 impl PeerRuntime {
+    fn start() -> Result<Self, Error> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(processors::threads(MAX_THREADS) as usize)
+            .thread_name("ossc-peer")
+            // The threads reload changed keys and certificates; all other files are open already.
+            .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
+            .enable_all()
+            .build()
+            .map_err(Error::Runtime)?;
+        Ok(Self(Some(runtime)))
+    }
+
     fn register(&self, listener: std::net::TcpListener) -> std::io::Result<TcpListener> {
         let _context = self.0.as_ref().map(Runtime::enter);
         TcpListener::from_std(listener)
@@ -438,17 +452,30 @@ impl Drop for PeerRuntime {
     }
 }
 
-/// Hashes from the manifest for the blocks of each file.
+/// The object id and layout of each file.
+fn shared_objects(buckets: &[String], store: &Store) -> Vec<(ObjectId, Layout)> {
+    let identify = |file: &StoredFile| {
+        let bucket = buckets.get(usize::from(file.object().source.0)).map_or("", String::as_str);
+        (ObjectId::of(bucket, file.object(), file.layout()), file.layout())
+    };
+    store.files().map(|(_, file)| identify(file)).collect()
+}
+
+/// Reads the manifest, and returns the block hashes of each file.
 fn expected_hashes(
     files: &ManifestFiles,
     bucket: &str,
     store: &Store,
 ) -> Result<Vec<Vec<blake3::Hash>>, Error> {
     let manifest = Manifest::read_and_verify(&files.manifest, &files.public_key)?;
-    let blocks = |file: &StoredFile| {
-        let (object, layout) = (file.object(), file.layout());
+
+    let block_hashes = |file: &StoredFile| {
+        let object = file.object();
+        let layout = file.layout();
         let hashes = manifest.blocks(bucket, object, layout).ok_or_else(|| {
-            let (key, etag, block_size) = (&object.key, object.etag.as_str(), layout.block_size().bytes());
+            let key = &object.key;
+            let etag = object.etag.as_str();
+            let block_size = layout.block_size().bytes();
             format!(
                 "it does not list {key} (version {etag}, blocks of {block_size} bytes); create a new one with \
                  `ossc-agent manifest create`, with the same --block-size if one is set"
@@ -456,5 +483,5 @@ fn expected_hashes(
         });
         hashes.map_err(Error::file("use the manifest", &files.manifest))
     };
-    store.files().map(|(_, file)| blocks(file)).collect()
+    store.files().map(|(_, file)| block_hashes(file)).collect()
 }

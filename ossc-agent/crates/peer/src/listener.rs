@@ -27,7 +27,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to retry a port that is in use.
 const BIND_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of a job's alternate ports.
-const ALTERNATE_PORTS: (u16, u16) = (4, 64);
+const ALTERNATE_PORT_COUNT: u16 = 4;
+/// How far an alternate port can be above the job's port.
+const MAX_PORT_OFFSET: u16 = 64;
 /// Addresses that only a default route covers (RFC 5737, RFC 3849). No packet is sent there.
 const DISTANT: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
@@ -45,37 +47,34 @@ pub(super) struct Listeners {
 /// The ports that this job's nodes fall back to if another process occupies theirs. Empty for a node with a configured
 /// address.
 pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
-    let Some(key) = shared_key(&config.security)?.filter(|_| config.is_automatic) else {
-        return Ok(Vec::new());
+    let key = match shared_key(&config.security)? {
+        Some(key) if config.is_automatic => key,
+        _ => return Ok(Vec::new()),
     };
 
     let [first, ..] = *key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize().as_bytes();
-    let offsets = (0..ALTERNATE_PORTS.0).map(|number| 1 + (u16::from(first) + number) % ALTERNATE_PORTS.1);
+    let offsets = (0..ALTERNATE_PORT_COUNT).map(|number| 1 + (u16::from(first) + number) % MAX_PORT_OFFSET);
     Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
 }
 
 /// Opens the sockets. Waits for at most `patience` while the port is in use.
 pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Error> {
     let alternate_ports = alternate_ports(config)?;
-    let (mut address, mut reachable) = (config.listen, config.listen.ip());
-    if config.is_automatic {
-        let route = config.seeds.first().and_then(|seed| route_to(seed));
-        // Debian's /etc/hosts gives a machine's own name a loopback address.
-        let source = route.map(|(source, _)| source).filter(|source| !source.is_loopback());
-        reachable = source.or_else(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        let leaves = route.is_some_and(|(source, seed)| source != seed) && config.advertise.is_none();
-        address.set_ip(source.filter(|_| leaves).unwrap_or(every_address_like(reachable)));
-    }
+    let Addresses { listen: address, reachable } = choose_addresses(config);
+
     let open = || {
         let listener = match bind(address, patience) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
                 // Port 0 comes last. A node on a random port is discovered through the nodes on the other ports.
-                let others =
-                    alternate_ports.iter().chain(&[0]).map(|port| SocketAddr::new(address.ip(), *port));
-                TcpListener::bind(others.collect::<Vec<_>>().as_slice())
+                let fallbacks: Vec<_> = alternate_ports
+                    .iter()
+                    .chain(&[0])
+                    .map(|port| SocketAddr::new(address.ip(), *port))
+                    .collect();
+                TcpListener::bind(fallbacks.as_slice())?
             }
-            result => result,
-        }?;
+            result => result?,
+        };
         listener.set_nonblocking(true)?;
 
         let own = SocketAddr::new(reachable, listener.local_addr()?.port());
@@ -86,7 +85,34 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
     open().map_err(|error| Error::Listen(address, error))
 }
 
-/// Listens at the port of `main` on the configured NICs, too. Returns the further sockets, and the addresses of the
+/// The addresses of a node before it opens its port.
+struct Addresses {
+    /// The address to bind, which may be the wildcard address.
+    listen: SocketAddr,
+    /// The address at which other nodes reach this one, unless the settings advertise another.
+    reachable: IpAddr,
+}
+
+fn choose_addresses(config: &Config) -> Addresses {
+    let mut listen = config.listen;
+    if !config.is_automatic {
+        return Addresses { listen, reachable: listen.ip() };
+    }
+
+    let route = config.seeds.first().and_then(|seed| route_to(seed));
+    // Debian's /etc/hosts maps a machine's own name to a loopback address.
+    let source = route.map(|(source, _)| source).filter(|source| !source.is_loopback());
+    let reachable = source.or_else(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
+
+    let is_seed_remote = route.is_some_and(|(source, seed)| source != seed);
+    match source {
+        Some(source) if is_seed_remote && config.advertise.is_none() => listen.set_ip(source),
+        _ => listen.set_ip(wildcard_for(reachable)),
+    }
+    Addresses { listen, reachable }
+}
+
+/// Also listens at the port of `main` on the configured NICs. Returns the additional sockets, and the addresses of the
 /// NICs.
 fn open_on_nics(
     config: &Config,
@@ -101,7 +127,8 @@ fn open_on_nics(
 
     let all = interfaces::addresses();
     let address_of = |nic: &Nic| match nic {
-        Nic::Address(address) => Some(*address).filter(|_| nic.can_connect_to(advertised.ip())),
+        Nic::Address(address) if nic.can_connect_to(advertised.ip()) => Some(*address),
+        Nic::Address(_) => None,
         Nic::Interface(name) => {
             let mut own = all.iter().filter(|(interface, _)| interface == name).map(|(_, address)| *address);
             own.find(|address| is_routable(address) && address.is_ipv4() == advertised.is_ipv4())
@@ -112,13 +139,15 @@ fn open_on_nics(
     // A user who advertises an address on another network, or behind a NAT, wants the peers there.
     let is_on_nic = nics.iter().any(|(_, address)| *address == advertised.ip());
     let is_elsewhere = config.advertise.is_some() && !is_on_nic;
-    let (mut sockets, mut addresses) = (Vec::new(), Vec::new());
     if nics.len() < 2 || is_elsewhere || local.port() != advertised.port() {
-        return Ok((sockets, addresses));
+        return Ok((Vec::new(), Vec::new()));
     }
 
     // Set this only after bind(2), so that a second node still finds the port in use.
     SockRef::from(main).set_reuse_port(true)?;
+
+    let mut sockets = Vec::new();
+    let mut addresses = Vec::new();
     for (nic, address) in nics {
         if address != advertised.ip() {
             // `fetch` warns about a NIC that cannot be used.
@@ -158,20 +187,23 @@ fn bind(address: SocketAddr, patience: Duration) -> io::Result<TcpListener> {
 
 /// The source address and the destination of packets to a seed.
 fn route_to(seed: &str) -> Option<(IpAddr, IpAddr)> {
-    let ((sender, found), seed) = (mpsc::channel(), seed.to_owned());
+    let (sender, receiver) = mpsc::channel();
+    let seed = seed.to_owned();
+    // The lookup runs on a thread so that it can time out. In that case, nobody receives its result.
     thread::Builder::new().spawn(move || sender.send(seed.to_socket_addrs()).ok()).ok()?;
-    let mut addresses = found.recv_timeout(LOOKUP_TIMEOUT).ok()?.ok()?;
+
+    let mut addresses = receiver.recv_timeout(LOOKUP_TIMEOUT).ok()?.ok()?;
     addresses.find_map(|address| Some((source_towards(address.ip())?, address.ip())))
 }
 
 /// The wildcard address of the same family. The IPv6 wildcard also accepts IPv4 connections (ipv6(7)).
-fn every_address_like(address: IpAddr) -> IpAddr {
+fn wildcard_for(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
 /// connect(2) on a UDP socket only chooses the route (udp(7)).
 fn source_towards(destination: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind((every_address_like(destination), 0)).ok()?;
+    let socket = UdpSocket::bind((wildcard_for(destination), 0)).ok()?;
     socket.connect((destination, super::DEFAULT_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
@@ -185,6 +217,6 @@ fn is_routable(address: &IpAddr) -> bool {
 
 /// The source address of the default route, or else the first address of a NIC.
 fn default_address() -> Option<IpAddr> {
-    let of_nics = interfaces::addresses().into_iter().map(|(_, address)| address);
-    DISTANT.into_iter().filter_map(source_towards).chain(of_nics).find(is_routable)
+    let nic_addresses = interfaces::addresses().into_iter().map(|(_, address)| address);
+    DISTANT.into_iter().filter_map(source_towards).chain(nic_addresses).find(is_routable)
 }

@@ -40,7 +40,7 @@ const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x
 /// Largest key file, bytes.
 const MAX_KEY_BYTES: u64 = 64 << 10;
 /// Largest manifest, bytes: 664 GB in blocks of 128 KiB are 340 MB.
-const LONGEST: u64 = 1 << 30;
+const MAX_MANIFEST_BYTES: u64 = 1 << 30;
 
 /// Hashes of all blocks of a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,15 +94,23 @@ impl Manifest {
     /// size.
     #[must_use]
     pub fn blocks(&self, bucket: &str, object: &Object, layout: Layout) -> Option<Vec<blake3::Hash>> {
+        if self.bucket != bucket {
+            return None;
+        }
+
         let block_size = layout.block_size().bytes();
         let matches = |entry: &&Entry| {
             entry.key == object.key
                 && ETag::new(&entry.etag) == object.etag
-                && (entry.size, entry.block_size) == (object.size, block_size)
+                && entry.size == object.size
+                && entry.block_size == block_size
         };
-        let entry = self.objects.iter().filter(|_| self.bucket == bucket).find(matches)?;
-        let complete = u32::try_from(entry.blocks.len()) == Ok(layout.block_count());
-        complete.then(|| entry.blocks.iter().map(|hash| hash.0).collect())
+        let entry = self.objects.iter().find(matches)?;
+
+        if u32::try_from(entry.blocks.len()) != Ok(layout.block_count()) {
+            return None;
+        }
+        Some(entry.blocks.iter().map(|hash| hash.0).collect())
     }
 
     /// Signs the manifest with the private key in `key` and writes it to `path`. Called by `agent::manifest`.
@@ -124,15 +132,16 @@ impl Manifest {
         let key = read_public_key(public_key).map_err(Error::file("verify the manifest with", public_key))?;
 
         let read = || -> Result<Self, Cause> {
-            let bytes = small_file::read(path, LONGEST)?;
+            let bytes = small_file::read(path, MAX_MANIFEST_BYTES)?;
             let bytes = text::to_utf_8(&bytes);
             let (signature, json) = split(&bytes)?;
-            UnparsedPublicKey::new(&ED25519, key).verify(&[CONTEXT, json].concat(), &signature).map_err(
-                |_| {
-                    let key = public_key.display();
-                    format!("it was not signed with the key that belongs to {key}, or has changed since")
-                },
-            )?;
+
+            let verifier = UnparsedPublicKey::new(&ED25519, key);
+            verifier.verify(&[CONTEXT, json].concat(), &signature).map_err(|_| {
+                let key = public_key.display();
+                format!("it was not signed with the key that belongs to {key}, or has changed since")
+            })?;
+
             Ok(serde_json::from_slice(json)?)
         };
         read().map_err(Error::file("use the manifest", path))
@@ -143,10 +152,12 @@ impl Manifest {
 pub(super) fn split(text: &[u8]) -> Result<(Vec<u8>, &[u8]), &'static str> {
     let rest = text.strip_prefix(MAGIC.as_bytes()).ok_or("the file is not a manifest of this version")?;
     let end = rest.iter().position(|byte| *byte == b'\n').ok_or("the file ends in its first line")?;
-    let (signature, json) = (&rest[..end], &rest[end + 1..]);
+    let first_line = &rest[..end];
+    let json = &rest[end + 1..];
+
     let signature =
-        BASE64.decode(signature.trim_ascii_end()).map_err(|_| "the signature is not valid base64")?;
-    // Editors add a line end after the JSON, which is in one line.
+        BASE64.decode(first_line.trim_ascii_end()).map_err(|_| "the signature is not valid base64")?;
+    // The JSON is a single line, to which editors append a newline.
     Ok((signature, json.trim_ascii_end()))
 }
 

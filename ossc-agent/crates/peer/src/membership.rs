@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use chitchat::ChitchatHandle;
 use tokio::task::JoinSet;
 
 use super::cluster_state::{NodeIndex, PeerAnnouncement};
@@ -72,127 +73,253 @@ pub(super) async fn run(
     alternate_ports: Vec<u16>,
     gossip_address: Option<SocketAddr>,
 ) {
-    let (mut listed, mut next_lookup) = (BTreeSet::new(), Instant::now());
-    let gossip = match gossip_address {
-        None => None,
-        Some(address) => match gossip::start(&inner, seeds.clone(), address).await {
-            Ok(gossip) => Some(gossip),
-            Err(error) => {
-                tracing::error!(
-                    event = "gossip_failed",
-                    error = error_chain(&*error),
-                    "cannot start gossip; only the seeds are used as peers; list all nodes in --peers"
-                );
-                None
-            }
-        },
-    };
-    let began = Instant::now();
-    let mut next_greeting = began;
-    let mut states: HashMap<SocketAddr, MemberState> = HashMap::new();
-    let mut polls = JoinSet::new();
+    let test_start = inner.test_hooks.start;
+    let mut membership = Membership::start(inner, seeds, alternate_ports, gossip_address).await;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                if Instant::now() >= next_lookup {
-                    (listed, next_lookup) = look_up(&inner, &seeds).await;
-                }
-                let alternates = |is_searched: fn(&MemberState) -> bool| {
-                    let seeds = listed.iter().filter(|seed| states.get(seed).is_some_and(is_searched));
-                    Vec::from_iter(seeds.take(MAX_SEEDS_WITH_ALTERNATES).flat_map(|seed| at_ports(*seed, &alternate_ports)))
-                };
-                // Earlier nodes of this job on the only seed's host may have found the port taken.
-                let earlier = if listed.len() == 1 { alternates(|state| state.is_me) } else { Vec::new() };
-                let listed: BTreeSet<_> = listed.iter().copied().chain(alternates(|state| state.is_vacant)).collect();
-                let (mut expected, mut members) = (listed.clone(), listed.clone());
-                members.extend(earlier);
-                if let Some(gossip) = &gossip {
-                    let gossip::Members { known, live } = gossip::members(gossip).await;
-                    // chitchat looks the seeds up only once a minute, and a first node may start last.
-                    let has_answered = |state: &MemberState| state.name.is_some() && !state.is_polling;
-                    let is_stranger = |seed: &&SocketAddr| !known.contains(seed) && states.get(seed).is_some_and(has_answered);
-                    if let Some(seed) = fastrand::choice(listed.iter().filter(is_stranger).collect::<Vec<_>>())
-                        && Instant::now() >= next_greeting
-                    {
-                        next_greeting = Instant::now() + BUSY_DISCOVERY_TIMEOUT;
-                        gossip.gossip(*seed).ok();
-                    }
-                    let callers = std::mem::take(&mut *lock(&inner.callers));
-                    for caller in callers {
-                        let state = states.entry(caller).or_default();
-                        if state.has_failed() {
-                            *state = MemberState::default();
-                        }
-                        state.is_advertised = true;
-                    }
-                    let advertised = states.iter().filter(|(_, state)| state.is_advertised && !state.has_failed());
-                    *lock(&inner.members) = advertised.map(|(member, _)| *member).collect();
-                    expected.extend(live);
-                    members.extend(known);
-                    members.extend(states.iter().filter(|(_, state)| !state.has_failed()).map(|(member, _)| *member));
-                    members.retain(|member| Some(*member) != gossip_address || listed.contains(member));
-                }
-                for member in &members {
-                    states.entry(*member).or_default().is_expected = expected.contains(member);
-                }
-                for (_, gone) in states.extract_if(|member, _| !members.contains(member)) {
-                    gone.on_gone(&inner);
-                }
-                lock(&inner.name_conflicts).retain(|member| states.get(member).is_some_and(MemberState::is_polled));
-                poll_members(&inner, &mut states, &mut polls, gossip_address.filter(|_| gossip.is_some()));
-                if states.values().all(|state| state.heard.is_some() || state.failures > 0)
-                    && inner.seeds_polled.set(()).is_ok()
-                {
-                    inner.wake();
-                }
-                let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT
-                    && states.len() <= MAX_POLLS_PER_ROUND;
-                if is_starting || inner.scheduler().nodes[NodeIndex::ME].is_draining {
+                membership.update_members().await;
+                membership.poll_round();
+                if membership.needs_fast_polls() {
                     ticks.reset_after(FAST_POLL_INTERVAL);
                 }
             }
-            Some(Ok((member, result))) = polls.join_next() => {
-                if let Some(state) = states.get_mut(&member) {
-                    state.is_polling = false;
-                    state.is_vacant = result.as_ref().is_err_and(is_vacant);
-                    if let (Err(error), true) = (&result, listed.contains(&member)) {
-                        *lock(&inner.discovery_failure) = Some(format!(
-                            "{member} does not answer: {error}; if a node runs there, check the firewall and the MTU"
-                        ));
-                    }
-                    on_reply(&inner, member, state, result);
-                }
+            Some(Ok((member, result))) = membership.polls.join_next() => {
+                membership.on_poll_result(member, result);
             }
             // In a test, the load starts on all nodes at the same moment.
-            () = tokio::time::sleep(until(inner.test_hooks.start)), if !until(inner.test_hooks.start).is_zero() => {}
+            () = tokio::time::sleep(until(test_start)), if !until(test_start).is_zero() => {}
         }
-        if inner.discovered.get().is_some() {
-            continue;
-        }
-        let all_heard = states.values().all(|state| !state.is_polled() || state.heard.is_some());
-        let waited = began.elapsed();
-        let is_new = |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
-        let is_unknown =
-            |member: &SocketAddr| !states.contains_key(member) && Some(*member) != gossip_address;
-        let expects_answers = states.values().any(is_new) || lock(&inner.callers).iter().any(is_unknown);
-        let is_listed = listed.len() > 1 && states.values().any(|state| state.is_me);
-        let knows_all = gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
-        let may_start = until(inner.test_hooks.start).is_zero();
-        if may_start
-            && (!expects_answers && (all_heard && knows_all || waited >= DISCOVERY_TIMEOUT)
-                || waited >= BUSY_DISCOVERY_TIMEOUT
-                || inner.scheduler().nodes.has_complete_peer())
-        {
-            inner.discovered.get_or_init(|| ());
-            inner.wake();
+
+        if membership.inner.discovered.get().is_none() && membership.is_discovery_over() {
+            membership.inner.discovered.get_or_init(|| ());
+            membership.inner.wake();
         }
     }
 }
 
-/// Whether a poll has reached the host, but no node of this job has the port.
+/// The state of [`run`].
+struct Membership {
+    polls: JoinSet<PollResult>,
+    states: HashMap<SocketAddr, MemberState>,
+    /// `None` if gossip is disabled or failed to start.
+    gossip: Option<ChitchatHandle>,
+    gossip_address: Option<SocketAddr>,
+    seeds: Vec<String>,
+    /// The result of the latest lookup of `seeds`.
+    seed_addresses: BTreeSet<SocketAddr>,
+    alternate_ports: Vec<u16>,
+    began: Instant,
+    next_lookup: Instant,
+    /// The earliest time for the next gossip message to a seed that gossip does not know.
+    next_greeting: Instant,
+    inner: Arc<PeerContext>,
+}
+
+/// The addresses that one round considers.
+struct Round {
+    /// The seeds, and the alternate ports of vacant seeds.
+    listed: BTreeSet<SocketAddr>,
+    /// The members that are polled even if they do not answer.
+    expected: BTreeSet<SocketAddr>,
+    /// All members. Any other node is dropped.
+    members: BTreeSet<SocketAddr>,
+}
+
+impl Membership {
+    async fn start(
+        inner: Arc<PeerContext>,
+        seeds: Vec<String>,
+        alternate_ports: Vec<u16>,
+        gossip_address: Option<SocketAddr>,
+    ) -> Self {
+        let next_lookup = Instant::now();
+        let gossip = match gossip_address {
+            None => None,
+            Some(address) => match gossip::start(&inner, seeds.clone(), address).await {
+                Ok(gossip) => Some(gossip),
+                Err(error) => {
+                    tracing::error!(
+                        event = "gossip_failed",
+                        error = error_chain(&*error),
+                        "cannot start gossip; only the seeds are used as peers; list all nodes in --peers"
+                    );
+                    None
+                }
+            },
+        };
+
+        let began = Instant::now();
+        Self {
+            polls: JoinSet::new(),
+            states: HashMap::new(),
+            gossip,
+            gossip_address,
+            seeds,
+            seed_addresses: BTreeSet::new(),
+            alternate_ports,
+            began,
+            next_lookup,
+            next_greeting: began,
+            inner,
+        }
+    }
+
+    /// Adds the members that the seeds and gossip name, and drops the others.
+    async fn update_members(&mut self) {
+        if Instant::now() >= self.next_lookup {
+            (self.seed_addresses, self.next_lookup) = look_up(&self.inner, &self.seeds).await;
+        }
+
+        let mut round = self.seed_round();
+        self.add_gossip_members(&mut round).await;
+
+        for member in &round.members {
+            self.states.entry(*member).or_default().is_expected = round.expected.contains(member);
+        }
+        for (_, gone) in self.states.extract_if(|member, _| !round.members.contains(member)) {
+            gone.on_gone(&self.inner);
+        }
+        lock(&self.inner.name_conflicts)
+            .retain(|member| self.states.get(member).is_some_and(MemberState::is_polled));
+    }
+
+    /// A round that consists of the seeds and their alternate ports.
+    fn seed_round(&self) -> Round {
+        // Earlier nodes of this job on the only seed's host may have found the port taken.
+        let earlier_nodes =
+            if self.seed_addresses.len() == 1 { self.alternates(|state| state.is_me) } else { Vec::new() };
+        let alternates = self.alternates(|state| state.is_vacant);
+        let listed: BTreeSet<_> = self.seed_addresses.iter().copied().chain(alternates).collect();
+
+        let expected = listed.clone();
+        let mut members = listed.clone();
+        members.extend(earlier_nodes);
+        Round { listed, expected, members }
+    }
+
+    /// The alternate addresses of the first few seeds whose state matches.
+    fn alternates(&self, matches: fn(&MemberState) -> bool) -> Vec<SocketAddr> {
+        self.seed_addresses
+            .iter()
+            .filter(|seed| self.states.get(seed).is_some_and(matches))
+            .take(MAX_SEEDS_WITH_ALTERNATES)
+            .flat_map(|seed| at_ports(*seed, &self.alternate_ports))
+            .collect()
+    }
+
+    /// Extends a round by the nodes that gossip knows, and those that answer polls. Does nothing without gossip.
+    async fn add_gossip_members(&mut self, round: &mut Round) {
+        let Some(gossip) = &self.gossip else { return };
+        let gossip::Members { known, live } = gossip::members(gossip).await;
+
+        // chitchat resolves the seeds only once a minute, and the first node may start last.
+        if let Some(seed) = self.pick_unknown_seed(&round.listed, &known)
+            && Instant::now() >= self.next_greeting
+        {
+            self.next_greeting = Instant::now() + BUSY_DISCOVERY_TIMEOUT;
+            // If this fails, a later round retries.
+            gossip.gossip(seed).ok();
+        }
+
+        self.admit_callers();
+
+        round.expected.extend(live);
+        round.members.extend(known);
+        let responsive = self.states.iter().filter(|(_, state)| !state.has_failed());
+        round.members.extend(responsive.map(|(member, _)| *member));
+        round.members.retain(|member| Some(*member) != self.gossip_address || round.listed.contains(member));
+    }
+
+    /// A random seed that answers polls, but that gossip does not know.
+    fn pick_unknown_seed(
+        &self,
+        listed: &BTreeSet<SocketAddr>,
+        known: &BTreeSet<SocketAddr>,
+    ) -> Option<SocketAddr> {
+        let has_answered = |state: &MemberState| state.name.is_some() && !state.is_polling;
+        let unknown: Vec<_> = listed
+            .iter()
+            .filter(|seed| !known.contains(seed) && self.states.get(seed).is_some_and(has_answered))
+            .collect();
+        fastrand::choice(unknown).copied()
+    }
+
+    /// Admits the nodes that polled this one or that a peer named, and publishes the advertised addresses.
+    fn admit_callers(&mut self) {
+        let callers = std::mem::take(&mut *lock(&self.inner.callers));
+        for caller in callers {
+            let state = self.states.entry(caller).or_default();
+            if state.has_failed() {
+                *state = MemberState::default();
+            }
+            state.is_advertised = true;
+        }
+
+        let advertised = self.states.iter().filter(|(_, state)| state.is_advertised && !state.has_failed());
+        *lock(&self.inner.members) = advertised.map(|(member, _)| *member).collect();
+    }
+
+    /// Sends one round of polls. Wakes the fetcher the first time that every member's poll has a result.
+    fn poll_round(&mut self) {
+        let own_address = if self.gossip.is_some() { self.gossip_address } else { None };
+        poll_members(&self.inner, &mut self.states, &mut self.polls, own_address);
+
+        let all_polled = self.states.values().all(|state| state.heard.is_some() || state.failures > 0);
+        if all_polled && self.inner.seeds_polled.set(()).is_ok() {
+            self.inner.wake();
+        }
+    }
+
+    fn needs_fast_polls(&self) -> bool {
+        let is_starting = self.inner.discovered.get().is_none()
+            && self.began.elapsed() < DISCOVERY_TIMEOUT
+            && self.states.len() <= MAX_POLLS_PER_ROUND;
+        is_starting || self.inner.scheduler().nodes[NodeIndex::ME].is_draining
+    }
+
+    fn on_poll_result(&mut self, member: SocketAddr, result: std::io::Result<Answer>) {
+        let Some(state) = self.states.get_mut(&member) else { return };
+        state.is_polling = false;
+        state.is_vacant = result.as_ref().is_err_and(is_vacant);
+
+        if let Err(error) = &result
+            && self.seed_addresses.contains(&member)
+        {
+            *lock(&self.inner.discovery_failure) = Some(format!(
+                "{member} does not answer: {error}; if a node runs there, check the firewall and the MTU"
+            ));
+        }
+        on_reply(&self.inner, member, state, result);
+    }
+
+    /// Whether this node knows enough of the cluster to start its load, or waited long enough.
+    fn is_discovery_over(&self) -> bool {
+        let all_heard = self.states.values().all(|state| !state.is_polled() || state.heard.is_some());
+        let waited = self.began.elapsed();
+
+        let is_new = |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
+        let is_unknown =
+            |member: &SocketAddr| !self.states.contains_key(member) && Some(*member) != self.gossip_address;
+        let expects_answers =
+            self.states.values().any(is_new) || lock(&self.inner.callers).iter().any(is_unknown);
+
+        let is_listed = self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
+        let knows_all = self.gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
+
+        if !until(self.inner.test_hooks.start).is_zero() {
+            return false;
+        }
+
+        let is_settled = !expects_answers && ((all_heard && knows_all) || waited >= DISCOVERY_TIMEOUT);
+        is_settled || waited >= BUSY_DISCOVERY_TIMEOUT || self.inner.scheduler().nodes.has_complete_peer()
+    }
+}
+
+/// Whether a poll reached the host, but no node of this job listens on the port.
 pub(super) fn is_vacant(error: &std::io::Error) -> bool {
     !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
 }
@@ -255,10 +382,12 @@ fn poll_members(
     // Each node polls in its own random order, so that the nodes do not all know the same peers.
     fastrand::shuffle(&mut next);
     next.sort_by_key(|(_, state)| state.asked);
-    let new = next.iter().filter(|(_, state)| state.asked.is_none()).count();
-    next.truncate(new.max(MAX_POLLS_PER_ROUND));
+    let new_members = next.iter().filter(|(_, state)| state.asked.is_none()).count();
+    next.truncate(new_members.max(MAX_POLLS_PER_ROUND));
+
     for (&member, state) in next {
-        (state.asked, state.is_polling) = (Some(Instant::now()), true);
+        state.asked = Some(Instant::now());
+        state.is_polling = true;
         let inner = Arc::clone(inner);
         polls.spawn(async move { (member, poll_member(&inner.pool, member, own_address).await) });
     }
@@ -273,56 +402,75 @@ fn on_reply(
 ) {
     match result {
         Ok((announcement, reply)) if announcement.name == inner.me => {
-            state.is_me = reply.instance == Some(inner.instance);
-            (state.heard, state.failures) = (Some(Instant::now()), 0);
-            if !state.is_me && lock(&inner.name_conflicts).insert(member) {
-                tracing::warn!(
-                    event = "node_name_taken",
-                    node = %inner.me,
-                    address = %member,
-                    "another node has the name of this one, so they share no blocks; give each its own --peers-node"
-                );
-            }
+            on_own_name(inner, member, state, &reply)
         }
-        Ok((announcement, reply)) => {
-            inner.add_members(reply.members);
-            lock(&inner.name_conflicts).remove(&member);
-            if state.name.is_none() {
-                tracing::info!(
-                    event = "peer_discovered",
-                    node = %announcement.name,
-                    address = %member,
-                    "peer discovered"
-                );
-            }
-            (state.heard, state.failures, state.name) =
-                (Some(Instant::now()), 0, Some(announcement.name.clone()));
-            lock(&inner.addresses).insert(announcement.name.clone(), member);
-            inner.scheduler().on_announcement(announcement, Instant::now());
-            inner.wake();
+        Ok(answer) => on_peer_answer(inner, member, state, answer),
+        Err(error) => on_failure(inner, member, state, &error),
+    }
+}
+
+/// Handles an answer under this node's name. It comes from this process, or from a node with a conflicting name.
+fn on_own_name(
+    inner: &PeerContext,
+    member: SocketAddr,
+    state: &mut MemberState,
+    reply: &protocol::ResponseHead,
+) {
+    state.is_me = reply.instance == Some(inner.instance);
+    state.heard = Some(Instant::now());
+    state.failures = 0;
+
+    if !state.is_me && lock(&inner.name_conflicts).insert(member) {
+        tracing::warn!(
+            event = "node_name_taken",
+            node = %inner.me,
+            address = %member,
+            "another node has the name of this one, so they share no blocks; give each its own --peers-node"
+        );
+    }
+}
+
+fn on_peer_answer(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, answer: Answer) {
+    let (announcement, reply) = answer;
+    inner.add_members(reply.members);
+    lock(&inner.name_conflicts).remove(&member);
+
+    if state.name.is_none() {
+        tracing::info!(
+            event = "peer_discovered",
+            node = %announcement.name,
+            address = %member,
+            "peer discovered"
+        );
+    }
+    state.heard = Some(Instant::now());
+    state.failures = 0;
+    state.name = Some(announcement.name.clone());
+
+    lock(&inner.addresses).insert(announcement.name.clone(), member);
+    inner.scheduler().on_announcement(announcement, Instant::now());
+    inner.wake();
+}
+
+fn on_failure(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, error: &std::io::Error) {
+    tracing::debug!(event = "peer_poll_failed", %error, address = %member, "poll of a peer failed");
+    if let Some(refusal) = Refusal::of(error) {
+        inner.refusals.on_refused_by(member, &refusal);
+    }
+
+    state.failures = state.failures.saturating_add(1);
+    if let Some(name) = &state.name {
+        if error.kind() == ErrorKind::TimedOut {
+            inner.scheduler().on_poll_timeout(name, Instant::now());
+        } else {
+            inner.scheduler().on_poll_failure(name);
         }
-        Err(error) => {
-            tracing::debug!(event = "peer_poll_failed", %error, address = %member, "poll of a peer failed");
-            if let Some(refusal) = Refusal::of(&error) {
-                inner.refusals.on_refused_by(member, &refusal);
-            }
-            state.failures = state.failures.saturating_add(1);
-            match &state.name {
-                Some(name) if error.kind() == ErrorKind::TimedOut => {
-                    inner.scheduler().on_poll_timeout(name, Instant::now())
-                }
-                Some(name) => inner.scheduler().on_poll_failure(name),
-                None => {}
-            }
-            if state.failures >= MAX_FAILURES
-                && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT)
-            {
-                // The member is not new, so it is not polled at once.
-                let failed =
-                    MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
-                std::mem::replace(state, failed).on_gone(inner);
-            }
-        }
+    }
+
+    if state.failures >= MAX_FAILURES && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT) {
+        // Keep `asked`, so that the member is not polled at once like a new one.
+        let failed = MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
+        std::mem::replace(state, failed).on_gone(inner);
     }
 }
 

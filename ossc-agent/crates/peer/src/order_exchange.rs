@@ -46,7 +46,11 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
     let mut asked = HashSet::new();
     for _ in 0..ROUNDS {
         let peers: Vec<_> = lock(&inner.addresses).values().copied().collect();
-        for peer in peers.into_iter().filter(|peer| asked.insert(*peer)) {
+        for peer in peers {
+            if !asked.insert(peer) {
+                continue;
+            }
+
             match inner.pool.exchange(OutgoingRequest::get(peer, LINE, WAIT)).await {
                 Ok((ResponseHead { status: 200, .. }, text)) => {
                     let exchange = Arc::clone(&exchange);

@@ -22,8 +22,10 @@ const LONG_WINDOW: Duration = Duration::from_secs(2);
 /// the load sooner.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
 /// Time from a failed trial to the next one, unless the peers slow down.
-const TRIAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(120));
-/// The trials of all loading nodes together read one in so many of the missing bytes.
+const TRIAL_INTERVAL: Duration = Duration::from_secs(120);
+/// Replaces [`TRIAL_INTERVAL`] if the store sent nothing during the trial.
+const TRIAL_INTERVAL_AFTER_SILENCE: Duration = Duration::from_secs(15);
+/// The trials of all loading nodes together read the missing bytes divided by this number.
 const TRIAL_RATIO: u64 = 40;
 /// A smaller ratio of two throughputs is noise.
 const MIN_GAIN: f64 = 1.1;
@@ -196,7 +198,9 @@ impl OriginFallback {
                 ?phase,
                 "the use of the store beside peers has changed"
             );
-            self.recheck_price *= if matches!(phase, Phase::Recheck { .. }) { RECHECK_BACKOFF } else { 1.0 };
+            if matches!(phase, Phase::Recheck { .. }) {
+                self.recheck_price *= RECHECK_BACKOFF;
+            }
             self.phase = phase;
             self.samples.truncate(1);
         }
@@ -215,27 +219,43 @@ impl OriginFallback {
             Phase::Trial { began, baseline, budget, gain } => {
                 // A fast store spends the budget within the window. The few blocks of one among many nodes prove
                 // nothing.
-                let whole = self.samples.back().filter(|_| budget == 0 && now.loading_nodes == 1);
-                let rates = self.rates(SHORT_WINDOW).or(whole.map(|first| Rates::between(first, &now)));
-                if rates.is_some_and(|it| it.total() > baseline * gain && it.lead(now.loading_nodes) > gain) {
+                let whole_trial = match self.samples.back() {
+                    Some(first) if budget == 0 && now.loading_nodes == 1 => Some(Rates::between(first, &now)),
+                    _ => None,
+                };
+                if let Some(rates) = self.rates(SHORT_WINDOW).or(whole_trial)
+                    && rates.total() > baseline * gain
+                    && rates.lead(now.loading_nodes) > gain
+                {
                     return Some(Phase::Active { began: now, baseline });
                 }
-                let is_over = budget == 0 && self.blocks.is_empty() || now.at >= began.at + TRIAL_TIME;
-                let pause =
-                    if now.origin_bytes == began.origin_bytes { TRIAL_INTERVAL.0 } else { TRIAL_INTERVAL.1 };
+
+                let is_over = (budget == 0 && self.blocks.is_empty()) || now.at >= began.at + TRIAL_TIME;
+                if !is_over {
+                    return None;
+                }
+
+                let store_was_silent = now.origin_bytes == began.origin_bytes;
+                let pause = if store_was_silent { TRIAL_INTERVAL_AFTER_SILENCE } else { TRIAL_INTERVAL };
                 // The baseline may include the time before a slowdown, which would then count twice.
                 let baseline = baseline.min(Rates::between(&began, &now).total());
-                is_over.then_some(Phase::Rejected { until: now.at + pause, baseline })
+                Some(Phase::Rejected { until: now.at + pause, baseline })
             }
             Phase::Active { began, baseline } => {
-                let (recent, rate) = (self.rates(2 * SHORT_WINDOW)?, Rates::between(&began, &now).total());
+                let recent = self.rates(2 * SHORT_WINDOW)?;
+                let rate = Rates::between(&began, &now).total();
                 let is_useless = recent.lead(now.loading_nodes) < 1.0 || rate < baseline * MIN_GAIN.sqrt();
-                let saved = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
-                (is_useless || saved > self.recheck_price).then_some(Phase::Recheck { at: now.at, rate })
+                let saved_seconds = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
+
+                if is_useless || saved_seconds > self.recheck_price {
+                    Some(Phase::Recheck { at: now.at, rate })
+                } else {
+                    None
+                }
             }
             Phase::Recheck { rate, .. } => {
                 let rejected = Phase::Rejected {
-                    until: now.at + TRIAL_INTERVAL.1,
+                    until: now.at + TRIAL_INTERVAL,
                     baseline: self.baseline(SHORT_WINDOW)?.total(),
                 };
                 self.trial_below(rate / MIN_GAIN, SHORT_WINDOW, now).or(Some(rejected))
@@ -248,23 +268,30 @@ impl OriginFallback {
     /// Returns a trial if the throughput over at least `window` is at most `rate`, and the load is not about to end.
     fn trial_below(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
         let rates = self.baseline(window)?;
-        let (baseline, gain) = (rates.total(), rates.min_gain());
+        let baseline = rates.total();
+        let gain = rates.min_gain();
         let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
 
         let is_recheck = matches!(self.phase, Phase::Recheck { .. });
         let lasts = is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
-        (baseline <= rate && lasts).then_some(Phase::Trial { began: now, baseline, budget, gain })
+        if baseline <= rate && lasts {
+            Some(Phase::Trial { began: now, baseline, budget, gain })
+        } else {
+            None
+        }
     }
 
     /// The rates over all samples, if they cover `window`. Noisy samples must cover more.
     fn baseline(&self, window: Duration) -> Option<Rates> {
         let rates = Rates::between(self.samples.back()?, self.samples.front()?);
-        self.rates(window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW)).map(|_| rates)
+        let required_window = window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW);
+        if self.rates(required_window).is_some() { Some(rates) } else { None }
     }
 
     /// The rates of the latest samples that cover this time.
     fn rates(&self, window: Duration) -> Option<Rates> {
         let last = self.samples.front()?;
-        Some(Rates::between(self.samples.iter().find(|first| last.at >= first.at + window)?, last))
+        let first = self.samples.iter().find(|first| last.at >= first.at + window)?;
+        Some(Rates::between(first, last))
     }
 }

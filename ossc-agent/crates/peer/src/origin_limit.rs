@@ -30,9 +30,9 @@ const MIN_GAIN: f64 = 1.2;
 /// some take throughput from others.
 const SURE_GAIN: f64 = 1.6;
 /// How the limit grows with the throughput.
-const STEP: (f64, f64) = (2.5, 1.75);
-/// The same once the origin has throttled a node.
-const SMALL_STEP: (f64, f64) = (1.5, 1.1);
+const STEP: Step = Step { trial: 2.5, headroom: 1.75 };
+/// How the limit grows once the origin throttled a node.
+const SMALL_STEP: Step = Step { trial: 1.5, headroom: 1.1 };
 /// Share of the reads that remains after throttling, as in the connection controller.
 const BACKOFF: f64 = 0.75;
 /// Minimum time between two such reductions, so that the nodes learn of the first one and their requests finish.
@@ -46,6 +46,14 @@ const AT_LIMIT: Range<f64> = 0.75..1.5;
 /// Reads that each node is always allowed, so that one block arrives while the next is requested. After throttling,
 /// only one is allowed.
 const MIN_READS: u32 = 2;
+
+/// An increase of the limit, as multiples of the reads that the throughput needed.
+struct Step {
+    /// The reads to try.
+    trial: f64,
+    /// The reads to keep if the trial gains nothing.
+    headroom: f64,
+}
 
 /// What one node or all nodes read from the origin.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -92,15 +100,25 @@ pub(super) struct OriginLimit {
     /// When the throughput rose above the limit's base, if it is still above.
     gaining: Option<Instant>,
     /// Number of peers that share the limit.
-    peers: (u32, OriginLoad),
+    peer_count: u32,
+    /// Their total load.
+    peer_load: OriginLoad,
     /// This node's part of the limit.
     share: f64,
 }
 
 impl OriginLimit {
     pub(super) fn new(now: Instant) -> Self {
-        let (own, peers) = Default::default();
-        Self { own, changed: now, backed_off: None, peak_rate: 0.0, gaining: None, peers, share: 1.0 }
+        Self {
+            own: OriginReport::default(),
+            changed: now,
+            backed_off: None,
+            peak_rate: 0.0,
+            gaining: None,
+            peer_count: 0,
+            peer_load: OriginLoad::default(),
+            share: 1.0,
+        }
     }
 
     pub(super) fn report(&self) -> OriginReport {
@@ -114,16 +132,28 @@ impl OriginLimit {
         peers: impl Iterator<Item = (f64, OriginReport)>,
         now: Instant,
     ) {
-        let (mut count, mut load, mut weights) = (0, OriginLoad::default(), weight);
-        for (weight, report) in peers {
-            (count, load, weights) = (count + 1, load + report.load, weights + weight);
-            let order = |limit: Option<ClusterLimit>| limit.map(|limit| (limit.serial, Reverse(limit.reads)));
-            if let Some(limit) = report.limit.filter(|_| order(report.limit) > order(self.own.limit)) {
+        // A newer limit wins, and of two equally new ones the lower.
+        let precedence = |limit: ClusterLimit| (limit.serial, Reverse(limit.reads));
+
+        let mut peer_count = 0;
+        let mut peer_load = OriginLoad::default();
+        let mut total_weight = weight;
+        for (peer_weight, report) in peers {
+            peer_count += 1;
+            peer_load = peer_load + report.load;
+            total_weight += peer_weight;
+
+            if let Some(limit) = report.limit
+                && self.own.limit.is_none_or(|own| precedence(limit) > precedence(own))
+            {
                 self.adopt(limit, now);
             }
         }
-        (self.peers, self.share) = ((count, load), if weights > 0.0 { weight / weights } else { 1.0 });
-        if count == 0 {
+
+        self.peer_count = peer_count;
+        self.peer_load = peer_load;
+        self.share = if total_weight > 0.0 { weight / total_weight } else { 1.0 };
+        if peer_count == 0 {
             self.own.limit = None;
         }
     }
@@ -133,14 +163,17 @@ impl OriginLimit {
     /// `wanted` is the number of reads that this node's controller allows. The cluster starts with that many, as a
     /// single node would.
     pub(super) fn cluster_reads(&self, wanted: u32) -> Option<u32> {
-        (self.peers.0 > 0).then(|| self.own.limit.map_or(wanted, |limit| limit.reads))
+        if self.peer_count == 0 {
+            return None;
+        }
+        Some(self.own.limit.map_or(wanted, |limit| limit.reads))
     }
 
     /// Maximum number of reads of this node, whose controller allows `wanted`.
     pub(super) fn own_reads(&self, wanted: u32) -> u32 {
         let Some(reads) = self.cluster_reads(wanted) else { return wanted };
-        let least = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
-        count(f64::from(reads) * self.share).max(least).min(wanted)
+        let min_reads = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
+        round_up(f64::from(reads) * self.share).max(min_reads).min(wanted)
     }
 
     /// Time that one read takes for `bytes`; `None` while nothing arrives.
@@ -153,21 +186,27 @@ impl OriginLimit {
     pub(super) fn on_load(&mut self, load: OriginLoad, wanted: u32, now: Instant) {
         self.own.load = load;
         let total = self.total();
-        if self.peers.0 == 0 || total.rate <= 0.0 || total.reads <= 0.0 {
+        if self.peer_count == 0 || total.rate <= 0.0 || total.reads <= 0.0 {
             return;
         }
 
         let limit = self.limit_or(wanted);
-        let (step, headroom) = if limit.was_throttled { SMALL_STEP } else { STEP };
-        let (age, trial) = (now.saturating_duration_since(self.changed), self.trial_time());
+        let step = if limit.was_throttled { SMALL_STEP } else { STEP };
+        let age = now.saturating_duration_since(self.changed);
+        let trial = self.trial_time();
         if age >= trial {
             self.peak_rate = self.peak_rate.max(total.rate);
         }
 
         let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial);
         let gain = total.rate / limit.base.rate;
-        self.gaining = (gain >= MIN_GAIN && !is_backing_off).then(|| self.gaining.unwrap_or(now));
-        let allowed = f64::from(limit.reads.max(limit.min_reads() * (self.peers.0 + 1)));
+        if gain >= MIN_GAIN && !is_backing_off {
+            self.gaining.get_or_insert(now);
+        } else {
+            self.gaining = None;
+        }
+
+        let allowed = f64::from(limit.reads.max(limit.min_reads() * (self.peer_count + 1)));
         if let Some(since) = self.gaining {
             if gain < SURE_GAIN && now < since + trial / 2 {
                 return;
@@ -175,8 +214,8 @@ impl OriginLimit {
 
             // Reads that only slow the others down do not count. `min` skips the NaN of an empty base.
             let needed = total.reads.min(limit.base.reads * gain);
-            let reads = count(needed * step).max(limit.reads);
-            let fallback = count(needed * headroom).max(limit.fallback);
+            let reads = round_up(needed * step.trial).max(limit.reads);
+            let fallback = round_up(needed * step.headroom).max(limit.fallback);
             let base = OriginLoad { reads: needed, rate: total.rate };
             self.change(ClusterLimit { reads, fallback, base, ..limit }, now);
         } else if limit.reads > limit.fallback && age >= trial {
@@ -184,7 +223,7 @@ impl OriginLimit {
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
         } else if age >= trial * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
             // Probe again, because the path may have changed.
-            let reads = count(allowed * headroom.max(SMALL_STEP.0));
+            let reads = round_up(allowed * step.headroom.max(SMALL_STEP.trial));
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
             self.change(ClusterLimit { reads, base, ..limit }, now);
         }
@@ -192,13 +231,15 @@ impl OriginLimit {
 
     /// Reduces the limit, because the origin throttled this node.
     pub(super) fn on_throttled(&mut self, wanted: u32, now: Instant) {
-        if self.peers.0 == 0 || self.backed_off.is_some_and(|at| now < at + BACKOFF_INTERVAL) {
+        if self.peer_count == 0 || self.was_throttled_within(BACKOFF_INTERVAL, now) {
             return;
         }
-        let (limit, total) = (self.limit_or(wanted), self.total());
+
+        let limit = self.limit_or(wanted);
+        let total = self.total();
         // Some nodes may not have measured their reads yet.
-        let used = total.reads.max(f64::from(limit.reads) / STEP.0).min(limit.reads.into());
-        let reads = count((used * BACKOFF).floor());
+        let used = total.reads.max(f64::from(limit.reads) / STEP.trial).min(limit.reads.into());
+        let reads = round_up((used * BACKOFF).floor());
         let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
 
         self.change(ClusterLimit { reads, fallback: reads, base, was_throttled: true, ..limit }, now);
@@ -211,7 +252,7 @@ impl OriginLimit {
     }
 
     fn total(&self) -> OriginLoad {
-        self.own.load + self.peers.1
+        self.own.load + self.peer_load
     }
 
     /// The current limit, or else an initial limit of `reads`.
@@ -228,8 +269,8 @@ impl OriginLimit {
 
     /// The time that all nodes need to learn of a limit, measure its effect, and report back.
     fn trial_time(&self) -> Duration {
-        let rounds = self.peers.0.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
-        let window = self.read_time(MIN_BYTES).unwrap_or_default().min(WINDOW.1);
+        let rounds = self.peer_count.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
+        let window = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
         TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + window
     }
 
@@ -243,7 +284,11 @@ impl OriginLimit {
         if limit.was_throttled && self.own.limit.is_none_or(is_cut) {
             self.backed_off = Some(now);
         }
-        (self.own.limit, self.changed, self.peak_rate, self.gaining) = (Some(limit), now, 0.0, None);
+
+        self.own.limit = Some(limit);
+        self.changed = now;
+        self.peak_rate = 0.0;
+        self.gaining = None;
     }
 }
 
@@ -281,10 +326,10 @@ impl OriginReport {
 
         match *text.split(' ').collect::<Vec<_>>() {
             [reads, rate] => Some(Self { load: load(reads, rate)?, limit: None }),
-            [reads, rate, serial, most, fallback, base_reads, base_rate, was_throttled, ..] => {
+            [reads, rate, serial, max_reads, fallback, base_reads, base_rate, was_throttled, ..] => {
                 let limit = ClusterLimit {
                     serial: serial.parse().ok()?,
-                    reads: most.parse().ok()?,
+                    reads: max_reads.parse().ok()?,
                     fallback: fallback.parse().ok()?,
                     base: load(base_reads, base_rate)?,
                     was_throttled: was_throttled.parse().ok()?,
@@ -298,13 +343,15 @@ impl OriginReport {
 
 /// Rounds a number of reads up, to at least 1.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
-fn count(reads: f64) -> u32 {
+fn round_up(reads: f64) -> u32 {
     (reads.ceil() as u32).max(1)
 }
 
 /// Shortest measurement window.
-const WINDOW: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(3));
-/// Bytes that the window needs of each read: `fetch` counts them in steps of up to this size.
+const MIN_WINDOW: Duration = Duration::from_millis(250);
+/// Longest measurement window.
+const MAX_WINDOW: Duration = Duration::from_secs(3);
+/// Bytes for each read that a window must cover, because `fetch` counts them in steps of up to this size.
 const MIN_BYTES: u64 = 256 << 10;
 
 /// State of the node at one moment.
@@ -329,18 +376,22 @@ impl OriginMeter {
         if bytes > 0 {
             self.0.push_front(Point { at: now, bytes, reads });
         }
-        if let Some(oldest) = self.0.iter().position(|point| now >= point.at + WINDOW.1) {
+        if let Some(oldest) = self.0.iter().position(|point| now >= point.at + MAX_WINDOW) {
             self.0.truncate(oldest + 1);
         }
 
         let mut read_seconds = 0.0;
         for (later, start) in self.0.iter().zip(self.0.iter().skip(1)) {
-            read_seconds +=
-                (f64::from(later.reads) + f64::from(start.reads)) / 2.0 * (later.at - start.at).as_secs_f64();
-            let (time, arrived) = (now - start.at, bytes.saturating_sub(start.bytes) as f64);
-            let load =
-                OriginLoad { reads: read_seconds / time.as_secs_f64(), rate: arrived / time.as_secs_f64() };
-            if time >= WINDOW.1 || time >= WINDOW.0 && arrived >= load.reads * MIN_BYTES as f64 {
+            let mean_reads = (f64::from(later.reads) + f64::from(start.reads)) / 2.0;
+            read_seconds += mean_reads * (later.at - start.at).as_secs_f64();
+
+            let window = now - start.at;
+            let arrived = bytes.saturating_sub(start.bytes) as f64;
+            let load = OriginLoad {
+                reads: read_seconds / window.as_secs_f64(),
+                rate: arrived / window.as_secs_f64(),
+            };
+            if window >= MAX_WINDOW || (window >= MIN_WINDOW && arrived >= load.reads * MIN_BYTES as f64) {
                 return load;
             }
         }

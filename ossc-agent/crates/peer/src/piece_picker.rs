@@ -50,7 +50,18 @@ const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
 /// Origin reads for each request to a peer during the fallback. On a saturated link, the origin needs most of the
 /// connections to show that it is faster.
-const FALLBACK_READS_PER_REQUEST: (u32, u32) = (4, 2);
+const FALLBACK_READS_PER_REQUEST: u32 = 4;
+/// Requests to peers that the fallback always allows.
+const MIN_FALLBACK_REQUESTS: u32 = 2;
+
+/// The positions up to which this node fetches blocks.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// For reading its own blocks from the origin.
+    own: u64,
+    /// For requesting other blocks from peers.
+    peer: u64,
+}
 
 /// Best block to request from a peer so far.
 struct BestBlock {
@@ -67,11 +78,18 @@ impl PeerScheduler {
     /// Claims a block that a reader waits for. False if no slot is free for its source.
     pub fn claim(&mut self, at: BlockId, now: Instant) -> bool {
         self.refresh(now);
-        let source = match self.should_read_origin(at, now) {
-            true if self.in_flight.origin_count() < self.max_demanded_reads() => BlockSource::Origin,
-            false if self.nodes.loading_count() == 1 && self.try_fall_back(at) => BlockSource::Origin,
-            false if self.has_free_peer_slot() => FROM_HOLDER,
-            _ => return false,
+
+        let source = if self.should_read_origin(at, now) {
+            if self.in_flight.origin_count() >= self.max_demanded_reads() {
+                return false;
+            }
+            BlockSource::Origin
+        } else if self.nodes.loading_count() == 1 && self.try_fall_back(at) {
+            BlockSource::Origin
+        } else if self.has_free_peer_slot() {
+            FROM_HOLDER
+        } else {
+            return false;
         };
 
         self.in_flight.start(at, source, now);
@@ -98,7 +116,9 @@ impl PeerScheduler {
         let mut peer_free = self.has_free_peer_slot()
             && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
         let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
-        let (mut limits, mut first_held) = (None, None);
+
+        let mut cached_limits = None;
+        let mut first_held = None;
         let mut best: Option<BestBlock> = None;
         let scanned = usize::try_from(MAX_SCANNED_BLOCKS + self.cluster_reads()).unwrap_or(usize::MAX);
         for at in wanted.take(scanned) {
@@ -108,25 +128,29 @@ impl PeerScheduler {
 
             let position = self.files.position(at);
             // The first block sets the position of the window.
-            let (own_limit, peer_limit) = *limits.get_or_insert_with(|| self.limits(at));
-            if position > own_limit.max(peer_limit) {
+            let limits = *cached_limits.get_or_insert_with(|| self.limits(at));
+            if position > limits.own.max(limits.peer) {
                 // Planned blocks come before the others and may be anywhere in the model.
                 continue;
             }
 
             if self.should_read_origin(at, now) {
-                if origin_free && position <= own_limit {
+                if origin_free && position <= limits.own {
                     return Some((at, BlockSource::Origin));
                 }
                 continue;
             }
-            first_held = first_held.or_else(|| self.files.holders(at).next().map(|_| at));
-            if !peer_free || position > peer_limit {
+
+            if first_held.is_none() && self.files.holders(at).next().is_some() {
+                first_held = Some(at);
+            }
+            if !peer_free || position > limits.peer {
                 continue;
             }
 
             let number = position / self.files.block_bytes(at.0);
-            let (group, turn) = (number / nodes, (number % nodes + nodes - own_turn) % nodes);
+            let group = number / nodes;
+            let turn = (number % nodes + nodes - own_turn) % nodes;
             match &best {
                 // Only blocks of the same group could be better.
                 Some(best) if group != best.group => peer_free = false,
@@ -139,8 +163,13 @@ impl PeerScheduler {
                 }
             }
         }
-        let fallback = first_held.filter(|at| self.try_fall_back(*at)).map(|at| (at, BlockSource::Origin));
-        fallback.or(best.map(|best| (best.at, best.source)))
+
+        if let Some(at) = first_held
+            && self.try_fall_back(at)
+        {
+            return Some((at, BlockSource::Origin));
+        }
+        best.map(|best| (best.at, best.source))
     }
 
     /// Assigns a block that a peer holds to the origin, if the fallback allows it and a read slot is free.
@@ -157,10 +186,12 @@ impl PeerScheduler {
     }
 
     fn has_free_peer_slot(&self) -> bool {
-        let (ratio, least) = FALLBACK_READS_PER_REQUEST;
-        let is_limited = self.fallback.is_reading() && self.nodes.loading_count() == 1;
-        let limit = if is_limited { (self.max_origin_reads() / ratio).max(least) } else { u32::MAX };
-        self.in_flight.peer_count() < self.settings.peer_slots.min(limit)
+        let mut slots = self.settings.peer_slots;
+        if self.fallback.is_reading() && self.nodes.loading_count() == 1 {
+            let fallback_slots = self.max_origin_reads() / FALLBACK_READS_PER_REQUEST;
+            slots = slots.min(fallback_slots.max(MIN_FALLBACK_REQUESTS));
+        }
+        self.in_flight.peer_count() < slots
     }
 
     /// The approximate number of blocks that all nodes read from the origin at a time.
@@ -171,26 +202,31 @@ impl PeerScheduler {
     }
 
     /// Computes how far ahead this node may fetch. `first` is the first missing block of the load.
-    fn limits(&self, first: BlockId) -> (u64, u64) {
-        let (position, bytes) = (self.files.position(first), self.files.len(first));
-        let (load, block) = (self.files.total_bytes(), self.files.max_block_bytes());
-        let most = (load / MAX_WINDOW_DIVISOR).max(MIN_WINDOW_BLOCKS * block);
-        // Even of a small model, each node has some own blocks to read, and others to request.
-        let in_flight = self.cluster_reads().saturating_mul(block).min(load);
-        let for_each_node = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * bytes;
-        let least = for_each_node.max(WINDOWS_PER_FLIGHT * in_flight);
-        let initial = (load / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block);
-        let grown = initial.min(MAX_INITIAL_WINDOW).max(in_flight)
-            + WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * bytes;
-        let is_small = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
-        let ahead = LOOK_AHEAD.min(most).max(least).min(grown.max(if is_small {
-            for_each_node.max(2 * in_flight)
-        } else {
-            0
-        }));
-        let ahead = ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
-        let window = WINDOW.min(most).max(least).min(grown);
-        (self.nodes.frontier().max(position) + ahead, position + window)
+    fn limits(&self, first: BlockId) -> Limits {
+        let position = self.files.position(first);
+        let first_bytes = self.files.len(first);
+        let load_bytes = self.files.total_bytes();
+        let block_bytes = self.files.max_block_bytes();
+
+        let max_distance = (load_bytes / MAX_WINDOW_DIVISOR).max(MIN_WINDOW_BLOCKS * block_bytes);
+
+        // Even with a small model, each node needs some blocks of its own to read, and others to request.
+        let in_flight = self.cluster_reads().saturating_mul(block_bytes).min(load_bytes);
+        let for_each_node = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * first_bytes;
+        let min_distance = for_each_node.max(WINDOWS_PER_FLIGHT * in_flight);
+
+        // Both distances start small, and grow with each completed block.
+        let initial = (load_bytes / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block_bytes);
+        let growth = WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * first_bytes;
+        let grown = initial.min(MAX_INITIAL_WINDOW).max(in_flight) + growth;
+
+        let is_small_cluster = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
+        let wide_start = if is_small_cluster { for_each_node.max(2 * in_flight) } else { 0 };
+        let look_ahead = LOOK_AHEAD.min(max_distance).max(min_distance).min(grown.max(wide_start));
+        let look_ahead = look_ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
+        let window = WINDOW.min(max_distance).max(min_distance).min(grown);
+
+        Limits { own: self.nodes.frontier().max(position) + look_ahead, peer: position + window }
     }
 
     /// Whether this node must read the block from the origin, because of its rank or because the block was assigned to
@@ -204,9 +240,14 @@ impl PeerScheduler {
         let ranks = self.ranks(at);
         let is_free = |node: NodeIndex| self.nodes[node].has_free_slot(self.settings.per_peer);
         if self.holders(at, now).next().is_some() {
-            return self.holders(at, now).any(is_free).then_some(FROM_HOLDER);
+            return if self.holders(at, now).any(is_free) { Some(FROM_HOLDER) } else { None };
         }
-        let owner = self.owner(ranks, now).filter(|owner| may_speculate && is_free(*owner));
-        owner.filter(|owner| !self.nodes[*owner].is_busy(now)).map(|_| SPECULATIVE)
+
+        let owner = self.owner(ranks, now)?;
+        if may_speculate && is_free(owner) && !self.nodes[owner].is_busy(now) {
+            Some(SPECULATIVE)
+        } else {
+            None
+        }
     }
 }

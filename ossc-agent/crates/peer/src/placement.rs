@@ -92,9 +92,10 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
         let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&open, object, block)[0]);
 
         // The nodes that rank above the owner become its backups.
-        let at = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
-        if let (Some((node, room)), Some(moved)) =
-            (owner.and_then(|node| Some((node, room.get_mut(&node)?))), best.get_mut(..=at))
+        let owner_rank = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
+        if let Some(node) = owner
+            && let Some(room) = room.get_mut(&node)
+            && let Some(moved) = best.get_mut(..=owner_rank)
         {
             moved.rotate_right(1);
             best[0] = owner;
@@ -103,10 +104,11 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
         }
         best
     };
-    let of_file = |&(object, blocks): &(ObjectId, u32)| {
+
+    let place_file = |&(object, blocks): &(ObjectId, u32)| {
         (0..blocks).map(|block| place(object, BlockIndex(block))).collect()
     };
-    Some(files.iter().map(of_file).collect())
+    Some(files.iter().map(place_file).collect())
 }
 
 #[cfg(test)]

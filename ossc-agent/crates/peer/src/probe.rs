@@ -48,7 +48,9 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     let me = config.node_name(config.listen);
     let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
     let pool = Arc::new(ConnectionPool::new(auth, config.cluster.clone(), me, config.sources.clone()));
-    let (mut all, alternate_ports) = (Vec::new(), listener::alternate_ports(config)?);
+    let alternate_ports = listener::alternate_ports(config)?;
+
+    let mut probes = Vec::new();
     for seed in &config.seeds {
         let probe = async {
             let mut outcomes = Vec::new();
@@ -57,9 +59,9 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
             }
             Ok(outcomes)
         };
-        all.push(SeedProbe { seed: seed.clone(), addresses: probe.await });
+        probes.push(SeedProbe { seed: seed.clone(), addresses: probe.await });
     }
-    Ok(all)
+    Ok(probes)
 }
 
 /// The result of a seed, or of the alternate port at which a node of this job answers.
@@ -69,13 +71,16 @@ async fn probe_host(
     ports: &[u16],
 ) -> (SocketAddr, ProbeOutcome) {
     let outcome = probe_address(pool, seed).await;
-    if matches!(&outcome, ProbeOutcome::Unreachable(error) | ProbeOutcome::Refused(error) if membership::is_vacant(error))
-    {
+    let is_vacant = match &outcome {
+        ProbeOutcome::Unreachable(error) | ProbeOutcome::Refused(error) => membership::is_vacant(error),
+        ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..) => false,
+    };
+
+    if is_vacant {
         for address in membership::at_ports(seed, ports) {
-            if let found @ (ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..)) =
-                probe_address(pool, address).await
-            {
-                return (address, found);
+            let alternate = probe_address(pool, address).await;
+            if matches!(alternate, ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..)) {
+                return (address, alternate);
             }
         }
     }
@@ -89,26 +94,32 @@ async fn receive_block(
     to: SocketAddr,
     peer: &PeerAnnouncement,
 ) -> io::Result<()> {
-    let words =
-        peer.haves.iter().flat_map(|(object, words)| (0..).zip(words).map(move |word| (object, word)));
-    let fullest = words.filter(|(_, (_, word))| **word != 0).max_by_key(|(_, (_, word))| word.count_ones());
-    let Some((object, (number, word))) = fullest else { return Ok(()) };
-    let line = protocol::block_line(*object, BlockIndex(number * u64::BITS + word.trailing_zeros()));
+    let fullest_word = peer
+        .haves
+        .iter()
+        .flat_map(|(object, words)| (0..).zip(words).map(move |(index, word)| (*object, index, *word)))
+        .filter(|(_, _, word)| *word != 0)
+        .max_by_key(|(_, _, word)| word.count_ones());
+    let Some((object, index, word)) = fullest_word else { return Ok(()) };
+    let block = BlockIndex(index * u64::BITS + word.trailing_zeros());
+
+    let line = protocol::block_line(object, block);
     let headers = protocol::block_headers(Role::Holder, 0, true);
-    let (_, mut body) = pool
-        .send(OutgoingRequest { headers: &headers, ..OutgoingRequest::get(to, &line, HOLD_TIMEOUT) })
-        .await?;
+    let request = OutgoingRequest { headers: &headers, ..OutgoingRequest::get(to, &line, HOLD_TIMEOUT) };
+    let (_, mut body) = pool.send(request).await?;
     body.fill(BLOCK_BYTES, |_| true).await
 }
 
 async fn probe_address(pool: &Arc<ConnectionPool>, address: SocketAddr) -> ProbeOutcome {
     let sent_at = Instant::now();
     match membership::poll_member(pool, address, None).await {
-        Ok((announcement, _)) => match (sent_at.elapsed(), receive_block(pool, address, &announcement).await)
-        {
-            (time, Ok(())) => ProbeOutcome::Reachable(announcement.name, time),
-            (_, Err(error)) => ProbeOutcome::NoBlock(announcement.name, error),
-        },
+        Ok((announcement, _)) => {
+            let round_trip = sent_at.elapsed();
+            match receive_block(pool, address, &announcement).await {
+                Ok(()) => ProbeOutcome::Reachable(announcement.name, round_trip),
+                Err(error) => ProbeOutcome::NoBlock(announcement.name, error),
+            }
+        }
         Err(error) => match error.kind() {
             io::ErrorKind::ConnectionRefused
             | io::ErrorKind::TimedOut

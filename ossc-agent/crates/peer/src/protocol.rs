@@ -105,7 +105,12 @@ pub(super) type Headers = Vec<(&'static str, String)>;
 
 /// A header that lists these words, or `None` if there are none.
 pub(super) fn list_header(name: &'static str, words: &[impl Display]) -> Option<(&'static str, String)> {
-    (!words.is_empty()).then(|| (name, words.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")))
+    if words.is_empty() {
+        return None;
+    }
+
+    let words: Vec<_> = words.iter().map(ToString::to_string).collect();
+    Some((name, words.join(" ")))
 }
 
 /// Headers of every request.
@@ -121,7 +126,7 @@ pub(super) fn request_headers(cluster: &Name, from: &Name) -> Headers {
 /// signature.
 pub(super) fn signed_fields<N: AsRef<str>, V: Display>(start: &str, headers: &[(N, V)]) -> Vec<String> {
     let is_covered =
-        |name: &str| name == "content-length" || name.starts_with("x-ossc-") && name != "x-ossc-proof";
+        |name: &str| name == "content-length" || (name.starts_with("x-ossc-") && name != "x-ossc-proof");
     let covered = headers.iter().filter(|(name, _)| is_covered(name.as_ref()));
     let fields = covered.map(|(name, value)| format!("{}={value}", name.as_ref()));
     std::iter::once(start.to_owned()).chain(fields).collect()
@@ -145,11 +150,17 @@ fn head(first_line: &str, headers: &[(&str, String)]) -> String {
 
 /// The additional headers of a block request.
 pub(super) fn block_headers(role: Role, hop: u8, urgent: bool) -> Headers {
+    let role = match role {
+        Role::Owner => "owner",
+        Role::Holder => "holder",
+    };
+    let priority = if urgent { "read" } else { "ahead" };
+
     vec![
-        ("x-ossc-role", if role == Role::Owner { "owner" } else { "holder" }.to_owned()),
+        ("x-ossc-role", role.to_owned()),
         ("x-ossc-hop", hop.to_string()),
         ("x-ossc-wait-ms", HOLD_TIMEOUT.as_millis().to_string()),
-        ("x-ossc-prio", if urgent { "read" } else { "ahead" }.to_owned()),
+        ("x-ossc-prio", priority.to_owned()),
     ]
 }
 
@@ -178,41 +189,10 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
 
     let name =
         |header| fields.parse::<Name>(header)?.ok_or_else(|| bad(format!("header {header} is missing")));
-    let (cluster, from) = (name("x-ossc-cluster")?, name("x-ossc-node")?);
-    let object = |id: &str| id.parse::<ObjectId>().map_err(|()| bad("the object id in the path is invalid"));
-    let body = fields.number("content-length")?.unwrap_or(0);
-    let resource: Vec<_> = path.strip_prefix("/v1/").unwrap_or_default().split('/').collect();
-    let kind = match (method, resource.as_slice()) {
-        ("GET", ["have"]) => RequestKind::Have(fields.parse("x-ossc-address")?),
-        ("GET", ["order"]) => RequestKind::Order,
-        ("GET", ["o", id, "digests"]) => RequestKind::Digests(object(id)?),
-        ("GET", ["o", id, "b", block]) => {
-            let block = digits(block).ok_or_else(|| bad("the block number in the path is invalid"))?;
-            let role = match fields.text("x-ossc-role")? {
-                Some("owner") => Role::Owner,
-                Some("holder") => Role::Holder,
-                _ => return Err(bad("header x-ossc-role is missing or invalid")),
-            };
-            let hop = u8::try_from(fields.number("x-ossc-hop")?.unwrap_or(0)).ok();
-            let request = BlockRequest {
-                from: from.clone(),
-                object: object(id)?,
-                block: BlockIndex(block),
-                role,
-                hop: hop.filter(|hop| *hop <= MAX_HOPS).ok_or_else(|| bad("header x-ossc-hop is invalid"))?,
-                urgent: fields.text("x-ossc-prio")? == Some("read"),
-            };
-            RequestKind::Block(request, fields.millis("x-ossc-wait-ms")?.unwrap_or_default().min(MAX_WAIT))
-        }
-        ("POST", ["gossip"]) if body <= MAX_BODY => {
-            let address = fields.parse("x-ossc-address")?;
-            RequestKind::Gossip(body, address.ok_or_else(|| bad("header x-ossc-address is missing"))?)
-        }
-        _ => return Err(bad("the resource does not exist")),
-    };
-    if body > 0 && !matches!(kind, RequestKind::Gossip(..)) {
-        return Err(bad("this request must not have a body"));
-    }
+    let cluster = name("x-ossc-cluster")?;
+    let from = name("x-ossc-node")?;
+    let kind = parse_request_kind(method, path, &fields, &from)?;
+
     let head = RequestHead {
         from,
         cluster,
@@ -222,6 +202,68 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
         body_hash: fields.parse("x-ossc-body")?,
     };
     Ok(Some((head, length)))
+}
+
+/// Determines which resource a request asks for.
+fn parse_request_kind(
+    method: &str,
+    path: &str,
+    fields: &Fields<'_>,
+    from: &Name,
+) -> Result<RequestKind, Malformed> {
+    let body_length = fields.number("content-length")?.unwrap_or(0);
+    let resource: Vec<_> = path.strip_prefix("/v1/").unwrap_or_default().split('/').collect();
+
+    let kind = match (method, resource.as_slice()) {
+        ("GET", ["have"]) => RequestKind::Have(fields.parse("x-ossc-address")?),
+        ("GET", ["order"]) => RequestKind::Order,
+        ("GET", ["o", id, "digests"]) => RequestKind::Digests(parse_object_id(id)?),
+        ("GET", ["o", id, "b", block]) => {
+            let request = parse_block_request(id, block, fields, from)?;
+            let wait = fields.millis("x-ossc-wait-ms")?.unwrap_or_default().min(MAX_WAIT);
+            RequestKind::Block(request, wait)
+        }
+        ("POST", ["gossip"]) if body_length <= MAX_BODY => {
+            let address =
+                fields.parse("x-ossc-address")?.ok_or_else(|| bad("header x-ossc-address is missing"))?;
+            RequestKind::Gossip(body_length, address)
+        }
+        _ => return Err(bad("the resource does not exist")),
+    };
+
+    if body_length > 0 && !matches!(kind, RequestKind::Gossip(..)) {
+        return Err(bad("this request must not have a body"));
+    }
+    Ok(kind)
+}
+
+/// Parses a block request. `id` and `block` are segments of its path.
+fn parse_block_request(
+    id: &str,
+    block: &str,
+    fields: &Fields<'_>,
+    from: &Name,
+) -> Result<BlockRequest, Malformed> {
+    let block = digits(block).ok_or_else(|| bad("the block number in the path is invalid"))?;
+    let role = match fields.text("x-ossc-role")? {
+        Some("owner") => Role::Owner,
+        Some("holder") => Role::Holder,
+        _ => return Err(bad("header x-ossc-role is missing or invalid")),
+    };
+    let hop = u8::try_from(fields.number("x-ossc-hop")?.unwrap_or(0)).ok();
+
+    Ok(BlockRequest {
+        from: from.clone(),
+        object: parse_object_id(id)?,
+        block: BlockIndex(block),
+        role,
+        hop: hop.filter(|hop| *hop <= MAX_HOPS).ok_or_else(|| bad("header x-ossc-hop is invalid"))?,
+        urgent: fields.text("x-ossc-prio")? == Some("read"),
+    })
+}
+
+fn parse_object_id(id: &str) -> Result<ObjectId, Malformed> {
+    id.parse().map_err(|()| bad("the object id in the path is invalid"))
 }
 
 /// Parses the reply head at the start of `bytes`. Returns it with its length, or None if it is not complete yet.
@@ -288,13 +330,8 @@ impl<'a> Fields<'a> {
 
     /// The first `max` valid words of a header. Invalid words are skipped, so that later versions can add new kinds.
     fn list<T: FromStr>(&self, name: &str, max: usize) -> Result<Vec<T>, Malformed> {
-        Ok(self
-            .text(name)?
-            .unwrap_or_default()
-            .split(' ')
-            .filter_map(|word| word.parse().ok())
-            .take(max)
-            .collect())
+        let words = self.text(name)?.unwrap_or_default().split(' ');
+        Ok(words.filter_map(|word| word.parse().ok()).take(max).collect())
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Malformed> {
@@ -309,14 +346,18 @@ impl<'a> Fields<'a> {
 
 /// Parses a decimal number without sign or space.
 fn digits<T: FromStr>(text: &str) -> Option<T> {
-    let plain = text.bytes().all(|byte| byte.is_ascii_digit());
-    plain.then(|| text.parse().ok()).flatten()
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Parses exactly 16 hexadecimal digits.
 fn hex64(text: &str) -> Option<u64> {
-    let plain = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+    if text.len() != 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
 }
 
 /// Body of a `have` reply: id, number of blocks and bitmap of each object. All numbers are little-endian.
@@ -325,7 +366,9 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
     for (object, blocks, words) in haves {
         body.extend(object.bytes());
         body.extend(blocks.to_le_bytes());
-        words.iter().for_each(|word| body.extend(word.to_le_bytes()));
+        for word in words {
+            body.extend(word.to_le_bytes());
+        }
     }
 
     // An object without blocks ends the list. Earlier versions send a second list after it.
@@ -336,16 +379,19 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
 /// Parses a `have` reply.
 pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<PeerAnnouncement, Malformed> {
     let name = reply.node.clone().ok_or_else(|| bad("header x-ossc-node is missing"))?;
-    let early = || bad("the body ends within the list");
-    let (mut rest, mut haves) = (body, Vec::new());
+    let truncated = || bad("the body ends within the list");
+
+    let mut rest = body;
+    let mut haves = Vec::new();
     loop {
-        let (object, after) = rest.split_first_chunk::<16>().ok_or_else(early)?;
-        let (blocks, after) = after.split_first_chunk::<4>().ok_or_else(early)?;
+        let (object, after) = rest.split_first_chunk::<16>().ok_or_else(truncated)?;
+        let (blocks, after) = after.split_first_chunk::<4>().ok_or_else(truncated)?;
         let blocks = u32::from_le_bytes(*blocks);
         if blocks == 0 {
             break;
         }
-        let (words, after) = after.split_at_checked(words_for(blocks) * 8).ok_or_else(early)?;
+
+        let (words, after) = after.split_at_checked(words_for(blocks) * 8).ok_or_else(truncated)?;
         let words = words.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
         haves.push((ObjectId::from_bytes(*object), words.collect()));
         rest = after;

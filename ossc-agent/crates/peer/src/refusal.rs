@@ -50,12 +50,14 @@ impl Refusal {
 
     /// The reason in a peer's reply with status 403.
     pub(super) fn from_header(value: Option<&str>) -> Self {
-        let seconds = value.and_then(|value| value.strip_prefix("clocks ")?.parse().ok());
-        match (value, seconds) {
-            (_, Some(seconds)) => Self::Clocks(seconds),
-            (Some("cluster"), _) => Self::Cluster,
-            (Some("key"), _) => Self::Key,
-            (Some("certificate"), _) => Self::Certificate,
+        if let Some(seconds) = value.and_then(|value| value.strip_prefix("clocks ")?.parse().ok()) {
+            return Self::Clocks(seconds);
+        }
+
+        match value {
+            Some("cluster") => Self::Cluster,
+            Some("key") => Self::Key,
+            Some("certificate") => Self::Certificate,
             _ => Self::Other("check that both nodes have the same cluster name, key or authority, and time"),
         }
     }
@@ -85,8 +87,15 @@ impl From<Refusal> for io::Error {
 pub(super) struct RefusalLog {
     /// Reasons for which peers refuse this node.
     reported: Mutex<HashSet<Discriminant<Refusal>>>,
-    /// Time of the last warning about a refused request, and requests refused since.
-    refused: Mutex<(Option<Instant>, u64)>,
+    refused: Mutex<RefusedRequests>,
+}
+
+/// Rate limit for the warnings about requests that this node refuses.
+#[derive(Debug, Default)]
+struct RefusedRequests {
+    last_warning: Option<Instant>,
+    /// Number of requests refused since that warning.
+    count: u64,
 }
 
 impl RefusalLog {
@@ -110,17 +119,19 @@ impl RefusalLog {
     /// Logs that this node refused a peer, at most once every [`WARNING_INTERVAL`].
     pub(super) fn on_refused(&self, from: SocketAddr, node: Option<&Name>, refusal: &Refusal) {
         let mut refused = lock(&self.refused);
-        refused.1 += 1;
-        if refused.0.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+        refused.count += 1;
+
+        if refused.last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             tracing::warn!(
                 event = "peer_request_refused",
                 %from,
                 node = node.map(ToString::to_string),
                 reason = %refusal,
-                requests = refused.1,
+                requests = refused.count,
                 "requests from a peer refused"
             );
-            *refused = (Some(Instant::now()), 0);
+            refused.last_warning = Some(Instant::now());
+            refused.count = 0;
         }
     }
 }

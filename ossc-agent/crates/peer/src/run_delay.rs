@@ -13,17 +13,22 @@ pub(super) struct RunDelay(Vec<File>);
 impl RunDelay {
     /// Adds the calling thread. A kernel without `CONFIG_SCHED_INFO` shows no delay.
     pub(super) fn add_this_thread(&mut self) {
-        self.0.extend(File::open("/proc/thread-self/schedstat"));
+        if let Ok(schedstat) = File::open("/proc/thread-self/schedstat") {
+            self.0.push(schedstat);
+        }
     }
 
     /// The total time spent waiting for a CPU, averaged over the threads.
     pub(super) fn mean(&self) -> Duration {
-        let nanos = |file: &File| {
-            // Three numbers of up to 20 digits, of which the second is the wait.
-            let mut line = [0; 64];
-            let length = file.read_at(&mut line, 0).ok()?;
-            str::from_utf8(line.get(..length)?).ok()?.split(' ').nth(1)?.parse::<u64>().ok()
-        };
-        Duration::from_nanos(self.0.iter().filter_map(nanos).sum::<u64>() / self.0.len().max(1) as u64)
+        let total_nanos: u64 = self.0.iter().filter_map(read_wait_nanos).sum();
+        Duration::from_nanos(total_nanos / self.0.len().max(1) as u64)
     }
+}
+
+fn read_wait_nanos(schedstat: &File) -> Option<u64> {
+    // The file holds three numbers of up to 20 digits. The second is the wait time.
+    let mut buffer = [0; 64];
+    let length = schedstat.read_at(&mut buffer, 0).ok()?;
+    let line = str::from_utf8(buffer.get(..length)?).ok()?;
+    line.split(' ').nth(1)?.parse().ok()
 }

@@ -80,7 +80,9 @@ impl PeerScheduler {
         seed: u64,
         now: Instant,
     ) -> Self {
-        let (files, nodes) = (SharedFiles::new(files), PeerTable::new(name, weight, now));
+        let files = SharedFiles::new(files);
+        let nodes = PeerTable::new(name, weight, now);
+
         let mut scheduler = Self {
             rng: fastrand::Rng::with_seed(seed),
             ownership: Ownership::new(&files, &nodes[NodeIndex::ME], now),
@@ -148,15 +150,19 @@ impl PeerScheduler {
     /// Pauses requests for blocks to a peer that did not answer a poll, until it answers one.
     pub fn on_poll_failure(&mut self, name: &Name) {
         if let Some(node) = self.find(name) {
-            (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, None);
+            self.nodes[node].is_silent = true;
+            self.nodes[node].busy_until = None;
         }
     }
 
     /// Pauses block requests to a peer whose answer to a poll is late. The peer keeps owning its blocks for a while,
     /// because its CPUs may only be busy.
     pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
-        if let Some(node) = self.find(name).filter(|node| !self.nodes[*node].is_silent) {
-            (self.nodes[node].is_silent, self.nodes[node].busy_until) = (true, Some(now + BUSY_TIMEOUT));
+        if let Some(node) = self.find(name)
+            && !self.nodes[node].is_silent
+        {
+            self.nodes[node].is_silent = true;
+            self.nodes[node].busy_until = Some(now + BUSY_TIMEOUT);
         }
     }
 
@@ -231,18 +237,12 @@ impl PeerScheduler {
         run_delay: Duration,
         now: Instant,
     ) {
-        let origin = Inflow { bytes, requests: self.in_flight.origin_count().into() };
-        let peers = self.nodes.peers().map(|node| Inflow { bytes: node.arrived.load(Relaxed), requests: 0 });
-        let mut sources: Vec<_> = std::iter::once(origin).chain(peers).collect();
-        for (at, node) in self.in_flight.asked_peers() {
-            if let Some(source) = sources.get_mut(node.get()) {
-                source.requests += u64::from(self.files.holders(at).any(|holder| holder == node));
-            }
-        }
+        let sources = self.inflows(bytes);
         let peer_bytes = sources.iter().skip(1).map(|source| source.bytes).sum();
         let loading_nodes = self.nodes.loading_count();
         let is_late =
-            loading_nodes == 1 || self.nodes.has_complete_peer() && bytes + peer_bytes < missing_bytes;
+            loading_nodes == 1 || (self.nodes.has_complete_peer() && bytes + peer_bytes < missing_bytes);
+
         self.fallback.measure(Sample {
             at: now,
             origin_bytes: bytes,
@@ -251,7 +251,7 @@ impl PeerScheduler {
             run_delay,
             waits_for_holder: sources.iter().skip(1).any(|source| source.requests > 0),
             loading_nodes,
-            origin_peak: (!is_late).then(|| self.slow_senders.peak_rate()),
+            origin_peak: if is_late { None } else { Some(self.slow_senders.peak_rate()) },
         });
 
         if loading_nodes == 1 || self.fallback.lacks_processors() {
@@ -260,20 +260,43 @@ impl PeerScheduler {
         self.avoid_slow_senders(&sources, now);
     }
 
+    /// What this node receives from each source, by node index. This node's own entry stands for the origin.
+    fn inflows(&self, origin_bytes: u64) -> Vec<Inflow> {
+        let origin = Inflow { bytes: origin_bytes, requests: self.in_flight.origin_count().into() };
+        let peers = self.nodes.peers().map(|node| Inflow { bytes: node.arrived.load(Relaxed), requests: 0 });
+        let mut sources: Vec<_> = std::iter::once(origin).chain(peers).collect();
+
+        for (at, node) in self.in_flight.asked_peers() {
+            if let Some(source) = sources.get_mut(node.get())
+                && self.files.holders(at).any(|holder| holder == node)
+            {
+                source.requests += 1;
+            }
+        }
+        sources
+    }
+
     /// Avoids peers that send too slowly, so that one node reads their blocks for all that are loading.
     fn avoid_slow_senders(&mut self, sources: &[Inflow], now: Instant) {
         let origin_rate = self.origin_report().load.rate;
         match self.slow_senders.measure(sources, origin_rate, self.ownership.owner_count(), now) {
-            // Each block needs a usable node among its ranks. Many slow senders are a slow network, and no faulty peers.
-            Some(Verdict::Slow(nodes)) if nodes.len() + self.nodes.peers().filter(|node| node.is_avoided(now)).count() >= RANKS => {}
-            Some(Verdict::Slow(nodes)) => nodes.into_iter().for_each(|node| {
-                self.nodes[node].avoided_until = Some(now + AVOID_TIME);
-                tracing::info!(
-                    event = "peer_sends_slowly",
-                    node = %self.name(node),
-                    "a peer sends blocks far more slowly than the store; taking them from other nodes or the store"
-                );
-            }),
+            Some(Verdict::Slow(nodes)) => {
+                // Each block needs a usable node among its ranks. Many slow senders indicate a slow network rather than
+                // faulty peers.
+                let already_avoided = self.nodes.peers().filter(|node| node.is_avoided(now)).count();
+                if nodes.len() + already_avoided >= RANKS {
+                    return;
+                }
+
+                for node in nodes {
+                    self.nodes[node].avoided_until = Some(now + AVOID_TIME);
+                    tracing::info!(
+                        event = "peer_sends_slowly",
+                        node = %self.name(node),
+                        "a peer sends blocks far more slowly than the store; taking them from other nodes or the store"
+                    );
+                }
+            }
             Some(Verdict::StoreIsSlow) => self.nodes.avoid_none(),
             None => {}
         }
@@ -327,7 +350,10 @@ impl PeerScheduler {
         let is_allowed = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES)
             && bytes < self.files.len(at)
             && self.holders(at, now).next().is_none();
-        self.hedged_bytes += if is_allowed { bytes } else { 0 };
+
+        if is_allowed {
+            self.hedged_bytes += bytes;
+        }
         is_allowed
     }
 
@@ -355,8 +381,9 @@ impl PeerScheduler {
 
     /// Usable peers that have the block.
     pub(super) fn holders(&self, at: BlockId, now: Instant) -> impl Iterator<Item = NodeIndex> + '_ {
-        let holders = self.files.holders(at).filter(move |_| self.settings.any_holder);
-        holders.filter(move |node| self.nodes.is_usable(*node, now))
+        self.files
+            .holders(at)
+            .filter(move |node| self.settings.any_holder && self.nodes.is_usable(*node, now))
     }
 
     /// Whether this node must read the block from the origin because of its rank: no peer holds the block, and all
@@ -375,9 +402,9 @@ impl PeerScheduler {
         is_excluded: impl Fn(NodeIndex) -> bool,
         now: Instant,
     ) -> Option<NodeIndex> {
-        let all: Vec<_> = self.holders(at, now).filter(|node| !is_excluded(*node)).collect();
-        let two = [self.rng.choice(&all), self.rng.choice(&all)];
-        two.into_iter().flatten().copied().min_by_key(|node| self.nodes[*node].load())
+        let candidates: Vec<_> = self.holders(at, now).filter(|node| !is_excluded(*node)).collect();
+        let choices = [self.rng.choice(&candidates), self.rng.choice(&candidates)];
+        choices.into_iter().flatten().copied().min_by_key(|node| self.nodes[*node].load())
     }
 
     // Requests and blocks in flight.

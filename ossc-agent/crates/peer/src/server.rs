@@ -14,8 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::PeerContext;
-use super::protocol::HEAD_ROOM;
-use super::protocol::{self, Headers, RequestKind};
+use super::protocol::{self, HEAD_ROOM, Headers, RequestKind};
 use super::refusal::Refusal;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
@@ -113,9 +112,11 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
                 let message =
                     with_timeout(PROGRESS, receive_body(responder.stream, &mut received, length)).await?;
                 let key = inner.auth.key();
-                let authentic = key.is_none_or(|key| request.body_hash == Some(key.hash_body(&message)));
-                let is_accepted = authentic && inner.on_gossip_message(sender, &message);
-                responder.small(if is_accepted { 200 } else { 404 }, vec![], &[]).await?;
+                let is_authentic = key.is_none_or(|key| request.body_hash == Some(key.hash_body(&message)));
+                let is_accepted = is_authentic && inner.on_gossip_message(sender, &message);
+
+                let status = if is_accepted { 200 } else { 404 };
+                responder.small(status, vec![], &[]).await?;
             }
         }
     }
@@ -212,7 +213,9 @@ impl Responder<'_> {
 
     /// Sends a reply with a small body or none.
     async fn small(&mut self, status: u16, mut headers: Headers, body: &[u8]) -> io::Result<()> {
-        if let Some(key) = self.inner.auth.key().filter(|_| !body.is_empty()) {
+        if let Some(key) = self.inner.auth.key()
+            && !body.is_empty()
+        {
             headers.push(("x-ossc-body", key.hash_body(body)));
         }
 

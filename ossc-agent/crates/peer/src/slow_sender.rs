@@ -83,20 +83,40 @@ impl SlowSenderDetector {
         window.add(sources);
 
         let total = sum(sources.iter()).bytes;
-        let (bytes, since) = *self.progress.get_or_insert((total, now));
-        if total > bytes {
+        let (previous_total, last_progress) = *self.progress.get_or_insert((total, now));
+        if total > previous_total {
             self.progress = Some((total, now));
         }
-        let counts =
-            |node| if node == NodeIndex::ME { self.slow_rate.is_some() } else { now < since + MAX_SILENCE };
-        window.awaited.retain(|node| counts(*node));
-        if window.awaited.is_empty() || now < window.began + FALLBACK_TIMEOUT {
-            self.window = Some(window).filter(|window| !window.awaited.is_empty());
+
+        window.awaited.retain(|node| {
+            if *node == NodeIndex::ME { self.slow_rate.is_some() } else { now < last_progress + MAX_SILENCE }
+        });
+        if window.awaited.is_empty() {
             return None;
         }
-        let (received, seconds) = (window.received(sources), (now - window.began).as_secs_f64());
+        if now < window.began + FALLBACK_TIMEOUT {
+            self.window = Some(window);
+            return None;
+        }
+
+        self.evaluate(window, sources, owners, now)
+    }
+
+    /// Draws the conclusion from a complete window.
+    fn evaluate(
+        &mut self,
+        mut window: Window,
+        sources: &[Inflow],
+        owners: u64,
+        now: Instant,
+    ) -> Option<Verdict> {
+        let received = window.received(sources);
+        let seconds = (now - window.began).as_secs_f64();
         let reads_origin = window.awaited.remove(&NodeIndex::ME);
-        let (mut senders, mut rate) = (window.awaited, sum(received.iter()).bytes as f64 / seconds);
+        let mut senders = window.awaited;
+        let mut rate = sum(received.iter()).bytes as f64 / seconds;
+
+        // Unless the total throughput is low, only the senders that lag behind the other sources are slow.
         if rate * MIN_SPEEDUP >= self.peak_rate {
             senders.retain(|node| lags(*node, &received, owners));
             if !senders.is_empty() {
@@ -107,16 +127,24 @@ impl SlowSenderDetector {
             self.slow_rate = Some(rate);
             return Some(Verdict::Slow(senders));
         }
-        self.slow_rate.take_if(|slow| reads_origin && rate <= *slow * RECOVERY_RATIO)?;
-        self.peak_rate = rate;
-        Some(Verdict::StoreIsSlow)
+
+        if reads_origin && self.slow_rate.is_some_and(|slow_rate| rate <= slow_rate * RECOVERY_RATIO) {
+            self.slow_rate = None;
+            self.peak_rate = rate;
+            return Some(Verdict::StoreIsSlow);
+        }
+        None
     }
 }
 
 impl Window {
     fn new(sources: &[Inflow], began: Instant) -> Self {
-        let awaited = (0..).map(NodeIndex).zip(sources).filter(|(_, source)| source.requests > 0);
-        let awaited = awaited.map(|(node, _)| node).collect();
+        let awaited = (0..)
+            .map(NodeIndex)
+            .zip(sources)
+            .filter(|(_, source)| source.requests > 0)
+            .map(|(node, _)| node)
+            .collect();
         Self {
             began,
             sources: sources.iter().map(|source| Inflow { requests: 0, ..*source }).collect(),
@@ -126,7 +154,9 @@ impl Window {
 
     fn add(&mut self, sources: &[Inflow]) {
         self.sources.resize(sources.len(), Inflow::default());
-        self.sources.iter_mut().zip(sources).for_each(|(sum, source)| sum.requests += source.requests);
+        for (sum, source) in self.sources.iter_mut().zip(sources) {
+            sum.requests += source.requests;
+        }
         self.awaited.retain(|node| sources.get(node.get()).is_some_and(|source| source.requests > 0));
     }
 
@@ -147,16 +177,18 @@ fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
 
     let share = origin.bytes.min((origin.bytes + peers.bytes) / owners.saturating_sub(1).max(1));
     let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
-    sender.bytes as f64 * MIN_SPEEDUP < share as f64
-        && speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers))
+    let delivers_little = sender.bytes as f64 * MIN_SPEEDUP < share as f64;
+    let has_slow_requests = speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers));
+    delivers_little && has_slow_requests
 }
 
 fn sum<'a>(sources: impl Iterator<Item = &'a Inflow>) -> Inflow {
-    let add = |sum: Inflow, next: &Inflow| Inflow {
-        bytes: sum.bytes + next.bytes,
-        requests: sum.requests + next.requests,
-    };
-    sources.fold(Inflow::default(), add)
+    let mut total = Inflow::default();
+    for source in sources {
+        total.bytes += source.bytes;
+        total.requests += source.requests;
+    }
+    total
 }
 
 #[cfg(test)]

@@ -32,8 +32,11 @@ impl Peers {
         let inner = &self.inner;
         let received: Vec<_> = {
             let provenance = lock(&inner.provenance);
-            let of_file = provenance.iter().filter(|((of, _), _)| *of == file);
-            of_file.map(|((_, block), nodes)| (*block, nodes.clone())).collect()
+            provenance
+                .iter()
+                .filter(|((block_file, _), _)| *block_file == file)
+                .map(|((_, block), nodes)| (*block, nodes.clone()))
+                .collect()
         };
 
         let is_first_time = !lock(&inner.suspects).contains_key(&file);
@@ -45,9 +48,10 @@ impl Peers {
         }
 
         let disputed = inner.disputed(file).await;
-        let all = !received.iter().any(|(block, _)| disputed.contains(block));
-        let chosen = received.into_iter().filter(|(block, _)| all || disputed.contains(block));
-        let suspects: Vec<_> = chosen
+        let suspect_all = !received.iter().any(|(block, _)| disputed.contains(block));
+        let suspects: Vec<_> = received
+            .into_iter()
+            .filter(|(block, _)| suspect_all || disputed.contains(block))
             .filter_map(|(block, provenance)| {
                 let crc64 = inner.store.file(file)?.block_crc64(block)?;
                 Some(SuspectBlock { block, crc64, provenance })
@@ -68,7 +72,7 @@ impl PeerContext {
         fastrand::shuffle(&mut peers);
 
         let object = self.scheduler().files.object(file);
-        let (Some(object), Some(found)) = (object, self.store.file(file)) else { return BTreeSet::new() };
+        let (Some(object), Some(stored)) = (object, self.store.file(file)) else { return BTreeSet::new() };
         let line = format!("GET /v1/o/{object}/digests");
 
         let mut disputed = BTreeSet::new();
@@ -79,12 +83,11 @@ impl PeerContext {
             };
 
             let text = String::from_utf8_lossy(&body);
-            let lines = text.lines().filter_map(digest);
-            disputed.extend(
-                lines
-                    .filter(|(block, crc64)| found.block_crc64(*block) != Some(*crc64))
-                    .map(|(block, _)| block),
-            );
+            for (block, crc64) in text.lines().filter_map(digest) {
+                if stored.block_crc64(block) != Some(crc64) {
+                    disputed.insert(block);
+                }
+            }
         }
         disputed
     }
@@ -92,14 +95,14 @@ impl PeerContext {
     /// Quarantines the nodes that read or sent a suspect block, if the origin just delivered different bytes for it.
     pub(super) fn quarantine_senders(&self, file: FileId, blocks: std::ops::Range<u32>) {
         let senders: Vec<BlockProvenance> = {
-            let mut all = lock(&self.suspects);
-            let Some(suspects) = all.get_mut(&file) else { return };
-            let read = suspects.extract_if(.., |suspect| blocks.contains(&suspect.block.0));
+            let mut suspects_by_file = lock(&self.suspects);
+            let Some(suspects) = suspects_by_file.get_mut(&file) else { return };
+            let refetched = suspects.extract_if(.., |suspect| blocks.contains(&suspect.block.0));
             let differs = |suspect: &SuspectBlock| {
-                let now = self.store.file(file).and_then(|file| file.block_crc64(suspect.block));
-                now.is_some_and(|now| now != suspect.crc64)
+                let current = self.store.file(file).and_then(|file| file.block_crc64(suspect.block));
+                current.is_some_and(|crc64| crc64 != suspect.crc64)
             };
-            read.filter(differs).map(|suspect| suspect.provenance).collect()
+            refetched.filter(differs).map(|suspect| suspect.provenance).collect()
         };
 
         for block in blocks.map(BlockIndex) {
@@ -115,8 +118,10 @@ impl PeerContext {
 
     fn quarantine(&self, name: &Name) {
         let mut scheduler = self.scheduler();
-        let node = scheduler.find(name).filter(|_| *name != self.me);
-        if node.is_some_and(|node| scheduler.quarantine(node)) {
+        if let Some(node) = scheduler.find(name)
+            && *name != self.me
+            && scheduler.quarantine(node)
+        {
             tracing::error!(
                 event = "peer_quarantined",
                 node = %name,

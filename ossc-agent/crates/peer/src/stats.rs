@@ -88,16 +88,15 @@ pub enum PeerState {
 
 impl PeerStats {
     pub(super) fn answered(&mut self, outcome: &RequestOutcome, bytes: u64) {
-        let (count, by) = match outcome {
-            RequestOutcome::Got => (&mut self.bytes.received, bytes),
-            RequestOutcome::NotHere => (&mut self.requests.not_here, 1),
-            RequestOutcome::NotYet => (&mut self.requests.not_yet, 1),
-            RequestOutcome::Redirected(_) => (&mut self.requests.redirected, 1),
-            RequestOutcome::Busy(_) => (&mut self.requests.busy, 1),
-            RequestOutcome::Failed | RequestOutcome::TooSlow => (&mut self.requests.failed, 1),
-            RequestOutcome::Corrupt => (&mut self.requests.corrupt, 1),
-        };
-        *count += by;
+        match outcome {
+            RequestOutcome::Got => self.bytes.received += bytes,
+            RequestOutcome::NotHere => self.requests.not_here += 1,
+            RequestOutcome::NotYet => self.requests.not_yet += 1,
+            RequestOutcome::Redirected(_) => self.requests.redirected += 1,
+            RequestOutcome::Busy(_) => self.requests.busy += 1,
+            RequestOutcome::Failed | RequestOutcome::TooSlow => self.requests.failed += 1,
+            RequestOutcome::Corrupt => self.requests.corrupt += 1,
+        }
     }
 }
 

@@ -38,18 +38,23 @@ impl CompleteFile {
     pub fn new(object: Object, layout: Layout, file: fs::File, crcs: &[u64]) -> Self {
         // Readahead would cache blocks that no peer asked for. This is only advice, so a failure is harmless.
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM).ok();
-        let known =
-            |block: BlockIndex| crcs.get(block.0 as usize).map_or_else(OnceLock::new, |it| (*it).into());
-        Self { crcs: layout.blocks().map(known).collect(), object, layout, file }
+
+        let crc_cell = |block: BlockIndex| match crcs.get(block.0 as usize) {
+            Some(&crc) => OnceLock::from(crc),
+            None => OnceLock::new(),
+        };
+        Self { crcs: layout.blocks().map(crc_cell).collect(), object, layout, file }
     }
 
     /// Unlike [`page_cache::populate`], this marks no page at which a later read would start readahead.
     fn read_into_page_cache(&self, range: ByteRange) -> io::Result<()> {
-        let (request, advice) =
-            (page_cache::readahead_size(&self.file), PosixFadviseAdvice::POSIX_FADV_WILLNEED);
-        for at in (range.start()..range.end()).step_by(usize::try_from(request).map_err(io::Error::other)?) {
-            posix_fadvise(&self.file, at.cast_signed(), request.min(range.end() - at).cast_signed(), advice)
-                .ok();
+        let request_size = page_cache::readahead_size(&self.file);
+        let step = usize::try_from(request_size).map_err(io::Error::other)?;
+        let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
+        for at in (range.start()..range.end()).step_by(step) {
+            let length = request_size.min(range.end() - at);
+            // If the advice fails, the pages are read when they are sent.
+            posix_fadvise(&self.file, at.cast_signed(), length.cast_signed(), advice).ok();
         }
 
         self.file.read_exact_at(&mut [0], range.end().saturating_sub(1))
@@ -118,11 +123,13 @@ impl StoredFile {
 
     /// Passes the bytes of a block to `consume`, in order.
     pub(crate) fn read_block(&self, block: BlockIndex, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
-        let (range, mut buffer) = (self.layout().range_of(block), Vec::new());
+        let range = self.layout().range_of(block);
+        let mut buffer = Vec::new();
         let mut at = range.start();
 
         while at < range.end() {
-            buffer.resize(usize::try_from(READ_SIZE.min(range.end() - at)).map_err(io::Error::other)?, 0);
+            let length = usize::try_from(READ_SIZE.min(range.end() - at)).map_err(io::Error::other)?;
+            buffer.resize(length, 0);
             let read = self.read_at(at, &mut buffer)?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -172,20 +179,24 @@ impl Store {
 
     /// Reads a block of a complete file into the page cache, and computes its checksum if needed. Blocks on the disk.
     pub(crate) fn prepare(&self, (id, block): BlockId) -> io::Result<()> {
-        let Some(stored @ StoredFile::Complete(found)) = self.file(id) else { return Ok(()) };
-        let range = found.layout.range_of(block);
-        let cached = page_cache::cached_bytes(&found.file, range);
+        let Some(stored @ StoredFile::Complete(complete)) = self.file(id) else { return Ok(()) };
+
+        let range = complete.layout.range_of(block);
+        let cached = page_cache::cached_bytes(&complete.file, range);
         if cached != Some(range.len()) {
-            found.read_into_page_cache(range)?;
+            complete.read_into_page_cache(range)?;
         }
         // A block that was mostly cached already belongs to the program, and is not evicted.
         if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
             self.evict_oldest_for((id, block));
         }
-        if let Some(unknown) = found.crcs.get(block.0 as usize).filter(|crc| crc.get().is_none()) {
-            let mut crc = Crc64::new(found.object.polynomial);
+
+        if let Some(crc_cell) = complete.crcs.get(block.0 as usize)
+            && crc_cell.get().is_none()
+        {
+            let mut crc = Crc64::new(complete.object.polynomial);
             stored.read_block(block, |bytes| crc.update(bytes))?;
-            unknown.get_or_init(|| crc.value());
+            crc_cell.get_or_init(|| crc.value());
         }
         Ok(())
     }
@@ -197,8 +208,13 @@ impl Store {
         cached.push_back(new);
         let oldest = if cached.len() > MAX_CACHED_BLOCKS { cached.pop_front() } else { None };
         drop(cached);
-        if let Some((file, block)) = oldest.and_then(|(id, block)| Some((self.file(id)?, block))) {
-            let (range, advice) = (file.layout().range_of(block), PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+
+        if let Some((id, block)) = oldest
+            && let Some(file) = self.file(id)
+        {
+            let range = file.layout().range_of(block);
+            let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
+            // If the advice fails, the pages merely stay cached.
             posix_fadvise(file.fd(), range.start().cast_signed(), range.len().cast_signed(), advice).ok();
         }
     }

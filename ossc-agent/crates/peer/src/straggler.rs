@@ -65,9 +65,12 @@ impl StragglerDetector {
     /// path, and slow reads alone may be many reads that saturate the peer's own path.
     pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
         let is_slow = |load: OriginLoad| {
-            let rate = load.rate * MIN_SPEEDUP;
-            rate <= self.peak_rate * weight && rate / load.reads.max(1.0) < self.speed
-                || self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight
+            let scaled_rate = load.rate * MIN_SPEEDUP;
+            let has_low_throughput = scaled_rate <= self.peak_rate * weight;
+            let has_slow_reads = scaled_rate / load.reads.max(1.0) < self.speed;
+            let still_straggles =
+                self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight;
+            (has_low_throughput && has_slow_reads) || still_straggles
         };
 
         if load.is_some_and(is_slow) {
@@ -82,9 +85,11 @@ impl StragglerDetector {
     ///
     /// Returns true if the peer becomes a straggler: it stayed slow for as long as this node would need for the block.
     pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
+        let Some(&slow_since) = self.slow_since.get(&node) else { return false };
+
         let own_time = Duration::try_from_secs_f64(bytes as f64 / self.speed).unwrap_or(Duration::MAX);
-        let waited = self.slow_since.get(&node).map(|since| now.saturating_duration_since(began.max(*since)));
-        waited >= Some(own_time.max(FALLBACK_TIMEOUT)) && self.stragglers.insert(node)
+        let waited = now.saturating_duration_since(began.max(slow_since));
+        waited >= own_time.max(FALLBACK_TIMEOUT) && self.stragglers.insert(node)
     }
 }
 

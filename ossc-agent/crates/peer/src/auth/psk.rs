@@ -58,9 +58,10 @@ impl PreSharedKey {
 
         let bytes = small_file::read(path, MAX_KEY)?;
         // A text yields the same key whichever encoding an editor saved it in. Other bytes are used unchanged.
-        let text = text::decode(&bytes).ok().filter(|text| text.is_ascii());
-        let content =
-            Zeroizing::new(text.map_or_else(|| bytes.to_vec(), |text| text.into_owned().into_bytes()));
+        let content = Zeroizing::new(match text::decode(&bytes) {
+            Ok(text) if text.is_ascii() => text.into_owned().into_bytes(),
+            _ => bytes.to_vec(),
+        });
         Self::new(&content)
     }
 
@@ -102,8 +103,9 @@ impl PreSharedKey {
 
     /// Signature of a request with these fields.
     pub(crate) fn sign_request(&self, fields: &[String]) -> String {
+        let time = now();
         // The nonce must be different each time, but may be predictable.
-        let (time, nonce) = (now(), fastrand::u128(..));
+        let nonce = fastrand::u128(..);
         format!("{time} {nonce:032x} {}", hex(self.request_hmac(time, nonce, fields)))
     }
 
@@ -112,7 +114,7 @@ impl PreSharedKey {
         hmac.update(b"request");
         hmac.update(&time.to_le_bytes());
         hmac.update(&nonce.to_le_bytes());
-        add(&mut hmac, fields);
+        update_with_texts(&mut hmac, fields);
         hmac
     }
 
@@ -161,14 +163,14 @@ impl PreSharedKey {
     fn response_hmac(&self, request_signature: &str, fields: &[String]) -> Hmac<Sha256> {
         let mut hmac = self.hmac();
         hmac.update(b"reply");
-        add(&mut hmac, &[request_signature]);
-        add(&mut hmac, fields);
+        update_with_texts(&mut hmac, &[request_signature]);
+        update_with_texts(&mut hmac, fields);
         hmac
     }
 }
 
 /// Adds texts with their lengths, so that no two lists give the same bytes.
-fn add(hmac: &mut Hmac<Sha256>, texts: &[impl AsRef<str>]) {
+fn update_with_texts(hmac: &mut Hmac<Sha256>, texts: &[impl AsRef<str>]) {
     hmac.update(&(texts.len() as u64).to_le_bytes());
     for text in texts {
         let text = text.as_ref().as_bytes();
@@ -184,7 +186,9 @@ fn now() -> u64 {
 /// Parses a signature into its time, nonce and HMAC.
 pub(crate) fn parse(signature: &str) -> Option<(u64, u128, [u8; 32])> {
     let mut words = signature.split(' ');
-    let (time, nonce, sum) = (words.next()?.parse().ok()?, words.next()?, words.next()?);
+    let time = words.next()?.parse().ok()?;
+    let nonce = words.next()?;
+    let sum = words.next()?;
     if words.next().is_some() || nonce.len() != 32 {
         return None;
     }

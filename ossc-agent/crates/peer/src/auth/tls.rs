@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
+use zeroize::Zeroizing;
 
 use crate::config::TlsFiles;
 use crate::error::Error;
@@ -65,7 +66,8 @@ impl Certificates {
     /// Reloads the files if they changed.
     pub(crate) fn reload(&self) {
         let stamp = stamp(&self.files);
-        if std::mem::replace(&mut lock(&self.current).1, stamp) == stamp {
+        let previous_stamp = std::mem::replace(&mut lock(&self.current).1, stamp);
+        if previous_stamp == stamp {
             return;
         }
 
@@ -140,40 +142,49 @@ fn stamp(files: &TlsFiles) -> Stamp {
     [modified(&files.authority), modified(&files.certificate), modified(&files.key)]
 }
 
+fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Error> {
+    small_file::read(path, MAX_FILE_BYTES).map_err(Error::certificate(path))
+}
+
+/// Reads the certificates in a PEM file, which must contain at least one.
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let certificates = CertificateDer::pem_slice_iter(&text::to_utf_8(&read_file(path)?))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(Error::certificate(path))?;
+    if certificates.is_empty() {
+        return Err(Error::certificate(path)("the file has no PEM certificate"));
+    }
+    Ok(certificates)
+}
+
 fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
-    let read = |path: &Path| small_file::read(path, MAX_FILE_BYTES).map_err(Error::certificate(path));
-    let pem = |path: &Path| {
-        let found: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(&text::to_utf_8(&read(path)?)).collect();
-        let found = found.map_err(Error::certificate(path))?;
-        if found.is_empty() {
-            return Err(Error::certificate(path)("the file has no PEM certificate"));
-        }
-        Ok(found)
-    };
-    let chain = pem(&files.certificate)?;
+    let chain = read_certificates(&files.certificate)?;
     let names = [cluster_name(cluster), node_name(cluster, node)];
     if !chain.first().is_some_and(|own| names.iter().all(|name| has_name(own, name))) {
         return Err(Error::CertificateMismatch(files.certificate.clone(), node.clone(), cluster.clone()));
     }
-    let key = PrivateKeyDer::from_pem_slice(&text::to_utf_8(&read(&files.key)?));
-    let key = key.map_err(Error::certificate(&files.key))?;
+
+    let key = PrivateKeyDer::from_pem_slice(&text::to_utf_8(&read_file(&files.key)?))
+        .map_err(Error::certificate(&files.key))?;
+
     let mut roots = RootCertStore::empty();
-    for root in pem(&files.authority)? {
+    for root in read_certificates(&files.authority)? {
         roots.add(root).map_err(Error::certificate(&files.authority))?;
     }
     let roots = Arc::new(roots);
 
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-    let verifier = verifier.build().map_err(Error::certificate(&files.authority))?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+        .build()
+        .map_err(Error::certificate(&files.authority))?;
+
     let versions = [&rustls::version::TLS13];
-    let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
-    let server = server.with_protocol_versions(&versions).and_then(|server| {
-        server.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key.clone_key())
-    });
-    let client = ClientConfig::builder_with_provider(provider);
-    let client = client
+    let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(&versions)
+        .and_then(|server| {
+            server.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key.clone_key())
+        });
+    let client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions)
         .and_then(|client| client.with_root_certificates(roots).with_client_auth_cert(chain, key));
 

@@ -85,21 +85,30 @@ impl InFlight {
     }
 
     fn insert(&mut self, at: BlockId, source: BlockSource, is_continuation: bool, now: Instant) {
-        let (since, urgent) = self.remove(at).map_or((now, false), |block| (block.since, block.urgent));
-        *self.counter(source) += u32::from(!is_continuation);
+        let previous = self.remove(at);
+        let since = previous.as_ref().map_or(now, |block| block.since);
+        let urgent = previous.is_some_and(|block| block.urgent);
+
+        if !is_continuation {
+            *self.counter(source) += 1;
+        }
         self.blocks.insert(at, InFlightBlock { source, since, urgent, asked: None, is_continuation });
     }
 
     fn remove(&mut self, at: BlockId) -> Option<InFlightBlock> {
         let block = self.blocks.remove(&at)?;
-        *self.counter(block.source) -= u32::from(!block.is_continuation);
+        if !block.is_continuation {
+            *self.counter(block.source) -= 1;
+        }
         Some(block)
     }
 
     /// Marks the in-flight blocks in this range as urgent, because a reader waits for them.
     pub(crate) fn prioritize(&mut self, file: FileId, blocks: &std::ops::Range<u32>) {
-        for ((of, number), block) in &mut self.blocks {
-            block.urgent |= *of == file && blocks.contains(&number.0);
+        for ((block_file, index), block) in &mut self.blocks {
+            if *block_file == file && blocks.contains(&index.0) {
+                block.urgent = true;
+            }
         }
     }
 

@@ -55,18 +55,24 @@ impl Ownership {
             return false;
         }
         self.checked = Some(now);
-        let others_only = usize::from(nodes.is_draining(now));
-        let eligible = || nodes.iter().skip(others_only).filter(|(_, node)| node.is_eligible_owner());
+
+        // A draining node skips its own entry, which is the first in the table.
+        let skipped = if nodes.is_draining(now) { 1 } else { 0 };
+        let eligible = || nodes.iter().skip(skipped).filter(|(_, node)| node.is_eligible_owner());
         let oldest = eligible().map(|(_, node)| node.started).min();
         // Nodes that start together own blocks at once. A node that joins later owns none until all nodes know it.
         let may_own = |node: &Node| {
             oldest.is_none_or(|oldest| node.started < oldest + JOIN_DELAY) || now >= node.started + JOIN_DELAY
         };
-        let owners = eligible().filter(|(_, node)| may_own(node));
-        let owners: Vec<_> =
-            owners.map(|(index, node)| Candidate::new(&node.name, node.weight, index)).collect();
+        let owners: Vec<_> = eligible()
+            .filter(|(_, node)| may_own(node))
+            .map(|(index, node)| Candidate::new(&node.name, node.weight, index))
+            .collect();
+
         if owners != self.owners {
-            (self.owners, self.changed, self.generation) = (owners, now, None);
+            self.owners = owners;
+            self.changed = now;
+            self.generation = None;
         }
         true
     }
@@ -112,24 +118,26 @@ impl Ownership {
     /// Clears the cached ranks, and precomputes those with bounded loads. Files with the same owners are placed
     /// together.
     fn reset_ranks(&mut self, files: &SharedFiles) {
-        self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
+        for blocks in &mut self.ranks {
+            blocks.fill(None);
+        }
+
         let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
         for (file, blocks) in (0..).map(FileId).zip(files.block_counts()) {
             let owners = owners_of(&self.owners, files, file).iter().map(|owner| owner.node).collect();
-            groups
-                .entry(owners)
-                .or_default()
-                .extend(files.object(file).map(|object| (file, (object, blocks))));
+            let group = groups.entry(owners).or_default();
+            if let Some(object) = files.object(file) {
+                group.push((file, (object, blocks)));
+            }
         }
 
         for group in groups.into_values() {
             let (ids, objects): (Vec<_>, Vec<_>) = group.into_iter().unzip();
             let owners = ids.first().map(|file| owners_of(&self.owners, files, *file)).unwrap_or_default();
-            for (file, bounded) in
-                ids.iter().zip(placement::bounded_ranks(&owners, &objects).into_iter().flatten())
-            {
-                if let Some(known) = self.ranks.get_mut(file.index()) {
-                    *known = bounded.into_iter().map(Some).collect();
+            let Some(group_ranks) = placement::bounded_ranks(&owners, &objects) else { continue };
+            for (file, file_ranks) in ids.iter().zip(group_ranks) {
+                if let Some(cached) = self.ranks.get_mut(file.index()) {
+                    *cached = file_ranks.into_iter().map(Some).collect();
                 }
             }
         }

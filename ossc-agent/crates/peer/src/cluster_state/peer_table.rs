@@ -121,7 +121,11 @@ impl PeerTable {
 
     /// Adds a node before its first announcement is applied. Returns `None` if the table is full.
     fn add(&mut self, name: Name, weight: f64, started: Instant) -> Option<NodeIndex> {
-        let node = u16::try_from(self.nodes.len()).ok().filter(|index| *index < MAX_NODES).map(NodeIndex)?;
+        let node = match u16::try_from(self.nodes.len()) {
+            Ok(index) if index < MAX_NODES => NodeIndex(index),
+            _ => return None,
+        };
+
         self.by_name.insert(name.clone(), node);
         self.nodes.push(Node {
             name,
@@ -190,8 +194,14 @@ impl PeerTable {
         if !node.is_alive || node.started + JOIN_DELAY < started {
             node.started = started;
         }
-        (node.weight, node.is_draining, node.queue, node.progress) = (weight, draining, queue, progress);
-        (node.is_alive, node.is_silent, node.heard, node.origin) = (true, false, Some(now), origin);
+        node.weight = weight;
+        node.is_draining = draining;
+        node.queue = queue;
+        node.progress = progress;
+        node.is_alive = true;
+        node.is_silent = false;
+        node.heard = Some(now);
+        node.origin = origin;
         node.avoids_me = announcement.avoids_receiver;
         node.breaker.on_reply();
 
@@ -207,7 +217,9 @@ impl PeerTable {
 
     /// Stops avoiding all slow senders.
     pub(crate) fn avoid_none(&mut self) {
-        self.nodes.iter_mut().for_each(|node| node.avoided_until = None);
+        for node in &mut self.nodes {
+            node.avoided_until = None;
+        }
     }
 
     /// Whether this node must not own blocks.
@@ -215,16 +227,20 @@ impl PeerTable {
     /// That is the case if it stops soon, or if most owners that still lack blocks avoid it and would read its blocks
     /// again. It relies on those owners only while they keep up.
     pub(crate) fn is_draining(&self, now: Instant) -> bool {
+        if self[NodeIndex::ME].is_draining {
+            return true;
+        }
+
         let avoiding = self.loading_owners(now).filter(|node| node.avoids_me).count();
-        self[NodeIndex::ME].is_draining
-            || 2 * avoiding > self.loading_owners(now).count()
-                && self.keep_up_until.is_some_and(|until| now < until)
+        let is_avoided_by_most = 2 * avoiding > self.loading_owners(now).count();
+        is_avoided_by_most && self.keep_up_until.is_some_and(|until| now < until)
     }
 
     /// Records that the peers keep up for `time` if they read more than `min_rate` bytes per second from the origin.
     pub(crate) fn check_origin_rate(&mut self, min_rate: f64, time: Duration, now: Instant) {
         let reports = self.loading_owners(now).filter_map(|node| node.origin);
-        if reports.map(|report| report.load.rate).sum::<f64>() > min_rate {
+        let total_rate: f64 = reports.map(|report| report.load.rate).sum();
+        if total_rate > min_rate {
             self.keep_up_until = Some(now + time);
         }
     }
@@ -279,14 +295,19 @@ impl PeerTable {
     /// This node's share of the total weight of the live nodes that still lack blocks, even of other models. A peer
     /// whose blocks are left to others does not count while it receives nothing from the origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
-        let me = self[NodeIndex::ME].weight;
+        let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
             (node.is_draining || is_straggler(index))
                 && node.origin.is_some_and(|report| report.load.rate <= 0.0)
         };
-        let others = self.iter().skip(1).filter(|(index, node)| !is_idle(*index, node)).map(|(_, node)| node);
-        let others = others.filter(|node| node.is_alive && !node.progress.is_complete);
-        let share = me / (me + others.map(|node| node.weight).sum::<f64>());
+        let peer_weights: f64 = self
+            .iter()
+            .skip(1)
+            .filter(|(index, node)| !is_idle(*index, node) && node.is_alive && !node.progress.is_complete)
+            .map(|(_, node)| node.weight)
+            .sum();
+
+        let share = own_weight / (own_weight + peer_weights);
         if share > 0.0 { share } else { 1.0 }
     }
 
@@ -330,7 +351,10 @@ impl Node {
 
     /// Weight and latest report of a peer that still lacks blocks.
     pub(crate) fn origin_report(&self) -> Option<(f64, OriginReport)> {
-        Some((self.weight, self.origin.filter(|_| !self.progress.is_complete)?))
+        if self.progress.is_complete {
+            return None;
+        }
+        Some((self.weight, self.origin?))
     }
 
     /// Stops accepting blocks from the node. Returns true if it was not already quarantined.
@@ -389,13 +413,17 @@ impl Node {
 
     /// Summary for users.
     pub(crate) fn summary(&self) -> PeerSummary {
+        let state = if self.is_quarantined {
+            PeerState::Quarantined
+        } else if self.is_sharing() {
+            PeerState::There
+        } else {
+            PeerState::Gone
+        };
+
         PeerSummary {
             name: self.name.to_string(),
-            state: match (self.is_quarantined, self.is_sharing()) {
-                (true, _) => PeerState::Quarantined,
-                (false, true) => PeerState::There,
-                (false, false) => PeerState::Gone,
-            },
+            state,
             received_bytes: self.received,
             served_bytes: self.served,
             requests: self.asked,

@@ -124,33 +124,36 @@ impl SharedFiles {
         haves: Vec<(ObjectId, Vec<u64>)>,
     ) -> LoadProgress {
         let haves: HashMap<_, _> = haves.into_iter().collect();
-        let (mut complete, mut first_missing, mut end) = (0, None, None);
+        let mut complete_files = 0;
+        let mut first_missing = None;
+        let mut end = None;
+
         for file in &mut self.files {
             let words = haves.get(&file.object);
             let has_changed =
                 if words.is_some() { file.sharers.insert(node) } else { file.sharers.remove(&node) };
-            self.generation += u64::from(has_changed);
+            if has_changed {
+                self.generation += 1;
+            }
+
             let Some(words) = words else {
-                file.layout.blocks().for_each(|block| file.set_available(block, node, false));
+                for block in file.layout.blocks() {
+                    file.set_available(block, node, false);
+                }
                 continue;
             };
-            let mut missing = None;
-            for block in file.layout.blocks() {
-                let word = words.get(block.0 as usize / 64);
-                let has_block = word.is_some_and(|word| word >> (block.0 % 64) & 1 == 1);
-                file.set_available(block, node, has_block);
-                if !has_block && missing.is_none() {
-                    missing = Some(file.position(block));
-                }
+
+            let missing = file.apply_bitmap(node, words);
+            if missing.is_none() {
+                complete_files += 1;
             }
-            complete += usize::from(missing.is_none());
             first_missing = first_missing.or(missing);
             end = Some(file.start + file.layout.size());
         }
 
         LoadProgress {
             has_shared_files: end.is_some(),
-            is_complete: complete > 0 && complete == haves.len(),
+            is_complete: complete_files > 0 && complete_files == haves.len(),
             frontier: first_missing.or(end).unwrap_or(0),
         }
     }
@@ -161,8 +164,24 @@ impl SharedFile {
         self.start + u64::from(block.0) * self.layout.block_size().bytes()
     }
 
+    /// Records which blocks a node holds. Returns the position of the first block that it lacks.
+    fn apply_bitmap(&mut self, node: NodeIndex, words: &[u64]) -> Option<u64> {
+        let mut first_missing = None;
+        for block in self.layout.blocks() {
+            let word = words.get(block.0 as usize / 64);
+            let has_block = word.is_some_and(|word| word >> (block.0 % 64) & 1 == 1);
+            self.set_available(block, node, has_block);
+            if !has_block && first_missing.is_none() {
+                first_missing = Some(self.position(block));
+            }
+        }
+        first_missing
+    }
+
     fn set_available(&mut self, block: BlockIndex, NodeIndex(node): NodeIndex, has_block: bool) {
-        let (word, bit) = (usize::from(node / 64), 1 << (node % 64));
+        let word = usize::from(node / 64);
+        let bit = 1 << (node % 64);
+
         if word >= self.width {
             let padding = vec![0; word + 1 - self.width];
             self.holders = self.holders.chunks(self.width).flat_map(|row| [row, &padding].concat()).collect();
@@ -178,7 +197,10 @@ impl SharedFile {
 /// The indexes of the set bits, the lowest first.
 fn ones(mut word: u64) -> impl Iterator<Item = u16> {
     std::iter::from_fn(move || {
-        let bit = u16::try_from(word.trailing_zeros()).ok().filter(|_| word != 0)?;
+        if word == 0 {
+            return None;
+        }
+        let bit = u16::try_from(word.trailing_zeros()).ok()?;
         word &= word - 1;
         Some(bit)
     })

@@ -54,17 +54,22 @@ impl Paths {
 
     /// The best path to a member that was not `tried`.
     pub(super) fn choose(self: &Arc<Self>, member: SocketAddr, tried: &[Path]) -> Option<PathLease> {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
+
         let announced = state.addresses.get(&member).map_or(&[][..], Vec::as_slice);
         let pairs = self.pairs(member, announced);
-        let mut all = [&pairs[..], &self.pairs(member, &[member.ip()])].concat();
-        all.retain(|path| !tried.contains(path));
-        fastrand::shuffle(&mut all);
-        let path = all.into_iter().min_by_key(|path| {
+        let mut candidates = [&pairs[..], &self.pairs(member, &[member.ip()])].concat();
+        candidates.retain(|path| !tried.contains(path));
+        fastrand::shuffle(&mut candidates);
+
+        let path = candidates.into_iter().min_by_key(|path| {
             let is_down = state.breakers.get(path).is_some_and(|breaker| !breaker.is_closed(now));
             let shared_ends =
                 |other: &Path| usize::from(other.nic == path.nic) + usize::from(other.to == path.to);
-            (is_down, !pairs.contains(path), state.requests.iter().map(shared_ends).sum::<usize>())
+            let is_fallback = !pairs.contains(path);
+            let load: usize = state.requests.iter().map(shared_ends).sum();
+            (is_down, is_fallback, load)
         })?;
 
         state.requests.push(path);
@@ -97,11 +102,8 @@ impl PathLease {
 
     /// Lets requests prefer other paths for a while.
     pub(super) fn on_failure(&self) {
-        lock(&self.paths.state)
-            .breakers
-            .entry(self.path)
-            .or_insert(CLOSED_BREAKER)
-            .on_failure(Instant::now());
+        let mut state = lock(&self.paths.state);
+        state.breakers.entry(self.path).or_insert(CLOSED_BREAKER).on_failure(Instant::now());
     }
 }
 

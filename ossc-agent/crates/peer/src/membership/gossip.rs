@@ -26,8 +26,8 @@ const ROUND: Duration = Duration::from_secs(10);
 /// How long dead nodes and deleted keys are remembered.
 const GRACE: Duration = Duration::from_secs(600);
 /// Maximum number of outgoing messages in flight. Further ones are dropped, as datagrams would be.
-const MOST_SENT: usize = 32;
-/// Most received messages in the queue; further ones are dropped.
+const MAX_IN_FLIGHT: usize = 32;
+/// Maximum number of queued incoming messages. Further ones are dropped.
 const MAX_RECEIVED: usize = 256;
 
 /// Starts to gossip with the seeds. `address` is where other nodes reach this one.
@@ -77,7 +77,7 @@ pub(super) async fn members(gossip: &ChitchatHandle) -> Members {
 /// Parses a gossip message.
 pub(crate) fn parse(mut bytes: &[u8]) -> Option<ChitchatMessage> {
     let message = ChitchatMessage::deserialize(&mut bytes).ok()?;
-    bytes.is_empty().then_some(message)
+    if bytes.is_empty() { Some(message) } else { None }
 }
 
 struct HttpTransport {
@@ -92,7 +92,8 @@ impl Transport for HttpTransport {
         if let Some(inner) = self.inner.upgrade() {
             *lock(&inner.gossip) = Some(sender);
         }
-        let in_flight = Arc::new(Semaphore::new(MOST_SENT));
+
+        let in_flight = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         Ok(Box::new(HttpSocket {
             inner: Weak::clone(&self.inner),
             address: self.address,
