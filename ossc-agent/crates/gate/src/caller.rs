@@ -1,10 +1,10 @@
-//! Finds out from /proc what a waiting thread asks for, and its pending signals.
+//! Reads the system call and the pending signals of a waiting thread from /proc.
 //!
-//! A pre-content event does not say whether it is of mmap(2) or of a read, and the kernel rounds the range of both to
+//! A pre-content event does not say whether mmap(2) or a read caused it, and the kernel rounds the range of both to
 //! pages. The difference matters because a mapping can grow with mremap(2), for which the kernel sends no event. So
 //! mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits for its own bytes
 //! only. If the system call is not visible, the event counts as a mapping. That happens when a program passes its
-//! descriptor to one that `opener` would not let pass.
+//! descriptor to another program, which `opener` would not let pass.
 //!
 //! `FAN_ACCESS_PERM` events have no range at all, so it is taken from the system call.
 
@@ -28,9 +28,10 @@ use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 /// mmap(2); for 32-bit programs also mmap2(2) of x86 and ARM (192) and the old call of x86 (90). In 64-bit programs, 90
 /// and 192 are calls that send no events.
 const MMAP_SYSCALLS: [i64; 3] = [libc::SYS_mmap, 90, 192];
-/// A thread sleeps some microseconds after its event. One that still runs after this time is most likely exiting.
+/// How long to wait for a thread to go to sleep, which it does a few microseconds after its event. A thread that still
+/// runs after this time is most likely exiting.
 const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
-/// Threads whose process ids are cached.
+/// Maximum number of threads whose process ids are cached.
 const MAX_CACHED_THREADS: usize = 4096;
 
 /// Process ids by thread id. Only for metrics and the learned order, because a thread id may be reused.
@@ -43,13 +44,13 @@ impl ProcessCache {
         if self.0.len() >= MAX_CACHED_THREADS {
             self.0.clear();
         }
-        // A thread that has just been killed has no process any more.
+
+        // The lookup fails for a thread that was just killed. Fall back to its thread id.
         *self.0.entry(tid).or_insert_with(|| procfs::process_id_of(tid).unwrap_or(tid))
     }
 }
 
-/// The bytes that must be loaded before the call of a thread continues: the whole file for mmap(2), else `range`. The call of
-/// an unknown thread may be mmap(2).
+/// The bytes that must be loaded before a thread's call continues: the whole file for mmap(2), otherwise `range`.
 pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn GatedFile) -> ByteRange {
     let whole = ByteRange::new(0, file.layout().size());
     let is_mapping = || tid.and_then(waiting_call).is_none_or(|call| MMAP_SYSCALLS.contains(&call.number()));
@@ -68,11 +69,12 @@ fn waiting_call(tid: u32) -> Option<WaitingCall> {
     }
 }
 
-/// Two descriptors of one file in `dir`: reads of the first are held, as in files of the gate, and those of the second are
-/// not. A lock learns from them which reads it must refuse.
+/// Opens two descriptors of one scratch file in `dir`. Reads through the first are held, as in a gated file, and reads
+/// through the second are not. The kernel lock uses them to learn which reads it must refuse.
 pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let silent = scratch_file(dir)?;
     let group = new_group()?;
+
     let open = || -> io::Result<_> {
         Silencer::new()?.silence(silent.as_fd())?;
         group.mark(Mark::Access, silent.as_fd())?;
@@ -83,8 +85,8 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
 
 /// Whether an open(2) continues at once. `pid` is the process of the thread that waits.
 ///
-/// The kernel cannot hold the mappings of a descriptor where the gate holds opens. So an open(2) passes only if a lock
-/// refuses them (`GatedFile::holds_reads`) and the process is known to read (`GatedFile::lets_open`).
+/// In `Mode::Open`, the kernel cannot hold the mappings of a descriptor. So an open(2) passes only if the kernel lock
+/// refuses mappings (`GatedFile::holds_reads`) and the process is known to use reads (`GatedFile::lets_open`).
 pub(super) fn passes(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
     file.holds_reads()
         && file.lets_open(pid)
@@ -110,10 +112,10 @@ pub(super) fn is_nowait(event: &PermissionEvent) -> bool {
     !event.is_open && waiting_call(event.pid).is_some_and(WaitingCall::is_nowait)
 }
 
-/// Signals that ask a program to end. Others, such as SIGCHLD and SIGALRM, arrive all the time.
+/// Signals that ask a program to exit. Others, such as SIGCHLD and SIGALRM, arrive all the time.
 const TERMINATION_SIGNALS: [Signal; 4] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
 
-/// Whether one of these signals is pending for a process that handles it, and at least one thread does not block it.
+/// Whether a termination signal is pending for a process that handles it, and at least one thread does not block it.
 ///
 /// Only fatal signals interrupt a reader that waits for a permission event. A program that handles SIGINT or SIGTERM,
 /// as Python does, would not run its handler until its bytes are loaded. So the gate fails the call, and the kernel

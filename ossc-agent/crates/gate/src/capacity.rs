@@ -9,7 +9,7 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
-/// From this many free descriptors on, that many more are reserved: connections take an eighth of them, up to 1280.
+/// Descriptors reserved in addition under a high limit: connections take an eighth of the free ones, up to 1280.
 const MORE_RESERVED: (usize, usize) = (4096, 768);
 /// With fewer than this, a few dozen reader threads would wait for each other.
 const MIN_READERS: usize = 64;
@@ -25,8 +25,8 @@ impl Capacity {
         Self(readers.max(1))
     }
 
-    /// Raises the limit of open files, and takes what open files and the reserve leave of it. Call it when the model's
-    /// files are open.
+    /// Raises the limit of open files, and subtracts the open descriptors and the reserve from it. Call it once the
+    /// model's files are open.
     pub fn of_process() -> Result<Self, Error> {
         let limit = process::raise_nofile_limit().map_err(Error::Start)?;
         let open = process::count_open_fds().map_err(Error::Start)?;

@@ -27,6 +27,7 @@ pub(super) fn required_range(mode: Mode, span: Option<EventRange>, layout: Layou
     let (Mode::PreContent { ranges: RangeAccuracy::Exact }, Some(span)) = (mode, span) else {
         return whole;
     };
+
     let end = match span.count {
         0 => layout.size(),
         count => span.offset.saturating_add(count),
@@ -35,7 +36,7 @@ pub(super) fn required_range(mode: Mode, span: Option<EventRange>, layout: Layou
 }
 
 /// Decides about a reader of `range`. `covered` returns whether all bytes of a range are in the file. `stopping` says
-/// that the agent fetches no more.
+/// that the agent has stopped fetching.
 pub(super) fn decide(range: ByteRange, covered: impl FnOnce(ByteRange) -> bool, stopping: bool) -> Verdict {
     if range.is_empty() || covered(range) {
         Verdict::Allow

@@ -5,9 +5,9 @@
 //! Readers that an earlier agent left are taken over first. The thread reads no events until it knows every marked
 //! file.
 //!
-//! The path of a reader whose bytes are loaded is short: a share of one read(2), an fstat(2), a look at its system call
-//! (`caller`), a lookup in the ready map, the answer. Only then the access is passed on to the observer, which has a
-//! thread of its own.
+//! The path of a reader whose bytes are loaded is short: its share of one read(2), an fstat(2), a check of its system
+//! call (`caller`), a lookup in the ready map, and the answer. Only then is the access passed on to the observer, which
+//! runs on its own thread.
 //!
 //! The gate fails closed. An event of an unknown inode is denied with EIO: every mark belongs to the agent, so this can
 //! only be a file that the gate fails to recognise, and allowing the event could expose holes. An event of a released
@@ -42,8 +42,8 @@ use ossc_sys::procfs::is_own_thread;
 
 /// How long the thread polls for the next event before it sleeps. The wake-up is the larger part of an event's cost,
 /// and a reader of loaded bytes sends its next event within this time: 20 instead of 51 us per read, with one reader, 4
-/// KiB each, on a virtual machine with two processors. The thread yields between the polls, so that it takes nothing
-/// from threads that have work.
+/// KiB each, on a virtual machine with two CPUs. The thread yields between the polls, so that it takes no CPU time from
+/// threads that have work.
 const BUSY_POLL_TIME: Duration = Duration::from_micros(20);
 
 enum FileState {
@@ -53,7 +53,7 @@ enum FileState {
         /// Whether the first held reader was logged.
         logged: bool,
     },
-    /// Readers get this errno.
+    /// Readers fail with this errno.
     Failed(Errno),
     /// The file is complete.
     Released,
@@ -63,7 +63,7 @@ pub(super) struct GateThread {
     shared: Arc<GateContext>,
     mode: Mode,
     capacity: Capacity,
-    /// To the observer.
+    /// The channel to the observer.
     accesses: Sender<Access>,
     messages: Receiver<Message>,
     files: HashMap<Inode, FileState>,
@@ -72,11 +72,11 @@ pub(super) struct GateThread {
     open_policy: OpenPolicy,
     /// Every marked file is known, so events may be read.
     listening: bool,
-    /// The agent fetches no more.
+    /// The agent has stopped fetching.
     stopping: bool,
-    /// The thread ends once the kernel's queue is empty.
+    /// The thread exits once the kernel's queue is empty.
     quitting: bool,
-    /// The thread ends at once and its readers stay held. The sender is dropped when the thread has ended.
+    /// The thread exits at once and its readers stay held. The sender is dropped when the thread exits.
     detaching: Option<Sender<()>>,
     /// The thread reads no more events, because of an error.
     broken: bool,
@@ -113,11 +113,13 @@ impl GateThread {
     pub(super) fn run(mut self) {
         let mut buffer = self.shared.record.buffer();
         let mut last_event = Instant::now();
+
         loop {
             self.drain_messages();
             if self.detaching.is_some() {
                 return;
             }
+
             if self.read_events(&mut buffer) {
                 last_event = Instant::now();
             } else if self.quitting {
@@ -194,10 +196,12 @@ impl GateThread {
         if free_slots == 0 {
             return false;
         }
+
         let batch = match self.shared.group.read(self.mode.mark(), free_slots, buffer) {
             Ok(batch) => batch,
             Err(error) => return self.on_read_error(&error),
         };
+
         for event in batch {
             match event {
                 Ok(event) => self.on_event(event),
@@ -213,10 +217,12 @@ impl GateThread {
                 }
             }
         }
+
         buffer.clear();
         true
     }
 
+    /// Handles a failed read of events. Returns whether there may be more events.
     fn on_read_error(&mut self, error: &io::Error) -> bool {
         match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::EAGAIN) => false,
@@ -232,7 +238,7 @@ impl GateThread {
                 self.stop_listening();
                 false
             }
-            // The kernel has denied the one event for which it could not open a descriptor.
+            // The kernel denied the one event for which it could not open a descriptor.
             Some(_) => {
                 tracing::error!(
                     event = "event_descriptor_failed",
@@ -258,7 +264,7 @@ impl GateThread {
     fn take_over(&mut self, pending: InheritedEvent) {
         let InheritedEvent { number, pid, wanted, reserved_fd } = pending;
         let Some(fd) = reserved_fd else {
-            // Another descriptor has this number. The kernel may give the number to a new event once that is closed.
+            // Another descriptor uses this number. Once it is closed, the kernel may give the number to a new event.
             tracing::warn!(
                 event = "reader_takeover_failed",
                 pid,
@@ -268,6 +274,7 @@ impl GateThread {
             self.held.deny_by_number(number);
             return;
         };
+
         let event = PermissionEvent { fd, pid, range: None, is_open: false };
         let verdict = match wanted {
             PendingRead::File(inode, range) => match self.files.get(&inode) {
@@ -315,10 +322,12 @@ impl GateThread {
                 return self.held.answer(&event, Err(Errno::EIO));
             }
         };
+
         if matches!(self.files.get(&inode), None | Some(FileState::Released)) {
-            // The message that adds the file was sent before the file was marked (again), perhaps after the last look.
+            // `AddFile` is sent before a file is marked (again), but may have arrived since the mailbox was drained.
             self.drain_messages();
         }
+
         match self.files.get(&inode) {
             Some(FileState::Gated { file, .. }) => {
                 let file = Arc::clone(file);
@@ -339,7 +348,7 @@ impl GateThread {
         }
     }
 
-    /// An open(2) waits for the whole file or not at all. If each read is held, hardly any has to wait.
+    /// Handles an open(2), which waits for the whole file or not at all. Where each read is held, few opens wait.
     fn on_open(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
         if is_own_thread(event.pid) {
             return self.held.answer(&event, Ok(()));
@@ -354,10 +363,12 @@ impl GateThread {
             tracing::debug!(event = "open_passed", %path, pid, "open(2) does not wait, but each read does");
             return self.held.answer(&event, Ok(()));
         }
+
         let whole = ByteRange::new(0, file.layout().size());
         if self.mode == Mode::Open {
             self.observe(&event, AccessKind::Open, &*file, whole);
         }
+
         match decide(whole, |range| file.covers(range), self.stopping) {
             Verdict::Allow => self.held.answer(&event, Ok(())),
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
@@ -365,7 +376,7 @@ impl GateThread {
         }
     }
 
-    /// A read or a mapping. Most find their bytes, and continue before anything else is done.
+    /// Handles a read or a mapping.
     fn on_read(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
         let (requested, range) = if self.mode == Mode::Open && self.shared.reports_threads {
             let range = caller::range_of_read(&event, &*file);
@@ -379,13 +390,17 @@ impl GateThread {
         if verdict == Verdict::Allow {
             self.held.answer(&event, Ok(()));
         }
+
+        // The agent's own threads are never held or observed.
         if is_own_thread(event.pid) {
             if verdict != Verdict::Allow {
                 self.held.answer(&event, Ok(()));
             }
             return;
         }
+
         self.observe(&event, AccessKind::Read, &*file, requested);
+
         match verdict {
             Verdict::Allow => {}
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
@@ -413,6 +428,7 @@ impl GateThread {
     fn observe(&mut self, event: &PermissionEvent, kind: AccessKind, file: &dyn GatedFile, range: ByteRange) {
         let (pid, tid) = (self.processes.process_of(event.pid), event.pid);
         let access = Access { file: file.id(), range, kind, pid, tid, at_ns: monotonic_ns() };
+
         // Fails only if the observer has panicked.
         self.accesses.send(access).ok();
     }

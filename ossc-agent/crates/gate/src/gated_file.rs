@@ -1,4 +1,4 @@
-//! What the gate needs of a file. `ossc_modeldir::File` implements this trait, and tests bring their own implementation.
+//! The gate's view of a file. `ossc_modeldir::File` implements this trait, and tests have their own implementation.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -21,13 +21,13 @@ pub trait GatedFile: Send + Sync {
     /// Whether every byte of the range is in the file, visible to any reader.
     fn covers(&self, range: ByteRange) -> bool;
 
-    /// Whether its reads are held one by one where the gate holds opens, so that an open(2) may pass. Mappings must fail
-    /// then, because the gate cannot hold them.
+    /// Whether each read of the file is held in `Mode::Open` too, so that an open(2) may pass. Mappings must then fail,
+    /// because the gate cannot hold them.
     fn holds_reads(&self) -> bool {
         false
     }
 
-    /// Whether an open(2) of this process passes although the file is incomplete.
+    /// Whether an open(2) by the given process passes although the file is incomplete.
     fn lets_open(&self, _pid: u32) -> bool {
         false
     }

@@ -1,7 +1,8 @@
-//! Table of the held readers, and the only sender of answers to the kernel. Each reader has a ticket, which links it to
-//! the result of its fetch request, because descriptor numbers are reused too soon for that. Each reader is listed in
-//! `PendingEvents` from before its fetch request until after its answer, so that the next agent knows of it if this one
-//! is killed.
+//! Table of the held readers, and the only sender of answers to the kernel.
+//!
+//! A ticket links each reader to the result of its fetch request, because descriptor numbers are reused too soon for
+//! that. Each reader is listed in `PendingEvents` from before its fetch request until after its answer, so that the
+//! next agent finds it if this agent is killed.
 //!
 //! `event_loop` calls this module. An answer that the kernel rejects is logged, since there is no caller to report it
 //! to. A successful fetch does not suffice to release a reader: the ready map decides at the moment of the answer.
@@ -22,7 +23,7 @@ use ossc_keeper::{PendingEvents, PendingRead};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{Group, PermissionEvent};
 
-/// Logs the first line of its kind at this level, and all others at level debug.
+/// Logs at `$level` for the first held reader of a file, and at debug level for all others.
 macro_rules! log_first {
     ($first:expr, $level:ident, $($line:tt)*) => {
         if $first { tracing::$level!($($line)*) } else { tracing::debug!($($line)*) }
@@ -32,7 +33,7 @@ macro_rules! log_first {
 struct HeldReader {
     event: PermissionEvent,
     file: Arc<dyn GatedFile>,
-    /// Further files that must have the same range, if it is not known which file the reader accesses.
+    /// Further files in which the same range must be loaded, if it is unknown which file the reader accesses.
     others: Vec<Arc<dyn GatedFile>>,
     /// The bytes it waits for.
     range: ByteRange,
@@ -43,7 +44,7 @@ struct HeldReader {
     first: bool,
     /// Whether its range was missing after a successful fetch, and is fetched once more.
     refetched: bool,
-    /// Whether its open(2) has all bytes, and waits until they are verified.
+    /// Whether it is an open(2) whose bytes are all loaded, and that waits until they are verified.
     awaits_completion: bool,
 }
 
@@ -70,7 +71,7 @@ impl HeldReaders {
         self.readers.len()
     }
 
-    /// Holds a reader and requests its bytes. `first` says that no reader of this file was held before.
+    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before.
     pub(super) fn hold(
         &mut self,
         event: PermissionEvent,
@@ -84,7 +85,7 @@ impl HeldReaders {
         self.start_wait(event, file, Vec::new(), range, first);
     }
 
-    /// Holds a reader of an earlier agent until each of these files has the range: it reads one of them.
+    /// Holds a reader of an earlier agent until `range` is loaded in all `files`, one of which it is reading.
     pub(super) fn hold_for_any(
         &mut self,
         event: PermissionEvent,
@@ -102,7 +103,7 @@ impl HeldReaders {
         self.start_wait(event, file, files, range, false);
     }
 
-    /// Lets a reader wait for a file, and then for the others.
+    /// Makes a reader wait for `range` in `file`, and then in each of `others`.
     fn start_wait(
         &mut self,
         event: PermissionEvent,
@@ -114,6 +115,7 @@ impl HeldReaders {
         let since = Instant::now();
         let waiting = WaitingReader { pid: event.pid, file: file.id(), range, since };
         let metrics_id = self.shared.metrics.on_held(waiting);
+
         self.start_fetch(HeldReader {
             event,
             file,
@@ -136,18 +138,18 @@ impl HeldReaders {
     }
 
     fn start_fetch(&mut self, reader: HeldReader) {
-        // The reply comes through the mailbox, so not before the reader is listed.
+        // The reply comes through the mailbox, so it cannot be handled before the reader is in the table.
         let ticket = self.fetch(&*reader.file, reader.range);
         self.readers.insert(ticket, reader);
     }
 
-    /// A fetch request has ended; nothing to do if its reader has an answer already. The fetched bytes may have been
-    /// found wrong and invalidated since: they are fetched once more.
+    /// Handles the result of a fetch request. Does nothing if its reader is answered already.
     pub(super) fn on_fetched(&mut self, ticket: u64, outcome: Result<(), Errno>) {
         if self.keep_on_failure && outcome.is_err() {
             return;
         }
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
+
         let was_awaiting = std::mem::take(&mut reader.awaits_completion);
         if reader.event.is_open && !was_awaiting && outcome.is_ok() && reader.file.covers(reader.range) {
             // The checksum is not verified and the times are not set yet.
@@ -173,7 +175,7 @@ impl HeldReaders {
         }
     }
 
-    /// Answers a reader, or lets it wait for the next file if it waits for several.
+    /// Answers a reader, or moves it on to the next file if it waits for several.
     fn next_file(&mut self, mut reader: HeldReader, outcome: Result<(), Errno>) {
         match reader.others.pop() {
             Some(next) if outcome.is_ok() => {
@@ -185,7 +187,7 @@ impl HeldReaders {
         }
     }
 
-    /// The file is complete: its readers continue.
+    /// Lets the readers of a complete file continue.
     pub(super) fn on_file_complete(&mut self, inode: Inode) {
         let readers: Vec<_> = self.readers.extract_if(|_, reader| reader.file.inode() == inode).collect();
         for (_, reader) in readers {
@@ -276,6 +278,7 @@ impl HeldReaders {
                 self.shared.group.deny(event, errno)
             }
         };
+
         match sent {
             Ok(()) => {}
             // The kernel accepts the answer for a killed reader, too (`finish_permission_event`), so another holder of
@@ -301,8 +304,8 @@ impl HeldReaders {
 #[derive(Debug)]
 pub(super) struct GateContext {
     pub(super) group: Group,
-    /// Events name the thread that waits, so its system call can be found. Otherwise the group is of version 0.1.0, and
-    /// another thread of the process may be in mmap(2): every access needs the whole file.
+    /// Whether events name the waiting thread, so that its system call can be found. A group created by version 0.1.0
+    /// names only the process. Another of its threads may be in mmap(2), so every access then needs the whole file.
     pub(super) reports_threads: bool,
     pub(super) record: PendingEvents,
     pub(super) mailbox: Mailbox,

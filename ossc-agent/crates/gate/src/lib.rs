@@ -63,14 +63,16 @@ use ossc_sys::privileges;
 pub struct Gate {
     mode: Mode,
     shared: Arc<GateContext>,
-    /// The gate's thread, and that of the observer, which ends after it.
+    /// The gate's thread, then the observer's thread, which exits after it.
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Gate {
-    /// Starts the thread, which waits for `start_listening`. `fetcher` is called on it and must not block. `observer` gets
-    /// each access of another process once, held or not, on a thread of its own. `group` and `record` are either both new,
-    /// or both from the same earlier agent.
+    /// Starts the gate's thread, which waits for `start_listening`.
+    ///
+    /// `fetcher` is called on that thread and must not block. `observer` runs on its own thread, and is called once for
+    /// each access by another process, held or not. `group` and `record` are either both new, or both inherited from
+    /// the same earlier agent.
     pub fn start(
         mode: Mode,
         capacity: Capacity,
@@ -83,8 +85,9 @@ impl Gate {
         let reports_threads = group.reports_threads().map_err(Error::Group)?;
         let metrics = GateMetrics::default();
         let shared = Arc::new(GateContext { group, reports_threads, record, mailbox, metrics });
+
+        // The observer exits when the gate's thread drops the sender.
         let (accesses, observed) = mpsc::channel();
-        // Ends with the gate's thread, which has the sender.
         let observe = move || observed.into_iter().for_each(observer);
         let observer_thread =
             privileges::spawn("ossc-observer", privileges::NONE, observe).map_err(Error::Start)?;
@@ -105,6 +108,7 @@ impl Gate {
     pub fn gate_file(&self, file: Arc<dyn GatedFile>) -> Result<(), Error> {
         // The thread must know the file before the kernel can send its first event.
         self.shared.mailbox.send_without_wake(Message::AddFile(Arc::clone(&file)));
+
         let mark = match self.mode.mark() {
             Mark::Open if file.holds_reads() => Mark::OpenAndAccess,
             mark => mark,
@@ -121,7 +125,7 @@ impl Gate {
         self.shared.mailbox.send(Message::StartListening(pending));
     }
 
-    /// Fails every reader of a file that an earlier agent had marked and that this agent does not load.
+    /// Fails every reader of a file that an earlier agent marked and that this agent does not load.
     pub fn reject_file(&self, inode: Inode) {
         self.shared.mailbox.send(Message::Fail(inode, Errno::EIO));
     }
@@ -137,6 +141,7 @@ impl Gate {
             );
             return;
         }
+
         // An earlier agent may have removed the mark before it died.
         if let Err(error) = self.shared.group.unmark(self.mode.mark(), file.fd())
             && error.kind() != io::ErrorKind::NotFound
@@ -148,21 +153,22 @@ impl Gate {
                 "cannot remove the fanotify mark of a complete file; each read of it stays slower"
             );
         }
+
         self.shared.mailbox.send(Message::Release(file.inode()));
     }
 
-    /// Fails all readers of a file that can never be completed. Held and later readers get `errno`, even for bytes that
-    /// are loaded.
+    /// Fails all readers of a file that can never be completed. Held and later readers fail with `errno`, even for
+    /// bytes that are loaded.
     pub fn fail(&self, file: &dyn GatedFile, errno: Errno) {
         self.shared.mailbox.send(Message::Fail(file.inode(), errno));
     }
 
-    /// Answers all held readers: EIO where bytes are missing. Later readers of missing bytes get EIO, too. Returns when
-    /// all held readers have their answer.
+    /// Answers all held readers, with EIO where bytes are missing. Later reads of missing bytes fail with EIO, too.
+    /// Returns when all held readers are answered.
     pub fn stop(&self) {
         let (answered, wait) = mpsc::channel();
         self.shared.mailbox.send(Message::Stop(answered));
-        // The thread sends nothing. It drops its end of the channel when it is done, or has ended before.
+        // The thread sends nothing. It drops its end of the channel when it is done, or when it exits.
         wait.recv().ok();
     }
 
@@ -172,8 +178,8 @@ impl Gate {
         self.shared.mailbox.send(Message::KeepOnFailure);
     }
 
-    /// Ends the thread without an answer to the held readers: they stay held, and listed for the next agent. Returns
-    /// when no more answers can be sent, so that nothing that ends afterwards can fail a reader.
+    /// Stops the thread without answering the held readers: they stay held, and listed for the next agent. Returns
+    /// when no more answers can be sent, so that shutting down the rest of the agent cannot fail a reader.
     pub fn detach(&self) {
         let (detached, wait) = mpsc::channel();
         self.shared.mailbox.send(Message::Detach(detached));
@@ -207,6 +213,7 @@ impl Drop for Gate {
     fn drop(&mut self) {
         self.stop();
         self.shared.mailbox.send(Message::Quit);
+
         if self.threads.drain(..).any(|thread| thread.join().is_err()) {
             tracing::error!(
                 event = "gate_thread_panicked",

@@ -1,6 +1,6 @@
 //! Messages to the gate's thread, among them the replies to its requests for bytes.
 //!
-//! An eventfd wakes the thread from its poll(2). Sending never blocks, and has no effect after the thread has ended.
+//! An eventfd wakes the thread from its poll(2). Sending never blocks, and has no effect after the thread has exited.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -25,7 +25,7 @@ pub(super) enum Message {
     Release(Inode),
     /// The file cannot be completed.
     Fail(Inode, Errno),
-    /// A fetch request has ended.
+    /// A fetch request has finished.
     Fetched {
         ticket: u64,
         /// `Ok` if its bytes are loaded.
@@ -33,12 +33,13 @@ pub(super) enum Message {
     },
     /// Fail the calls of all held readers of this process.
     Interrupt(u32),
-    /// Hold no more readers. The sender is dropped when all held readers have their answer.
+    /// Hold no more readers. The sender is dropped when all held readers are answered.
     Stop(Sender<()>),
     /// From now on a reader stays held when its fetch fails.
     KeepOnFailure,
-    /// End the thread and leave all held readers to the next agent. The sender is dropped when the thread has ended.
+    /// Exit at once and leave all held readers to the next agent. The sender is dropped when the thread exits.
     Detach(Sender<()>),
+    /// Exit once the kernel's queue is empty.
     Quit,
 }
 
@@ -65,7 +66,7 @@ impl Mailbox {
 
     /// Sends a message without a wake-up. The thread reads its messages before it decides about an unknown file.
     pub(super) fn send_without_wake(&self, message: Message) {
-        // Fails only when the thread has ended. A caller that waits for an answer then finds its channel closed.
+        // Fails only when the thread has exited. A caller that waits for an answer then finds its channel closed.
         self.messages.send(message).ok();
     }
 
@@ -87,7 +88,7 @@ pub trait RangeFetcher: Send + Sync {
     /// gate's thread, so it must not block.
     fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply);
 
-    /// Answers `reply` when a file that has all its bytes is complete. Must not block either.
+    /// Answers `reply` when the file, whose bytes are all loaded, is complete. Must not block either.
     fn await_completion(&self, file: FileId, reply: FetchReply);
 }
 
@@ -101,8 +102,8 @@ impl RangeFetcher for Fetcher {
     }
 }
 
-/// Returns the result of one fetch request to the gate. If it is dropped without an answer, the reader gets EIO, so
-/// that a lost request causes an error and not an endless wait.
+/// Returns the result of one fetch request to the gate. If it is dropped without an answer, the reader fails with EIO,
+/// so that a lost request causes an error and not an endless wait.
 #[derive(Debug)]
 pub struct FetchReply {
     ticket: u64,
@@ -115,8 +116,10 @@ impl FetchReply {
         Self { ticket, mailbox, outcome: Err(Errno::EIO) }
     }
 
-    /// Reports that the range is loaded, or that it can never be loaded and its readers get this errno. Never blocks.
+    /// Reports that the range is loaded, or that it can never be loaded and its readers fail with this errno. Never
+    /// blocks.
     pub fn send(mut self, outcome: Result<(), Errno>) {
+        // Dropping `self` sends the message.
         self.outcome = outcome;
     }
 

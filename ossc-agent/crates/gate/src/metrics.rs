@@ -1,5 +1,6 @@
-//! Counters of the gate, and the list of held readers, for status and metrics. A download keeps them
-//! for the programs that wait in the preloaded library.
+//! Counters of the gate, and the list of held readers, for status and metrics.
+//!
+//! A download uses the same types for the programs that wait in the preloaded library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ pub struct GateStats {
     pub held_total: u64,
     /// Readers whose call was ever denied.
     pub denied_total: u64,
-    /// Whether the gate stopped reading events after an error; readers then wait until the agent ends.
+    /// Whether the gate stopped reading events after an error; readers then wait until the agent exits.
     pub broken: bool,
 }
 
@@ -26,7 +27,7 @@ pub struct GateStats {
 pub struct WaitingReader {
     /// Process id in the agent's pid namespace.
     pub pid: u32,
-    /// The file. For a reader of an earlier agent, it may be another one.
+    /// The file it waits for. A reader inherited from an earlier agent may be reading a different file.
     pub file: FileId,
     /// The bytes it waits for.
     pub range: ByteRange,
@@ -96,7 +97,7 @@ impl GateMetrics {
         self.hold_times.observe(wait.as_secs_f64());
     }
 
-    /// Counts a call that has got an error.
+    /// Counts a call that was denied.
     pub fn on_denied(&self) {
         lock(&self.state).stats.denied_total += 1;
     }

@@ -1,7 +1,7 @@
 //! Detects by trial how readers can be held on this machine. Kernel versions are never consulted.
 //!
-//! `probe` is called once at start, and `probe_kernel` by the doctor, with a directory on the file system of `MODEL_DIR`.
-//! They leave nothing behind, and their errors name what is missing.
+//! The agent calls `probe` once at startup, and the doctor calls `probe_kernel`. Both take a directory on the file
+//! system of `MODEL_DIR`. They leave nothing behind, and their errors name what is missing.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsFd;
@@ -91,12 +91,14 @@ pub fn probe_kernel(dir: &Path) -> Result<Mode, Error> {
     if let Some(mode) = probe_pre_content(&scratch, dir)? {
         return Ok(mode);
     }
+
     match new_group()?.mark(Mark::Open, scratch.as_fd()) {
         Ok(()) => Ok(Mode::Open),
         Err(source) => Err(Error::UnsupportedFileSystem { dir: dir.to_owned(), source }),
     }
 }
 
+/// Tries a pre-content mark on `scratch`. Returns `None` if the mark is rejected, or cannot hold mappings.
 fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> {
     let group = new_group()?;
     match group.mark(Mark::PreAccess, scratch.as_fd()) {
@@ -154,9 +156,10 @@ pub(super) fn scratch_file(dir: &Path) -> Result<File, Error> {
 /// before it takes the lock of the address space (`vm_mmap_pgoff`), so a thread of this process can wait there
 /// while another answers.
 fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<EventRange>>> {
-    // Opened after the file was marked, so its accesses send events. `self.file` was open before.
+    // Opened after the file was marked, so its accesses send events. `file` was open before, and sends none.
     let reader = File::open(fd_path(file))?;
     let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
+
     thread::scope(|scope| {
         let helper = scope.spawn(|| {
             let outcome = map_and_unmap(reader.as_fd(), ByteRange::new(MAP_OFFSET, MAP_OFFSET + MAP_LEN));
@@ -164,9 +167,11 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
             outcome
         });
         let spans = allow_and_collect(&group, &mapped);
-        // Closing the group releases the helper, even if an error left its event without an answer. close(2) waits for
-        // a grace period of the kernel, about 18 ms, so a thread of its own calls it.
+
+        // Closing the group releases the helper, even if an error left its event unanswered. close(2) waits for a grace
+        // period of the kernel, about 18 ms, so it runs on a detached thread.
         drop(thread::Builder::new().spawn(move || drop(group)));
+
         helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
         spans
     })
@@ -193,7 +198,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     }
 }
 
-/// Whether this kernel lets a reader pass after such a removal. Tries it with a file without a name in `dir`.
+/// Whether this kernel lets readers pass after another group removes a mark. Tests it with an unnamed file in `dir`.
 ///
 /// While a reader is held, a removed mark of an unrelated group on the same mount or file system stays in the kernel's
 /// list. Kernels without the fix for CVE-2026-46150 then let every later reader pass (`fsnotify_prepare_user_wait`,
@@ -210,6 +215,7 @@ pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     result.map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
+/// Holds one reader of `file`, removes the mark of `other`, and returns whether a second reader passes `group`.
 fn passes_after_removal<'scope>(
     scope: &'scope Scope<'scope, '_>,
     file: &File,
@@ -223,9 +229,11 @@ fn passes_after_removal<'scope>(
     open(path.clone());
     wait::readable([Some(group.as_fd())], None)?;
     let mut buffer = EventBuffer::new();
-    // Unanswered, so the first reader stays held.
     let held: Vec<_> = group.read(Mark::Open, 1, &mut buffer)?.collect();
+
     other.unwatch_mount(file.as_fd())?;
+
+    // The second reader either sends an event, or returns from open(2) and signals `passed`.
     let passed = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
     let signal = passed.as_fd().try_clone_to_owned()?;
     scope.spawn(move || {
@@ -234,6 +242,7 @@ fn passes_after_removal<'scope>(
         opened.map(drop)
     });
     let [is_held, _] = wait::readable([Some(group.as_fd()), Some(passed.as_fd())], None)?;
+
     drop(held);
     Ok(!is_held)
 }

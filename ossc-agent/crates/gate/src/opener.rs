@@ -41,7 +41,7 @@ const WHOLE_FILE_PROGRAMS: [&str; 18] = [
 pub(super) struct OpenPolicy {
     /// Unique ids of mounts that are in a mount table.
     known_mounts: HashSet<u64>,
-    /// Whether the log already says that programs are hidden from the agent.
+    /// Whether the warning about hidden programs was logged.
     warned: bool,
 }
 
@@ -58,13 +58,14 @@ impl OpenPolicy {
             // A mapping through an overlay sends no event.
             Ok(false) => return Some("the file is opened through an overlay mount".into()),
             Err(error) => {
-                // A process that has just ended gives other errors.
+                // A process that has just exited causes other errors, which need no warning.
                 if error.kind() == io::ErrorKind::PermissionDenied {
                     self.warn(HiddenReaders::advice_when_denied(), Some(error));
                 }
                 return Some("the agent may not see the system calls of the program".into());
             }
         }
+
         let name = procfs::name_of(pid).ok()?;
         WHOLE_FILE_PROGRAMS
             .contains(&name.as_str())
@@ -78,6 +79,7 @@ impl OpenPolicy {
         if self.known_mounts.contains(&mount) {
             return Ok(true);
         }
+
         let is_known = mounts::is_in_mount_table(file, pid)?;
         if is_known {
             self.known_mounts.insert(mount);
@@ -85,7 +87,7 @@ impl OpenPolicy {
         Ok(is_known)
     }
 
-    /// Logs once why single reads do not wait.
+    /// Logs, the first time only, why open(2) waits instead of the single reads.
     fn warn(&mut self, advice: &str, error: Option<io::Error>) {
         if !std::mem::replace(&mut self.warned, true) {
             let error = error.map(tracing::field::display);

@@ -1,8 +1,8 @@
 //! Finds out whether the agent can see the system calls of readers.
 //!
-//! A pre-content event does not say whether its reader calls mmap(2), which must wait for the whole file. `caller` looks
-//! that up in /proc. Where the kernel hides it, open(2) waits for the whole file, because a mapping that grows later
-//! would show zeros. `mode` asks for the privileges of this process, and `opener` tries each program.
+//! A pre-content event does not say whether its reader calls mmap(2), which must wait for the whole file. `caller`
+//! looks up the system call in /proc. Where the kernel hides it, open(2) waits for the whole file, because a mapping
+//! that grows later would show zeros. `mode` checks the privileges of this process, and `opener` checks each program.
 
 use std::fmt;
 
@@ -21,7 +21,7 @@ pub enum HiddenReaders {
 }
 
 impl HiddenReaders {
-    /// `None` if this process can see the system calls of all readers.
+    /// Detects what hides readers. Returns `None` if this process can see the system calls of all readers.
     #[must_use]
     pub fn find() -> Option<Self> {
         if !privileges::has(Capability::CAP_SYS_PTRACE) {
@@ -45,7 +45,7 @@ impl HiddenReaders {
         }
     }
 
-    /// What to do about it.
+    /// What the user can do to make readers visible.
     #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
