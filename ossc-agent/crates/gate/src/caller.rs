@@ -53,8 +53,16 @@ impl ProcessCache {
 /// The bytes that must be loaded before a thread's call continues: the whole file for mmap(2), otherwise `range`.
 pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn GatedFile) -> ByteRange {
     let whole = ByteRange::new(0, file.layout().size());
-    let is_mapping = || tid.and_then(waiting_call).is_none_or(|call| MMAP_SYSCALLS.contains(&call.number()));
-    if range != whole && !range.is_empty() && is_mapping() { whole } else { range }
+    if range == whole || range.is_empty() {
+        return range;
+    }
+
+    match tid.and_then(waiting_call) {
+        Some(call) if MMAP_SYSCALLS.contains(&call.number()) => whole,
+        Some(_) => range,
+        // An unknown thread or a hidden call may be in mmap(2).
+        None => whole,
+    }
 }
 
 /// The system call in which a thread waits. `None` if it is hidden, or if the thread does not wait.
@@ -78,7 +86,8 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let open = || -> io::Result<_> {
         Silencer::new()?.silence(silent.as_fd())?;
         group.mark(Mark::Access, silent.as_fd())?;
-        Ok((File::open(procfs::fd_path(&silent))?, silent))
+        let gated = File::open(procfs::fd_path(&silent))?;
+        Ok((gated, silent))
     };
     open().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
@@ -87,7 +96,7 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
 ///
 /// In `Mode::Open`, the kernel cannot hold the mappings of a descriptor. So an open(2) passes only if the kernel lock
 /// refuses mappings (`GatedFile::holds_reads`) and the process is known to use reads (`GatedFile::lets_open`).
-pub(super) fn passes(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
+pub(super) fn open_may_pass(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
     file.holds_reads()
         && file.lets_open(pid)
         // execve(2), swapon(2) and others open a file, too, and then use it without a read. The lock cannot end a
@@ -99,7 +108,9 @@ pub(super) fn passes(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) ->
 
 /// The bytes that a read needs: the whole file if its system call does not tell them.
 pub(super) fn range_of_read(event: &PermissionEvent, file: &dyn GatedFile) -> ByteRange {
-    let (size, inode) = (file.layout().size(), file.inode());
+    let size = file.layout().size();
+    let inode = file.inode();
+
     let range = waiting_call(event.pid).and_then(|call| call.read_range(event.pid, (inode.dev, inode.ino)));
     match range {
         Some((offset, length)) => ByteRange::at(offset, length).clip(size),
@@ -122,8 +133,12 @@ const TERMINATION_SIGNALS: [Signal; 4] = [Signal::SIGHUP, Signal::SIGINT, Signal
 /// runs the handler when the call returns.
 pub(super) fn has_pending_termination(pid: u32) -> bool {
     let pending = procfs::signal_masks(pid).map_or(0, pending_handled_signals);
-    let accepts = |tid| procfs::signal_masks(tid).is_ok_and(|masks| pending & !masks.blocked != 0);
-    pending != 0 && procfs::thread_ids(pid).unwrap_or_default().into_iter().any(accepts)
+    if pending == 0 {
+        return false;
+    }
+
+    let can_receive = |tid| procfs::signal_masks(tid).is_ok_and(|masks| pending & !masks.blocked != 0);
+    procfs::thread_ids(pid).unwrap_or_default().into_iter().any(can_receive)
 }
 
 /// The termination signals that are pending and handled.

@@ -10,7 +10,9 @@ use ossc_sys::process;
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
 /// Descriptors reserved in addition under a high limit: connections take an eighth of the free ones, up to 1280.
-const MORE_RESERVED: (usize, usize) = (4096, 768);
+const EXTRA_RESERVE: usize = 768;
+/// Number of free descriptors from which `EXTRA_RESERVE` applies.
+const EXTRA_RESERVE_THRESHOLD: usize = 4096;
 /// With fewer than this, a few dozen reader threads would wait for each other.
 const MIN_READERS: usize = 64;
 
@@ -42,9 +44,10 @@ impl Capacity {
 fn from_limits(limit: u64, open: usize) -> Option<Capacity> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let free = limit.checked_sub(open)?;
-    let more = if free >= MORE_RESERVED.0 { MORE_RESERVED.1 } else { 0 };
-    let readers = free.checked_sub(RESERVED_DESCRIPTORS + more)?;
-    (readers >= MIN_READERS).then_some(Capacity(readers))
+
+    let extra_reserve = if free >= EXTRA_RESERVE_THRESHOLD { EXTRA_RESERVE } else { 0 };
+    let readers = free.checked_sub(RESERVED_DESCRIPTORS + extra_reserve)?;
+    if readers >= MIN_READERS { Some(Capacity(readers)) } else { None }
 }
 
 #[cfg(test)]
@@ -55,7 +58,7 @@ mod tests {
     fn the_reserve_is_never_given_to_readers() {
         let least = u64::try_from(RESERVED_DESCRIPTORS + MIN_READERS).unwrap();
         for (limit, open, readers) in [
-            (20_000, 100, Some(20_000 - 100 - RESERVED_DESCRIPTORS - MORE_RESERVED.1)),
+            (20_000, 100, Some(20_000 - 100 - RESERVED_DESCRIPTORS - EXTRA_RESERVE)),
             (least, 0, Some(MIN_READERS)),
             (least, 1, None),
             (1024, 10, None),

@@ -59,6 +59,14 @@ enum FileState {
     Released,
 }
 
+/// The byte ranges of one read or mapping.
+struct ReadRanges {
+    /// What the call asks for. The observer is told this range.
+    requested: ByteRange,
+    /// What must be loaded before the call continues. For a mapping, this is the whole file.
+    required: ByteRange,
+}
+
 pub(super) struct GateThread {
     shared: Arc<GateContext>,
     mode: Mode,
@@ -132,7 +140,8 @@ impl GateThread {
                     %error,
                     "cannot poll for fanotify events; the gate stops"
                 );
-                return self.stop_listening();
+                self.stop_listening();
+                return;
             }
         }
     }
@@ -140,8 +149,10 @@ impl GateThread {
     /// Sleeps until there is a message, or an event that may be read.
     fn wait(&self) -> io::Result<()> {
         // Without room for another reader, its event stays in the kernel's queue.
-        let group = (self.free_slots() > 0).then(|| self.shared.group.as_fd());
-        if let [true, _] = ossc_sys::wait::readable([Some(self.shared.mailbox.wake_fd()), group], None)? {
+        let group = if self.free_slots() > 0 { Some(self.shared.group.as_fd()) } else { None };
+
+        let [has_message, _] = ossc_sys::wait::readable([Some(self.shared.mailbox.wake_fd()), group], None)?;
+        if has_message {
             self.shared.mailbox.clear_wake();
         }
         Ok(())
@@ -160,33 +171,39 @@ impl GateThread {
         while self.detaching.is_none()
             && let Ok(message) = self.messages.try_recv()
         {
-            match message {
-                Message::AddFile(file) => {
-                    self.files.insert(file.inode(), FileState::Gated { file, logged: false });
-                }
-                Message::StartListening(pending) => {
-                    self.listening = true;
-                    pending.into_iter().for_each(|pending| self.take_over(pending));
-                }
-                Message::Release(inode) => {
-                    self.files.insert(inode, FileState::Released);
-                    self.held.on_file_complete(inode);
-                }
-                Message::Fail(inode, errno) => {
-                    self.files.insert(inode, FileState::Failed(errno));
-                    self.held.fail(inode, errno);
-                }
-                Message::Fetched { ticket, outcome } => self.held.on_fetched(ticket, outcome),
-                Message::Interrupt(pid) => self.held.interrupt(pid),
-                Message::Stop(answered) => {
-                    self.stopping = true;
-                    self.held.answer_all();
-                    drop(answered);
-                }
-                Message::KeepOnFailure => self.held.keep_on_failure(),
-                Message::Detach(detached) => self.detaching = Some(detached),
-                Message::Quit => self.quitting = true,
+            self.on_message(message);
+        }
+    }
+
+    fn on_message(&mut self, message: Message) {
+        match message {
+            Message::AddFile(file) => {
+                self.files.insert(file.inode(), FileState::Gated { file, logged: false });
             }
+            Message::StartListening(inherited_events) => {
+                self.listening = true;
+                for inherited in inherited_events {
+                    self.take_over(inherited);
+                }
+            }
+            Message::Release(inode) => {
+                self.files.insert(inode, FileState::Released);
+                self.held.on_file_complete(inode);
+            }
+            Message::Fail(inode, errno) => {
+                self.files.insert(inode, FileState::Failed(errno));
+                self.held.fail(inode, errno);
+            }
+            Message::Fetched { ticket, outcome } => self.held.on_fetched(ticket, outcome),
+            Message::Interrupt(pid) => self.held.interrupt(pid),
+            Message::Stop(answered) => {
+                self.stopping = true;
+                self.held.answer_all();
+                drop(answered);
+            }
+            Message::KeepOnFailure => self.held.keep_on_failure(),
+            Message::Detach(detached) => self.detaching = Some(detached),
+            Message::Quit => self.quitting = true,
         }
     }
 
@@ -261,8 +278,8 @@ impl GateThread {
     }
 
     /// Takes over one reader that an earlier agent held.
-    fn take_over(&mut self, pending: InheritedEvent) {
-        let InheritedEvent { number, pid, wanted, reserved_fd } = pending;
+    fn take_over(&mut self, inherited: InheritedEvent) {
+        let InheritedEvent { number, pid, wanted, reserved_fd } = inherited;
         let Some(fd) = reserved_fd else {
             // Another descriptor uses this number. Once it is closed, the kernel may give the number to a new event.
             tracing::warn!(
@@ -276,36 +293,42 @@ impl GateThread {
         };
 
         let event = PermissionEvent { fd, pid, range: None, is_open: false };
-        let verdict = match wanted {
-            PendingRead::File(inode, range) => match self.files.get(&inode) {
-                Some(FileState::Gated { file, .. }) => {
-                    match decide(range, |range| file.covers(range), self.stopping) {
-                        Verdict::Hold => return self.held.hold(event, Arc::clone(file), range, false),
-                        Verdict::Allow => Ok(()),
-                        Verdict::Deny(errno) => Err(errno),
-                    }
+        match wanted {
+            PendingRead::File(inode, range) => self.take_over_read(event, inode, range),
+            PendingRead::AnyFile(range) => match self.candidate_files() {
+                Some(files) if !self.stopping => self.held.hold_for_any(event, files, range),
+                _ => self.held.answer_pending(&event, Err(Errno::EIO)),
+            },
+        }
+    }
+
+    /// Holds or answers an inherited reader whose file is known.
+    fn take_over_read(&mut self, event: PermissionEvent, inode: Inode, range: ByteRange) {
+        match self.files.get(&inode) {
+            Some(FileState::Gated { file, .. }) => {
+                match decide(range, |range| file.covers(range), self.stopping) {
+                    Verdict::Allow => self.held.answer_pending(&event, Ok(())),
+                    Verdict::Deny(errno) => self.held.answer_pending(&event, Err(errno)),
+                    Verdict::Hold => self.held.hold(event, Arc::clone(file), range, false),
                 }
-                Some(FileState::Failed(errno)) => Err(*errno),
-                Some(FileState::Released) => Ok(()),
-                None => Err(Errno::EIO),
-            },
-            PendingRead::AnyFile(range) => match self.candidates() {
-                Some(files) if !self.stopping => return self.held.hold_for_any(event, files, range),
-                _ => Err(Errno::EIO),
-            },
-        };
-        self.held.answer_pending(&event, verdict);
+            }
+            Some(FileState::Failed(errno)) => self.held.answer_pending(&event, Err(*errno)),
+            Some(FileState::Released) => self.held.answer_pending(&event, Ok(())),
+            None => self.held.answer_pending(&event, Err(Errno::EIO)),
+        }
     }
 
     /// All files that the reader of an unknown file may be reading. `None` if one of them can never be completed.
-    fn candidates(&self) -> Option<Vec<Arc<dyn GatedFile>>> {
-        let incomplete = self.files.values().filter(|state| !matches!(state, FileState::Released));
-        incomplete
-            .map(|state| match state {
-                FileState::Gated { file, .. } => Some(Arc::clone(file)),
-                _ => None,
-            })
-            .collect()
+    fn candidate_files(&self) -> Option<Vec<Arc<dyn GatedFile>>> {
+        let mut candidates = Vec::new();
+        for state in self.files.values() {
+            match state {
+                FileState::Gated { file, .. } => candidates.push(Arc::clone(file)),
+                FileState::Failed(_) => return None,
+                FileState::Released => {}
+            }
+        }
+        Some(candidates)
     }
 
     /// Allows, holds or denies the reader of one event.
@@ -353,13 +376,15 @@ impl GateThread {
         if is_own_thread(event.pid) {
             return self.held.answer(&event, Ok(()));
         }
-        let (path, pid) = (file.path().display(), self.processes.process_of(event.pid));
+
+        let path = file.path().display();
+        let pid = self.processes.process_of(event.pid);
         if self.mode != Mode::Open {
             let Some(why) = self.open_policy.whole_file_reason(event.fd.as_fd(), pid) else {
                 return self.held.answer(&event, Ok(()));
             };
             tracing::info!(event = "whole_file_required", %path, pid, %why, "open(2) waits for the whole file");
-        } else if self.shared.reports_threads && caller::passes(&event, pid, &*file) {
+        } else if self.shared.reports_threads && caller::open_may_pass(&event, pid, &*file) {
             tracing::debug!(event = "open_passed", %path, pid, "open(2) does not wait, but each read does");
             return self.held.answer(&event, Ok(()));
         }
@@ -378,15 +403,10 @@ impl GateThread {
 
     /// Handles a read or a mapping.
     fn on_read(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
-        let (requested, range) = if self.mode == Mode::Open && self.shared.reports_threads {
-            let range = caller::range_of_read(&event, &*file);
-            (range, range)
-        } else {
-            let requested = required_range(self.mode, event.range, file.layout());
-            let tid = self.shared.reports_threads.then_some(event.pid);
-            (requested, widen_for_mmap(tid, requested, &*file))
-        };
-        let verdict = decide(range, |range| file.covers(range), self.stopping);
+        let ReadRanges { requested, required } = self.read_ranges(&event, &*file);
+
+        // Most readers find their bytes loaded. Answer them before doing anything else.
+        let verdict = decide(required, |range| file.covers(range), self.stopping);
         if verdict == Verdict::Allow {
             self.held.answer(&event, Ok(()));
         }
@@ -404,29 +424,45 @@ impl GateThread {
         match verdict {
             Verdict::Allow => {}
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
-            // Older kernels accept no errno.
-            Verdict::Hold
-                if self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(&event) =>
-            {
-                self.held.fetch(&*file, range);
+            Verdict::Hold if self.expects_eagain(&event) => {
+                self.held.fetch(&*file, required);
                 self.held.answer(&event, Err(Errno::EAGAIN));
             }
-            Verdict::Hold => self.hold(event, file, range),
+            Verdict::Hold => self.hold(event, file, required),
         }
+    }
+
+    fn read_ranges(&self, event: &PermissionEvent, file: &dyn GatedFile) -> ReadRanges {
+        if self.mode == Mode::Open && self.shared.reports_threads {
+            let range = caller::range_of_read(event, file);
+            return ReadRanges { requested: range, required: range };
+        }
+
+        let requested = required_range(self.mode, event.range, file.layout());
+        let tid = if self.shared.reports_threads { Some(event.pid) } else { None };
+        ReadRanges { requested, required: widen_for_mmap(tid, requested, file) }
+    }
+
+    /// Whether a read of missing bytes fails with EAGAIN instead of waiting. It never does in `Mode::Open`, because
+    /// older kernels accept no errno in an answer.
+    fn expects_eagain(&self, event: &PermissionEvent) -> bool {
+        self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(event)
     }
 
     fn hold(&mut self, mut event: PermissionEvent, file: Arc<dyn GatedFile>, range: ByteRange) {
         event.pid = self.processes.process_of(event.pid);
-        let first = match self.files.get_mut(&file.inode()) {
+
+        let is_first = match self.files.get_mut(&file.inode()) {
             Some(FileState::Gated { logged, .. }) => !std::mem::replace(logged, true),
             _ => false,
         };
-        self.held.hold(event, file, range, first);
+        self.held.hold(event, file, range, is_first);
     }
 
     /// Passes an access on to the observer.
     fn observe(&mut self, event: &PermissionEvent, kind: AccessKind, file: &dyn GatedFile, range: ByteRange) {
-        let (pid, tid) = (self.processes.process_of(event.pid), event.pid);
+        let tid = event.pid;
+        let pid = self.processes.process_of(tid);
         let access = Access { file: file.id(), range, kind, pid, tid, at_ns: monotonic_ns() };
 
         // Fails only if the observer has panicked.

@@ -41,11 +41,18 @@ struct HeldReader {
     /// Id of the reader in the metrics.
     metrics_id: u64,
     /// Whether it is the first held reader of its file, which the log shows at level info.
-    first: bool,
+    is_first: bool,
     /// Whether its range was missing after a successful fetch, and is fetched once more.
     refetched: bool,
     /// Whether it is an open(2) whose bytes are all loaded, and that waits until they are verified.
     awaits_completion: bool,
+}
+
+impl HeldReader {
+    /// All files that the reader still waits for.
+    fn files(&self) -> impl Iterator<Item = &Arc<dyn GatedFile>> {
+        self.others.iter().chain([&self.file])
+    }
 }
 
 pub(super) struct HeldReaders {
@@ -77,12 +84,14 @@ impl HeldReaders {
         event: PermissionEvent,
         file: Arc<dyn GatedFile>,
         range: ByteRange,
-        first: bool,
+        is_first: bool,
     ) {
-        let (path, pid) = (file.path().display(), event.pid);
-        log_first!(first, info, event = "reader_held", %path, pid, %range, "reader held");
+        let path = file.path().display();
+        let pid = event.pid;
+        log_first!(is_first, info, event = "reader_held", %path, pid, %range, "reader held");
+
         self.shared.record.insert(event.fd.as_raw_fd(), pid, PendingRead::File(file.inode(), range));
-        self.start_wait(event, file, Vec::new(), range, first);
+        self.start_wait(event, file, Vec::new(), range, is_first);
     }
 
     /// Holds a reader of an earlier agent until `range` is loaded in all `files`, one of which it is reading.
@@ -92,7 +101,11 @@ impl HeldReaders {
         mut files: Vec<Arc<dyn GatedFile>>,
         range: ByteRange,
     ) {
-        let Some(file) = files.pop() else { return self.answer_pending(&event, Ok(())) };
+        let Some(file) = files.pop() else {
+            self.answer_pending(&event, Ok(()));
+            return;
+        };
+
         tracing::info!(
             event = "inherited_reader_held",
             pid = event.pid,
@@ -110,7 +123,7 @@ impl HeldReaders {
         file: Arc<dyn GatedFile>,
         others: Vec<Arc<dyn GatedFile>>,
         range: ByteRange,
-        first: bool,
+        is_first: bool,
     ) {
         let since = Instant::now();
         let waiting = WaitingReader { pid: event.pid, file: file.id(), range, since };
@@ -123,7 +136,7 @@ impl HeldReaders {
             range,
             since,
             metrics_id,
-            first,
+            is_first,
             refetched: false,
             awaits_completion: false,
         });
@@ -152,15 +165,27 @@ impl HeldReaders {
 
         let was_awaiting = std::mem::take(&mut reader.awaits_completion);
         if reader.event.is_open && !was_awaiting && outcome.is_ok() && reader.file.covers(reader.range) {
-            // The checksum is not verified and the times are not set yet.
-            reader.awaits_completion = true;
-            let file = reader.file.id();
-            self.readers.insert(ticket, reader);
-            return self.fetcher.await_completion(file, FetchReply::new(ticket, self.shared.mailbox.clone()));
+            self.await_completion(ticket, reader);
+        } else if outcome.is_err() || reader.file.covers(reader.range) {
+            self.advance_or_answer(reader, outcome);
+        } else {
+            self.refetch_or_deny(reader);
         }
-        if outcome.is_err() || reader.file.covers(reader.range) {
-            self.next_file(reader, outcome);
-        } else if reader.refetched {
+    }
+
+    /// Keeps holding an open(2) whose bytes are loaded, until the file's checksum is verified and its times are set.
+    fn await_completion(&mut self, ticket: u64, mut reader: HeldReader) {
+        reader.awaits_completion = true;
+        let file = reader.file.id();
+        self.readers.insert(ticket, reader);
+
+        self.fetcher.await_completion(file, FetchReply::new(ticket, self.shared.mailbox.clone()));
+    }
+
+    /// Handles a range that is missing after a successful fetch. Its bytes may have been found corrupt and invalidated
+    /// since, so the fetch is retried once.
+    fn refetch_or_deny(&mut self, mut reader: HeldReader) {
+        if reader.refetched {
             let path = reader.file.path().display();
             tracing::error!(
                 event = "fetched_range_missing",
@@ -176,7 +201,7 @@ impl HeldReaders {
     }
 
     /// Answers a reader, or moves it on to the next file if it waits for several.
-    fn next_file(&mut self, mut reader: HeldReader, outcome: Result<(), Errno>) {
+    fn advance_or_answer(&mut self, mut reader: HeldReader, outcome: Result<(), Errno>) {
         match reader.others.pop() {
             Some(next) if outcome.is_ok() => {
                 reader.file = next;
@@ -192,32 +217,31 @@ impl HeldReaders {
         let readers: Vec<_> = self.readers.extract_if(|_, reader| reader.file.inode() == inode).collect();
         for (_, reader) in readers {
             let outcome = if reader.file.covers(reader.range) { Ok(()) } else { Err(Errno::EIO) };
-            self.next_file(reader, outcome);
+            self.advance_or_answer(reader, outcome);
         }
     }
 
     /// Answers all readers: those whose bytes are loaded continue, the others fail with EIO.
     pub(super) fn answer_all(&mut self) {
         for (_, reader) in std::mem::take(&mut self.readers) {
-            let covered = reader.others.iter().chain([&reader.file]).all(|file| file.covers(reader.range));
-            self.answer_reader(reader, if covered { Ok(()) } else { Err(Errno::EIO) });
+            let covered = reader.files().all(|file| file.covers(reader.range));
+            let outcome = if covered { Ok(()) } else { Err(Errno::EIO) };
+            self.answer_reader(reader, outcome);
         }
     }
 
     /// Fails all readers of one file, and those that may be reading it.
     pub(super) fn fail(&mut self, inode: Inode, errno: Errno) {
-        self.deny(errno, |reader| {
-            reader.others.iter().chain([&reader.file]).any(|file| file.inode() == inode)
-        });
+        self.deny_matching(errno, |reader| reader.files().any(|file| file.inode() == inode));
     }
 
     /// Fails all readers of one process, which has a signal pending that it cannot handle while it waits.
     pub(super) fn interrupt(&mut self, pid: u32) {
         // The kernel does not accept EINTR as an answer.
-        self.deny(Errno::EIO, |reader| reader.event.pid == pid);
+        self.deny_matching(Errno::EIO, |reader| reader.event.pid == pid);
     }
 
-    fn deny(&mut self, errno: Errno, selects: impl Fn(&HeldReader) -> bool) {
+    fn deny_matching(&mut self, errno: Errno, selects: impl Fn(&HeldReader) -> bool) {
         let readers: Vec<_> = self.readers.extract_if(|_, reader| selects(reader)).collect();
         for (_, reader) in readers {
             self.answer_reader(reader, Err(errno));
@@ -225,17 +249,21 @@ impl HeldReaders {
     }
 
     fn answer_reader(&self, reader: HeldReader, outcome: Result<(), Errno>) {
-        let HeldReader { event, file, range, since, metrics_id, first, .. } = reader;
+        let HeldReader { event, file, range, since, metrics_id, is_first, .. } = reader;
+
         let wait = since.elapsed();
         self.shared.metrics.on_released(metrics_id, wait);
         self.answer_pending(&event, outcome);
-        let (path, pid, wait_ms) = (file.path().display(), event.pid, millis(wait));
+
+        let path = file.path().display();
+        let pid = event.pid;
+        let wait_ms = millis(wait);
         match outcome {
             Ok(()) => {
-                log_first!(first, info, event = "reader_released", %path, pid, %range, wait_ms, "reader released");
+                log_first!(is_first, info, event = "reader_released", %path, pid, %range, wait_ms, "reader released");
             }
             Err(errno) => log_first!(
-                first,
+                is_first,
                 warn,
                 event = "reader_denied",
                 %path,

@@ -91,10 +91,13 @@ impl Gate {
         let observe = move || observed.into_iter().for_each(observer);
         let observer_thread =
             privileges::spawn("ossc-observer", privileges::NONE, observe).map_err(Error::Start)?;
-        let gate_thread = GateThread::new(Arc::clone(&shared), mode, capacity, fetcher, accesses, messages);
-        let thread = privileges::spawn("ossc-gate", privileges::caller_inspection(), || gate_thread.run())
-            .map_err(Error::Start)?;
-        Ok(Self { mode, shared, threads: vec![thread, observer_thread] })
+
+        let event_loop = GateThread::new(Arc::clone(&shared), mode, capacity, fetcher, accesses, messages);
+        let gate_thread =
+            privileges::spawn("ossc-gate", privileges::caller_inspection(), || event_loop.run())
+                .map_err(Error::Start)?;
+
+        Ok(Self { mode, shared, threads: vec![gate_thread, observer_thread] })
     }
 
     /// How readers are held.
@@ -190,9 +193,10 @@ impl Gate {
     /// Fails the calls of held processes that have a termination signal pending and handle it. Call it several times a
     /// second.
     pub fn interrupt_signalled(&self) {
-        for pid in self.shared.metrics.pids().into_iter().filter(|pid| caller::has_pending_termination(*pid))
-        {
-            self.shared.mailbox.send(Message::Interrupt(pid));
+        for pid in self.shared.metrics.pids() {
+            if caller::has_pending_termination(pid) {
+                self.shared.mailbox.send(Message::Interrupt(pid));
+            }
         }
     }
 

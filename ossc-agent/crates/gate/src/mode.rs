@@ -101,25 +101,26 @@ pub fn probe_kernel(dir: &Path) -> Result<Mode, Error> {
 /// Tries a pre-content mark on `scratch`. Returns `None` if the mark is rejected, or cannot hold mappings.
 fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> {
     let group = new_group()?;
-    match group.mark(Mark::PreAccess, scratch.as_fd()) {
-        Ok(()) => {
-            let spans = collect_mmap_events(scratch, group)
-                .map_err(|source| Error::Scratch { dir: dir.to_owned(), source })?;
-            if let Some(ranges) = range_accuracy(&spans) {
-                return Ok(Some(Mode::PreContent { ranges }));
-            }
-            tracing::warn!(
-                event = "pre_content_unusable",
-                "mmap(2) sends no events in spite of a FAN_PRE_ACCESS mark; trying to hold readers in open(2)"
-            );
-        }
-        Err(error) => tracing::debug!(
+    if let Err(error) = group.mark(Mark::PreAccess, scratch.as_fd()) {
+        tracing::debug!(
             event = "pre_content_unsupported",
             %error,
             "kernel or file system rejects FAN_PRE_ACCESS marks; trying to hold readers in open(2)"
-        ),
+        );
+        return Ok(None);
     }
-    Ok(None)
+
+    let spans = collect_mmap_events(scratch, group)
+        .map_err(|source| Error::Scratch { dir: dir.to_owned(), source })?;
+    let Some(ranges) = range_accuracy(&spans) else {
+        tracing::warn!(
+            event = "pre_content_unusable",
+            "mmap(2) sends no events in spite of a FAN_PRE_ACCESS mark; trying to hold readers in open(2)"
+        );
+        return Ok(None);
+    };
+
+    Ok(Some(Mode::PreContent { ranges }))
 }
 
 /// Creates a fanotify group, or names what is missing. The agent calls it if no keeper has a group to take over.
@@ -205,7 +206,9 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
 /// fs/notify/mark.c).
 pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     let scratch = scratch_file(dir)?;
-    let (group, other) = (new_group()?, Group::for_notifications().map_err(Error::Group)?);
+    let group = new_group()?;
+    let other = Group::for_notifications().map_err(Error::Group)?;
+
     let result = thread::scope(|scope| {
         let result = passes_after_removal(scope, &scratch, &group, &other);
         // Releases the readers, also after an error.
@@ -223,10 +226,12 @@ fn passes_after_removal<'scope>(
     other: &Group,
 ) -> io::Result<bool> {
     let path = fd_path(file);
-    let open = |path| scope.spawn(move || File::open(path).map(drop));
+    let spawn_reader = |path| scope.spawn(move || File::open(path).map(drop));
     group.mark(Mark::Open, file.as_fd())?;
     other.watch_mount(file.as_fd())?;
-    open(path.clone());
+
+    // The first reader stays held, because its event is read but not answered.
+    spawn_reader(path.clone());
     wait::readable([Some(group.as_fd())], None)?;
     let mut buffer = EventBuffer::new();
     let held: Vec<_> = group.read(Mark::Open, 1, &mut buffer)?.collect();

@@ -49,27 +49,31 @@ impl OpenPolicy {
     /// Why this open(2) of a process must wait for the whole file, or `None`. `file` is the descriptor of the event.
     pub(super) fn whole_file_reason(&mut self, file: BorrowedFd<'_>, pid: u32) -> Option<String> {
         if pid == 0 {
-            self.warn(HiddenReaders::PidNamespace.advice(), None);
+            self.warn_once(HiddenReaders::PidNamespace.advice(), None);
             return Some("the program is outside of the agent's pid namespace".into());
         }
-        let is_visible = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
-        match is_visible {
+
+        // Reading the thread's state tests whether the agent may see the program's system calls.
+        let in_mount_table = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
+        match in_mount_table {
             Ok(true) => {}
             // A mapping through an overlay sends no event.
             Ok(false) => return Some("the file is opened through an overlay mount".into()),
             Err(error) => {
                 // A process that has just exited causes other errors, which need no warning.
                 if error.kind() == io::ErrorKind::PermissionDenied {
-                    self.warn(HiddenReaders::advice_when_denied(), Some(error));
+                    self.warn_once(HiddenReaders::advice_when_denied(), Some(error));
                 }
                 return Some("the agent may not see the system calls of the program".into());
             }
         }
 
         let name = procfs::name_of(pid).ok()?;
-        WHOLE_FILE_PROGRAMS
-            .contains(&name.as_str())
-            .then(|| format!("{name} may search for holes or attach a loop device"))
+        if WHOLE_FILE_PROGRAMS.contains(&name.as_str()) {
+            Some(format!("{name} may search for holes or attach a loop device"))
+        } else {
+            None
+        }
     }
 
     /// Whether the file was opened through a mount that is in a mount table, and not through an overlay's private
@@ -88,14 +92,17 @@ impl OpenPolicy {
     }
 
     /// Logs, the first time only, why open(2) waits instead of the single reads.
-    fn warn(&mut self, advice: &str, error: Option<io::Error>) {
-        if !std::mem::replace(&mut self.warned, true) {
-            let error = error.map(tracing::field::display);
-            tracing::warn!(
-                event = "reader_hidden",
-                error,
-                "open(2) of some programs waits for the whole file: {advice}"
-            );
+    fn warn_once(&mut self, advice: &str, error: Option<io::Error>) {
+        if self.warned {
+            return;
         }
+        self.warned = true;
+
+        let error = error.map(tracing::field::display);
+        tracing::warn!(
+            event = "reader_hidden",
+            error,
+            "open(2) of some programs waits for the whole file: {advice}"
+        );
     }
 }
