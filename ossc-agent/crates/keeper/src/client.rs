@@ -1,7 +1,8 @@
 //! The agent's handle to its keeper process. It starts a keeper or takes one over, tells it which files are complete,
 //! and leaves the readers to it.
 //!
-//! A keeper that dies or resigns ends its side of the connection ([`Keeper::socket`]), and the agent starts another one.
+//! A keeper that dies or resigns shuts down its side of the connection ([`Keeper::socket`]), and the agent starts
+//! another one.
 
 use std::ffi::OsString;
 use std::io;
@@ -25,8 +26,8 @@ use ossc_sys::unix_socket;
 /// Argument for [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
 
-/// How long an agent in a container that ends waits for its keeper: several times as long as that takes to end, and
-/// less than the 10 s after which container runtimes kill.
+/// How long an agent in a stopping container waits for its keeper: several times as long as a keeper takes to exit, and
+/// less than the 10 s after which container runtimes send SIGKILL.
 const KEEPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings for the keepers of this agent.
@@ -83,7 +84,7 @@ impl Keeper {
 
     /// Takes over the keeper at the other end of `socket`, and sends it all files that are incomplete now.
     /// `stale_files` are the files that this keeper held and that are not among them. Starts another keeper if that one
-    /// has ended since it sent its descriptors, or if there is no `socket`.
+    /// has exited since it sent its descriptors, or if there is no `socket`.
     pub fn adopt_or_start(
         settings: Settings,
         socket: Option<OwnedFd>,
@@ -95,10 +96,12 @@ impl Keeper {
             let connection = start_keeper(&settings)?;
             return Self::connect(settings, connection, gate_fds, files, stale_files);
         };
+
         let mut connection = Connection::new(socket).map_err(Error::Start)?;
         let adopted = connection
             .send(Message::Adopt(settings.deadline), &[])
             .and_then(|()| connection.hold(&with_stale(&stale_files, files)));
+
         let mut keeper = Self { settings, connection, gate_fds, stale_files, backlog: Mutex::default() };
         if adopted.is_err() {
             keeper.replace(files)?;
@@ -114,7 +117,8 @@ impl Keeper {
             return Err(error);
         }
         lock(&self.backlog).clear();
-        // Also for the duplicates of the socket. Fails if the keeper has closed it.
+
+        // Unlike close(2), this also affects the duplicates of the socket. It fails if the keeper has closed its end.
         unix_socket::shut_down(former.socket.as_fd()).ok();
         Ok(())
     }
@@ -131,15 +135,15 @@ impl Keeper {
         unix_socket::wait_closed(self.socket(), Duration::ZERO)
     }
 
-    /// Has the keeper acknowledge the readers again, before the agent leaves them to it. Returns false if it should be
-    /// replaced first: it has died or resigned, or it would end with this container although a service runs.
+    /// Asks the keeper to acknowledge the readers again, before the agent leaves them to it. Returns false if it should
+    /// be replaced first: it has died or resigned, or it would exit with this container although a service is running.
     pub fn confirm(&mut self, shutdown: Shutdown) -> bool {
         let has_better =
             shutdown == Shutdown::Container && !self.connection.is_outer && service::is_running();
         !has_better && self.flush_backlog(true).and_then(|()| self.connection.hold(&[])).is_ok()
     }
 
-    /// Whether the keeper lives on after this shutdown.
+    /// Whether the keeper keeps running after this shutdown.
     #[must_use]
     pub fn outlives(&self, shutdown: Shutdown) -> bool {
         match shutdown {
@@ -152,7 +156,7 @@ impl Keeper {
     /// Tells the keeper that a file is complete. Never blocks.
     pub fn release(&self, inode: Inode) {
         lock(&self.backlog).push(inode);
-        // Until it knows, the keeper treats the file as incomplete.
+        // After a failure the file stays in the backlog, and the keeper treats it as incomplete until a later flush.
         self.flush_backlog(false).ok();
     }
 
@@ -163,6 +167,7 @@ impl Keeper {
         self.send_last(Message::Leave(deadline)).unwrap_or_else(|error| log_unreachable(&error));
     }
 
+    /// Sends `Release` for each file in the backlog; `wait` as in [`unix_socket::send`].
     fn flush_backlog(&self, wait: bool) -> io::Result<()> {
         let mut backlog = lock(&self.backlog);
         while let Some(inode) = backlog.last() {
@@ -186,7 +191,7 @@ impl Keeper {
     }
 
     /// Releases files of an earlier agent that no process has open any more, so that their space is free again, and
-    /// those of the backlog. SIGIO must not end this process: the kernel sends it when a process opens such a file
+    /// those of the backlog. SIGIO must not kill this process: the kernel sends it when a process opens such a file
     /// during the check.
     pub fn release_unused_files(&mut self) {
         let (group, reachability) = (&self.gate_fds.group, Reachability::new(false));
@@ -198,17 +203,19 @@ impl Keeper {
     }
 
     /// Tells a confirmed keeper that the agent is about to exit, after it has answered all readers and hidden the
-    /// incomplete `files`. If the keeper ends with this container, waits until it has ended.
+    /// incomplete `files`. If the keeper must exit with this container, waits until it has exited.
     pub fn shutdown(self, files: &[BorrowedFd<'_>]) {
         if files.is_empty()
             && let Err(error) = SOCKET.unlink(&self.settings.model_dir)
         {
             tracing::debug!(event = "keeper_socket_remove_failed", %error, "cannot remove the keeper's socket");
         }
+
         let last = is_container_ending() && !self.outlives(Shutdown::Container);
         if self.send_last(Message::Goodbye { last }).is_err() {
             return self.truncate_open_files(files);
         }
+
         if last && !unix_socket::wait_closed(self.socket(), KEEPER_EXIT_TIMEOUT) {
             tracing::warn!(event = "keeper_exit_timed_out", "the keeper has not ended in time; see its log");
         }
@@ -225,14 +232,17 @@ impl Keeper {
         for fd in with_stale(&self.stale_files, files) {
             fd.try_clone_to_owned().map_or_else(|error| log_unreachable(&error), |fd| open.add(fd));
         }
+
         let group = &self.gate_fds.group;
         open.release_unused(group, &Reachability::new(is_container_ending()), |_, _| ());
         open.truncate(group);
     }
 
+    /// Creates the listening socket, and sends it to a new keeper together with the gate's descriptors and the files.
     fn send_state(&mut self, files: &[BorrowedFd<'_>]) -> Result<(), Error> {
         let model_dir = &self.settings.model_dir;
         let listener = SOCKET.listen(model_dir).map_err(Error::io("create the socket of", model_dir))?;
+
         let gate_fds = [self.gate_fds.group.as_fd(), self.gate_fds.record.as_fd(), listener.as_fd()];
         self.connection
             .start(self.settings.deadline, gate_fds, &with_stale(&self.stale_files, files))
@@ -253,7 +263,7 @@ fn log_unreachable(error: &io::Error) {
     );
 }
 
-/// Starts a keeper: by the service, if there is one, or as a child process.
+/// Starts a keeper through the keeper service, or falls back to a child process.
 fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
     let mut arguments = settings.arguments.clone();
     let is_missing = match service::connect() {
@@ -264,7 +274,8 @@ fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
         },
         Err(_) => true,
     };
-    // The keeper cannot find this out itself, because the service may start before it does.
+
+    // The keeper cannot detect this itself, because the service may start before the keeper does.
     if is_missing {
         arguments.push(AWAIT_SERVICE.into());
     }

@@ -23,7 +23,7 @@ pub(super) struct Connection {
     pub(super) socket: OwnedFd,
     /// `None` if the keeper is not a child process: it was taken over, or the service started it.
     child: Option<Child>,
-    /// The keeper has answered that it runs outside of the container of this process.
+    /// The keeper answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,
     /// See [`Message::Sync`].
     pub(super) proves_access: bool,
@@ -59,6 +59,7 @@ impl Connection {
     pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
         self.send(Message::Sync { proves_access: self.proves_access }, &[])?;
+
         match protocol::receive(self.socket.as_fd())? {
             Received::Message(Message::Ready { is_outer }, _) => {
                 self.is_outer = is_outer;
@@ -75,9 +76,10 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// Reaps the keeper when it exits. Otherwise it would stay a zombie while this process lives.
+    /// Reaps the keeper when it exits. Otherwise it would stay a zombie until this process exits.
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
+
         let wait = move || match child.wait() {
             Ok(status) if !status.success() => {
                 tracing::warn!(event = "keeper_exited", %status, "a keeper exited abnormally");
@@ -87,6 +89,7 @@ impl Drop for Connection {
                 tracing::debug!(event = "keeper_status_unknown", %error, "cannot read the exit status of a keeper");
             }
         };
+
         if let Err(error) = privileges::spawn("ossc-reaper", privileges::NONE, wait) {
             tracing::debug!(
                 event = "keeper_reaper_failed",

@@ -1,5 +1,5 @@
-//! Errors between agent and keeper. They end an agent that starts, because it cannot protect readers without a keeper.
-//! The keeper itself logs errors and continues.
+//! Errors between agent and keeper. A starting agent exits on any of them, because it cannot protect readers without a
+//! keeper. The keeper itself logs errors and continues.
 
 use std::io;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err`.
+    /// Returns a function for `map_err` that wraps an I/O error. `what` completes "cannot ... the keeper".
     pub(super) fn io(what: &'static str, model_dir: &std::path::Path) -> impl Fn(io::Error) -> Self {
         let model_dir = model_dir.to_owned();
         move |source| Self::Io { what, model_dir: model_dir.clone(), source }

@@ -1,5 +1,5 @@
-//! Incomplete data files that a keeper holds open. Each was opened before it got a fanotify mark, so the next agent can
-//! read and write through its descriptor without events to the gate.
+//! Incomplete data files that a keeper holds open. Each was opened before it was marked, so the next agent can read and
+//! write through its descriptor without sending events to the gate.
 
 use std::collections::HashSet;
 use std::io;
@@ -27,7 +27,7 @@ pub(super) fn path_of(fd: &OwnedFd) -> PathBuf {
     procfs::fd_path(fd).read_link().unwrap_or_default()
 }
 
-/// The files, each once.
+/// The incomplete files, without duplicates.
 #[derive(Debug, Default)]
 pub(super) struct IncompleteFiles(Vec<(Inode, OwnedFd)>);
 
@@ -53,8 +53,8 @@ impl IncompleteFiles {
         self.0.retain(|(known, _)| *known != inode);
     }
 
-    /// Removes the files that no other process has open, and leaves them unreadable ([`withdraw`]). The agent must have ended,
-    /// and the files must be hidden. `on_emptied` gets each file that was truncated, while it is still marked.
+    /// Removes the files that no other process has open, and leaves them unreadable ([`withdraw`]). The agent must have
+    /// exited, and the files must be hidden. `on_emptied` is called for each truncated file, while it is still marked.
     pub(super) fn release_unused(
         &mut self,
         group: &Group,
@@ -68,12 +68,14 @@ impl IncompleteFiles {
                 Withdrawal::Emptied(way) => on_emptied(fd, way),
                 Withdrawal::Kept => {}
             }
+
             // The next agent opens the file by its hidden name.
             unmark(group, Mark::PreAccess, fd);
             unmark(group, Mark::Open, fd);
             released.insert(*inode);
         }
-        // Some readers may have come before the marks were removed.
+
+        // Some readers may have arrived before the marks were removed.
         self.deny_readers(group);
         self.0.retain(|(inode, _)| !released.contains(inode));
     }
@@ -88,11 +90,13 @@ impl IncompleteFiles {
     /// Truncates and removes every file, although programs have it open.
     pub(super) fn truncate(&mut self, group: &Group) {
         let truncations = self.start_truncating();
+
         // Each ftruncate(2) sends an event that it waits for, and readers must not get past it.
         while truncations.iter().any(|(_, thread)| !thread.is_finished()) {
             answer_events(group, |event| procfs::is_own_thread(event.pid));
             thread::sleep(Duration::from_millis(1));
         }
+
         for (inode, truncation) in truncations {
             if truncation.join().is_ok_and(|is_truncated| is_truncated) {
                 self.release(inode);
@@ -137,14 +141,16 @@ impl IncompleteFiles {
 pub(super) enum Withdrawal {
     /// The file still needs a gate: a program has it open, or an error was logged.
     Pending,
-    /// It has its bytes.
+    /// The file keeps its bytes.
     Kept,
-    /// It was truncated, because there may be this way to it.
+    /// The file was truncated, because it may be reachable in this way.
     Emptied(Way),
 }
 
-/// Makes an incomplete file unreadable without a gate. It loses its permissions, which stops users however they reach it. Root
-/// ignores them, so the file is also truncated if there may be a way to it besides its hidden name.
+/// Makes an incomplete file unreadable without a gate.
+///
+/// Removing its permissions stops users, however they reach the file. Root ignores permissions, so the file is also
+/// truncated if it may be reachable other than by its hidden name.
 pub(super) fn withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> Withdrawal {
     let withdraw = || {
         if reachability::is_complete(file)? {
@@ -193,6 +199,7 @@ pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent)
                 );
             }
         };
+
         for event in batch.filter_map(Result::ok) {
             let answered =
                 if is_allowed(&event) { group.allow(&event) } else { group.deny(&event, Errno::EIO) };

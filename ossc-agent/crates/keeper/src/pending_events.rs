@@ -1,11 +1,12 @@
 //! List of the held readers, in shared memory that outlives the agent.
 //!
 //! Only the gate's thread writes it. The kernel writes the events that it hands out directly into the batch area, so an
-//! event is listed as soon as it is read, even if the agent is killed then. An event whose reader is held gets a slot,
-//! which is found by the number of its descriptor and has the file and the range that the reader needs. The slot is
-//! cleared after the answer, and before the number can be reused. If an event is only in the batch area, its file is
-//! unknown, because the agent's descriptor closed with the agent: the next agent holds the reader until every file has
-//! the range.
+//! event is listed as soon as it is read, even if the agent is killed then. The event of a held reader is stored in a
+//! slot, which is indexed by its descriptor number and names the file and the range that the reader needs. The slot is
+//! cleared after the answer, and before the number can be reused.
+//!
+//! If an event is only in the batch area, its file is unknown, because the agent's descriptor closed with the agent.
+//! The next agent then holds the reader until the range is loaded in every file.
 //!
 //! ```text
 //! word 0        magic and version          word 512..896   batch area, events as the kernel writes them
@@ -29,7 +30,7 @@ use ossc_sys::process::MAX_OPEN_FILES;
 const MAGIC: u64 = 0x6f73_7363_2d72_6563 + 1;
 const MAGIC_AT: usize = 0;
 pub(super) const HIGHEST_AT: usize = 1;
-/// In a page of its own.
+/// The batch area is in a page of its own.
 pub(super) const BATCH_AT: usize = 512;
 pub(super) const SLOTS_AT: usize = 1024;
 pub(super) const SLOT_WORDS: usize = 8;
@@ -59,7 +60,7 @@ pub struct InheritedEvent {
     pub pid: u32,
     /// What the reader waits for.
     pub wanted: PendingRead,
-    /// Reserves the number, so that no new event gets it. `None` if another descriptor has the number already.
+    /// Reserves the number, so that no new event can use it. `None` if another descriptor uses the number already.
     pub reserved_fd: Option<OwnedFd>,
 }
 
@@ -74,10 +75,12 @@ impl PendingEvents {
     pub fn create() -> io::Result<Self> {
         let memory = SharedMemory::create(c"ossc-record", WORDS)?;
         memory.store(MAGIC_AT, MAGIC);
+
+        // Touch the batch area, so that the kernel need not allocate its page when it writes there.
         for word in BATCH_AT..SLOTS_AT {
-            // Allocates the page now, so that the kernel need not when it writes there.
             memory.store(word, 0);
         }
+
         Ok(Self { memory: Arc::new(memory) })
     }
 
@@ -103,16 +106,19 @@ impl PendingEvents {
             PendingRead::File(inode, range) => (KNOWN_FILE, inode, range),
             PendingRead::AnyFile(range) => (ANY_FILE, Inode { dev: 0, ino: 0 }, range),
         };
+
         if self.memory.load(HIGHEST_AT) <= number {
             self.memory.store(HIGHEST_AT, number + 1);
         }
+
+        // The state is written last, so that a slot in use is always complete.
         for (word, value) in (slot + 1..).zip([inode.dev, inode.ino, range.start(), range.end()]) {
             self.memory.store(word, value);
         }
         self.memory.store(slot, state | u64::from(pid) << 32);
     }
 
-    /// Removes a reader that has its answer. Call it while the reader's descriptor is open.
+    /// Removes a reader that was answered. Call it while the reader's descriptor is open.
     pub fn remove(&self, number: RawFd) {
         if let Some((slot, _)) = slot_of(number) {
             self.memory.store(slot, FREE);
@@ -131,9 +137,11 @@ impl PendingEvents {
                 self.insert(taken.fd, taken.pid, PendingRead::AnyFile(range));
             }
         }
+
         for word in BATCH_AT..SLOTS_AT {
             self.memory.store(word, 0);
         }
+
         self.held()
     }
 

@@ -26,7 +26,7 @@ use ossc_sys::unix_socket;
 
 /// Socket through which an agent reaches the keeper of a model directory.
 pub(super) const SOCKET: ControlSocket = ControlSocket::KEEPER;
-/// Time limit for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
+/// Timeout for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Increased when messages or the list of held readers change their meaning. A new message that an older end may ignore
 /// needs no new version.
@@ -53,7 +53,7 @@ pub(super) enum Message {
     Sync { proves_access: bool },
     /// The agent is about to exit and leaves its readers held: another one should come within this time.
     Leave(Duration),
-    /// The agent has answered its readers and hidden the files; it is about to exit. With `last`, the keeper must end
+    /// The agent has answered its readers and hidden the files; it is about to exit. With `last`, the keeper must exit
     /// soon as well.
     Goodbye { last: bool },
     /// The sender is the agent from now on.
@@ -90,6 +90,7 @@ impl Message {
             Self::ModelDir => (13, 0, 0),
             Self::Successor => (14, 0, 0),
         };
+
         let mut bytes = [0; LENGTH];
         for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip([MAGIC, kind, a, b]) {
             *place = u64::to_ne_bytes(number);
@@ -159,6 +160,7 @@ pub(super) fn send_all(
         .try_for_each(|descriptors| send(socket, message, descriptors, true))
 }
 
+/// Receives one message with its descriptors.
 pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
     // One byte more, to detect a message that is too long.
     let mut bytes = [0; LENGTH + 1];
@@ -180,6 +182,7 @@ fn version(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
     (1..=MAX_VERSION).contains(&version).then_some(version)
 }
 
+/// Sends the keeper's answer to its agent. A failure is only logged.
 pub(super) fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {
     if let Err(error) = send(socket, message, fds, true) {
         tracing::warn!(

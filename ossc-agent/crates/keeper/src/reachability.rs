@@ -1,7 +1,8 @@
-//! Decides whether a hidden incomplete file may still be opened in another way. That is possible by a hard link, or if
-//! the file itself is mounted (bind mount). `files` asks before the last descriptor of the group closes.
+//! Decides whether a hidden incomplete file may still be opened in another way.
 //!
-//! A file keeps its bytes for the next agent only if the mounts of its readers can be seen, and none has it.
+//! That is possible through a hard link, or if the file itself is bind-mounted. `files` checks this before the last
+//! descriptor of the group closes. A file keeps its bytes for the next agent only if the mounts of its readers are
+//! visible, and the file is not among them.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use ossc_sys::procfs;
 
 /// Suffix of the path that /proc/PID/fd shows for a file whose name was removed.
 const DELETED_SUFFIX: &str = " (deleted)";
-/// Beginning of the process names of agent, supervisor and keeper service.
+/// Prefix of the process names of agent, supervisor and keeper service.
 const OWN_PROCESSES: &str = "ossc-";
 
 /// A way to open a file besides its hidden name.
@@ -26,14 +27,16 @@ const OWN_PROCESSES: &str = "ossc-";
 pub(super) enum Way {
     /// No agent can continue a deleted file, so mounts need not be searched for.
     Deleted,
+    /// The file has a hard link.
     Linked,
+    /// The file is bind-mounted.
     Mounted,
     /// The mounts of its readers cannot be seen.
     Unknown,
 }
 
 impl Way {
-    /// For the log.
+    /// A description for the log.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Deleted => "it was deleted",
@@ -47,7 +50,7 @@ impl Way {
 /// Examines files at one moment.
 pub(super) struct Reachability {
     has_outside_readers: bool,
-    /// `None` if they are not all visible.
+    /// The mount tables, read on first use. `None` if those of some readers are not visible.
     mount_tables: OnceCell<Option<BTreeSet<String>>>,
 }
 
@@ -72,10 +75,10 @@ impl Reachability {
         })
     }
 
-    /// Whether /proc has the processes that may have mounted a file. In a pid namespace that another program has started, such
-    /// as a virtual system or a container with a shell, they are taken to be in that namespace.
+    /// Whether /proc shows the processes that may have mounted a file. In a pid namespace that another program started,
+    /// such as a virtual system or a container with a shell, they are assumed to be in that namespace.
     fn sees_readers(&self) -> bool {
-        // `hidepid=` leaves out process 1, too.
+        // `hidepid=` hides process 1, too.
         procfs::name_of(1).is_ok_and(|first| {
             procfs::is_initial_pid_namespace()
                 || !self.has_outside_readers && !first.starts_with(OWN_PROCESSES)
@@ -83,11 +86,12 @@ impl Reachability {
     }
 }
 
-/// Whether an agent has completed the file and died before it told its keeper. The incomplete files must be hidden.
+/// Whether an agent completed the file and died before it told its keeper. The incomplete files must be hidden.
 pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
     let path = procfs::fd_path(file).read_link()?;
     let is_visible = !path.to_string_lossy().ends_with(DELETED_SUFFIX)
         && path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
+
     // Another program may have renamed an incomplete file.
     Ok(is_visible && !has_hole(&File::from(file.try_clone()?))?)
 }
@@ -98,9 +102,11 @@ fn mount_tables() -> BTreeSet<String> {
     processes.filter_map(|pid| procfs::mount_table_of(pid).ok()).collect()
 }
 
-/// Whether the file is the root of a mount. The table has its path within the file system. The last three parts are the
-/// same in every path of the file: the state directory, a folder, and a name derived from the object's name. If the
-/// same object of another model directory is mounted, this file is fetched again without need.
+/// Whether the file is the root of a mount.
+///
+/// A mount table lists the root's path within its file system. The last three components are the same in every path of
+/// the file: the state directory, a folder, and a name derived from the object's name. If the same object of another
+/// model directory is mounted, this file is needlessly fetched again.
 fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
     let parts: Vec<_> = path.iter().rev().take(3).collect();
     let mut roots =

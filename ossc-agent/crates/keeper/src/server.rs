@@ -1,10 +1,12 @@
 //! The keeper process: one thread with one poll loop.
 //!
-//! `cli` calls [`run`] in the process that an agent started. While its agent lives, the keeper only follows its
-//! messages. When the agent dies, readers wait for the next one. If none comes, or if the agent stops with incomplete
-//! files, the keeper hides these files and fails their readers with EIO. It exits when no process has one of them open,
-//! or when another keeper holds the readers. Before that, it waits until no mount has a file that it has emptied
-//! (`discarded`). No error ends it: it logs them and tries again.
+//! `cli` calls [`run`] in the process that an agent started. While its agent is alive, the keeper only follows the
+//! agent's messages. When the agent dies, readers wait for the next one. If none comes, or if the agent stops with
+//! incomplete files, the keeper hides these files and fails their readers with EIO.
+//!
+//! The keeper exits when no process has one of the files open, or when another keeper holds the readers. Before that,
+//! it waits until the files that it emptied are unmounted (`discarded`). It never exits because of an error: it logs
+//! the error and retries.
 
 mod discarded;
 mod model_dir;
@@ -36,9 +38,9 @@ use ossc_modeldir::unauthorized_uid;
 use ossc_sys::fanotify::Group;
 use ossc_sys::{kernel_lock, privileges, process, unix_socket, wait};
 
-/// Signals that end other programs: a keeper exits only when its work is done. SIGTERM is also blocked, and read from a
-/// descriptor. SIGIO arrives when a process opens a file while the keeper requests a lease on it, and SIGXFSZ when its
-/// log reaches the limit of file sizes.
+/// Signals that terminate other programs: a keeper exits only when its work is done. SIGTERM is also blocked, and read
+/// from a descriptor. SIGIO arrives when a process opens a file while the keeper requests a lease on it, and SIGXFSZ
+/// when the keeper's log reaches the file size limit.
 const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
@@ -58,10 +60,11 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Config {
     /// Model directory whose readers are held. `None` in a keeper of the service, whose agent sends it.
     pub model_dir: Option<PathBuf>,
-    /// The agent has found no keeper service. This keeper resigns when one starts.
+    /// The agent found no keeper service. This keeper resigns when one starts.
     pub awaits_service: bool,
-    /// Does the last work of an agent that has died without a successor, when its incomplete files are hidden. Gets a path of the
-    /// model directory for this process, and the path that the agent saw. An agent that starts meanwhile waits.
+    /// Cleans up after an agent that died without a successor, once its incomplete files are hidden. The arguments are
+    /// the path of the model directory in this process, and the path that the agent saw. An agent that starts meanwhile
+    /// waits.
     pub clean_up: fn(&Path, &Path),
 }
 
@@ -72,14 +75,17 @@ pub fn run(config: &Config) -> io::Result<()> {
         tracing::debug!(event = "keeper_session_failed", %error, "cannot start a new session for the keeper");
     }
     process::ignore_signals(&IGNORED_SIGNALS)?;
-    // Another process name than the agent's, so that `pkill ossc-agent` does not end the keeper.
+
+    // The process name differs from the agent's, so that `pkill ossc-agent` does not kill the keeper.
     if let Err(error) = std::fs::write(OWN_NAME, KEEPER_NAME) {
         tracing::debug!(event = "keeper_rename_failed", %error, "cannot change the keeper's process name");
     }
-    // Fails without CAP_SYS_RESOURCE. Then the OOM killer treats the keeper like any small process, which it ends last.
+
+    // Fails without CAP_SYS_RESOURCE. Then the OOM killer treats the keeper like any small process, and kills it last.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
         tracing::debug!(event = "keeper_oom_failed", %error, "cannot exempt the keeper from the OOM killer");
     }
+
     privileges::set_nondumpable()?;
     privileges::retain_capabilities(privileges::KEEPER);
     process::raise_nofile_limit()?;
@@ -132,24 +138,24 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
     }
 }
 
-/// The process that answers readers.
+/// Which process answers readers.
 enum Phase {
-    /// The agent, which lives.
+    /// The agent is alive, and answers readers.
     Guarding(OwnedFd, AgentState),
-    /// No process: the agent has died, and readers wait for another one until this time.
+    /// No process answers: the agent died, and readers wait for another one until this time.
     Waiting { until: Instant },
-    /// The keeper, with EIO, since this time. `hidden` says whether the incomplete files are hidden.
+    /// The keeper answers with EIO, since this time. `hidden` says whether the incomplete files are hidden.
     Denying { hidden: bool, since: Instant },
-    /// No process: no reader is left, and the keeper exits.
+    /// No reader is left, and the keeper exits.
     Done,
-    /// Another keeper or its agent, and this keeper exits.
+    /// Another keeper or its agent answers, and this keeper exits.
     Replaced,
 }
 
 /// State of the connection to the agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AgentState {
-    /// The agent still sends its files.
+    /// The agent is still sending its files.
     Connected,
     /// The keeper has acknowledged them.
     Acknowledged,
@@ -175,12 +181,12 @@ struct KeeperProcess {
     deadline: Duration,
     /// The agent has announced that another one will start within the deadline.
     handover_expected: bool,
-    /// The last agent has ended without a goodbye.
+    /// The last agent exited without sending `Goodbye`.
     is_abandoned: bool,
     phase: Phase,
     /// Receives SIGTERM.
     terminate: Option<SignalFd>,
-    /// The container or the machine ends, so this process must exit soon.
+    /// The container or the machine is shutting down, so this process must exit soon.
     shutdown: Option<Shutdown>,
     /// The next agent must prove that it may write in the model directory. Agents of earlier versions cannot.
     demands_proof: bool,
@@ -190,20 +196,22 @@ struct KeeperProcess {
     next_hand_over: Instant,
     /// Earliest time of the next search for a keeper service.
     next_service_search: Instant,
-    /// The agent that said goodbye. In a container that ends, it waits until this socket closes with the keeper.
+    /// The agent that sent `Goodbye`. In a stopping container, it waits until the keeper's exit closes this socket.
     waiting_agent: Option<OwnedFd>,
     /// An agent that has duplicates of all descriptors, but has not adopted the keeper yet.
     successor: Option<OwnedFd>,
 }
 
 impl KeeperProcess {
-    /// Leaves the model directory to others at its end. Returns what is left to guard, unless this process must exit.
+    /// Runs the poll loop, and then leaves the model directory to others. Returns what is left to guard, unless this
+    /// process must exit.
     fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<(DiscardedFiles, Option<SignalFd>)> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let [agent, listener, successor, terminate, ..] = self.wait();
             self.discarded.deny_readers();
-            // One source at a time, in this order: the agent may have ended before its successor connected, and its
-            // last messages say which files are complete.
+
+            // Handle one source at a time, in this order: the agent may have exited before its successor connected, and
+            // its last messages say which files are complete.
             if agent {
                 self.read_agent();
             } else if successor {
@@ -213,17 +221,20 @@ impl KeeperProcess {
             } else if listener {
                 self.accept_successor();
             }
+
             self.advance_phase();
         }
         let left = self.shutdown.is_none().then_some((self.discarded, self.terminate));
         if matches!(self.phase, Phase::Replaced) {
             return left;
         }
-        // No process can reach an incomplete file any more.
+
+        // No process can reach an incomplete file, so the kernel lock has nothing to protect.
         if let Err(error) = kernel_lock::remove_guarded_by(&self.model_dir.path, self.group.as_fd()) {
             tracing::warn!(event = "kernel_lock_left", %error, "cannot remove the kernel lock");
         }
-        // A mark that the agent has left would hold this process, too.
+
+        // A mark that the agent left behind would hold this process, too.
         drop(self.group);
         if self.is_abandoned {
             clean_up(&self.model_dir.path, &self.model_dir.name);
@@ -231,7 +242,7 @@ impl KeeperProcess {
         left
     }
 
-    /// Says which are readable, in this order: agent, listener, successor, SIGTERM and the two groups.
+    /// Polls the sockets, SIGTERM and the two groups, until one is readable or something is due.
     fn wait(&self) -> [bool; 6] {
         let (agent, timeout) = match &self.phase {
             Phase::Guarding(agent, _) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
@@ -270,6 +281,7 @@ impl KeeperProcess {
 
     fn read_agent(&mut self) {
         let Phase::Guarding(agent, _) = &self.phase else { return };
+
         match protocol::receive(agent.as_fd()) {
             Ok(Received::Message(message, fds)) => self.handle_message(message, fds),
             Ok(Received::Unknown | Received::Version(_)) => {
@@ -328,6 +340,7 @@ impl KeeperProcess {
             self.phase = Phase::Replaced;
             return;
         }
+
         self.is_abandoned = true;
         if self.files.is_empty() {
             self.phase = Phase::Done;
@@ -342,6 +355,7 @@ impl KeeperProcess {
             let message = "the agent died; its readers are held until another one takes over";
             tracing::warn!(event = "agent_died", incomplete, %model_dir, deadline_s, "{message}");
         }
+
         self.phase = Phase::Waiting { until: Instant::now() + self.deadline };
     }
 
@@ -352,7 +366,8 @@ impl KeeperProcess {
             Phase::Done | Phase::Replaced => return,
             Phase::Waiting { .. } | Phase::Denying { .. } => {}
         }
-        // Agents of earlier versions close the connection before they have another keeper.
+
+        // Agents of earlier versions close the connection before they have started another keeper.
         let may_get_replaced = self.has_resigned
             && self.successor.is_none()
             && ossc_modeldir::check_unlocked(&self.model_dir.path, Duration::ZERO)
@@ -373,7 +388,7 @@ impl KeeperProcess {
     fn expire(&mut self) {
         let hidden = match self.model_dir.hide_incomplete() {
             Ok(()) => true,
-            // A starting agent has the lock: it hides the files, or takes them over.
+            // A starting agent holds the lock: it hides the files, or takes them over.
             Err(error) if is_busy(&error) => return,
             Err(error) => {
                 tracing::error!(
@@ -396,6 +411,7 @@ impl KeeperProcess {
             Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
             Err(_) => RawFd::MAX,
         };
+
         for number in (0..=highest).take(process::MAX_OPEN_FILES) {
             match self.group.deny_fd(number, Errno::EIO) {
                 Ok(()) => {}
@@ -407,6 +423,7 @@ impl KeeperProcess {
                 ),
             }
         }
+
         // For a later agent, these numbers have no meaning.
         if let Err(error) = pending_events::clear(self.record.as_fd()) {
             tracing::error!(
@@ -418,9 +435,9 @@ impl KeeperProcess {
         self.phase = Phase::denying(hidden);
     }
 
-    /// Fails the readers that have come since, and ends the keeper when the files are hidden and no process can read one.
+    /// Fails newly arrived readers, and finishes once the files are hidden and no process can read one.
     ///
-    /// When its container or machine ends, nothing holds readers afterwards. A file that a program still has open is
+    /// After the container or machine has shut down, nothing holds readers. So a file that a program still has open is
     /// then truncated: a read returns no bytes instead of zeros, and the next agent fetches the file again.
     fn deny(&mut self) {
         let Phase::Denying { hidden, since } = &mut self.phase else { return };
@@ -429,8 +446,9 @@ impl KeeperProcess {
         if *hidden {
             let is_outer = self.model_dir.is_outer;
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
-            // A hard link may stay for ever. An agent's own keeper stays only for a mount that it sees, because a supervisor
-            // restarts the agent of a keeper that lives.
+
+            // A hard link may exist forever, so no keeper stays for one. An agent's own keeper stays only for a mount
+            // that it can see, because a supervisor restarts the agent as long as its keeper is alive.
             let discard = |file: &OwnedFd, way| {
                 if way == Way::Mounted || is_outer && way != Way::Linked {
                     self.discarded.add(file, &self.model_dir.path);
@@ -438,11 +456,13 @@ impl KeeperProcess {
             };
             self.files.release_unused(&self.group, &Reachability::new(has_outside_readers), discard);
         }
+
         if self.shutdown.is_some() && since.elapsed() >= CLOSE_TIME {
             self.files.truncate(&self.group);
-            // What could not be truncated is tried again after the same time.
+            // Files that could not be truncated are retried after another `CLOSE_TIME`.
             *since = Instant::now();
         }
+
         if self.files.is_empty() {
             tracing::debug!(
                 event = "keeper_finished",
@@ -452,7 +472,7 @@ impl KeeperProcess {
         }
     }
 
-    /// Accepts a connection. The agent that connects may take over if no other one lives.
+    /// Accepts a connection. The agent that connects may take over if no other agent is alive.
     ///
     /// The keeper remains responsible until the agent adopts it.
     fn accept_successor(&mut self) {
@@ -466,6 +486,7 @@ impl KeeperProcess {
                 );
             }
         };
+
         let is_free =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
         let has_proof = SOCKET.authorizer(&self.model_dir.path).is_ok_and(|check| check(socket.as_fd()));
@@ -495,6 +516,7 @@ impl KeeperProcess {
                 );
             }
         }
+
         match self.send_inherited(socket.as_fd()) {
             Ok(()) => self.successor = Some(socket),
             Err(error) => tracing::warn!(
@@ -514,6 +536,7 @@ impl KeeperProcess {
 
     fn read_successor(&mut self) {
         let Some(successor) = self.successor.take() else { return };
+
         match protocol::receive(successor.as_fd()) {
             Ok(Received::Message(Message::Adopt(deadline), _)) => {
                 tracing::info!(
@@ -521,6 +544,7 @@ impl KeeperProcess {
                     model_dir = %self.model_dir,
                     "another agent has taken over"
                 );
+
                 self.deadline = deadline;
                 (self.handover_expected, self.has_resigned, self.is_abandoned) = (false, false, false);
                 self.phase = Phase::Guarding(successor, AgentState::Connected);
@@ -548,18 +572,21 @@ impl KeeperProcess {
         }
     }
 
-    /// Asks the agent for another keeper, if this one ends before the agent, or if a service offers one that does not.
+    /// Asks the agent for another keeper, if this one must exit before the agent, or if a keeper service has started,
+    /// whose keepers outlive the agent.
     ///
-    /// The keeper ends its side of the connection, the agent starts another keeper, and this one holds the readers
-    /// until then.
+    /// The keeper shuts down its side of the connection, the agent starts another keeper, and this one holds the
+    /// readers until then.
     fn resign_if_due(&mut self) {
         let Phase::Guarding(agent, state @ AgentState::Acknowledged) = &mut self.phase else { return };
-        // The agent sends a message for each file, and a search for the service takes five system calls.
+
+        // Limit the rate of searches: each takes five system calls, and the agent sends a message for each file.
         let now = Instant::now();
         let seeks_service = self.awaits_service && now >= self.next_service_search;
         if seeks_service {
             self.next_service_search = now + POLL_INTERVAL;
         }
+
         if self.shutdown.is_some() && self.model_dir.is_outer {
             tracing::info!(
                 event = "keeper_resigned",
@@ -574,6 +601,7 @@ impl KeeperProcess {
         } else {
             return;
         }
+
         // Fails if the agent has closed the socket, which the next read shows.
         unix_socket::shut_down_writing(agent.as_fd()).ok();
         (*state, self.has_resigned) = (AgentState::Resigned, true);
@@ -584,10 +612,11 @@ impl KeeperProcess {
         if !self.listener.is_replaced() {
             return false;
         }
+
         let model_dir = &self.model_dir.path;
         match take_over(model_dir, &mut None) {
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
-            // The agent was killed before the other keeper had the readers.
+            // The agent was killed before it passed the readers to the other keeper.
             Ok(Takeover::NoKeeper) => {
                 if let Ok(socket) = SOCKET.listen(model_dir) {
                     self.listener = Listener::new(socket, model_dir);
@@ -600,10 +629,10 @@ impl KeeperProcess {
         false
     }
 
-    /// Passes the readers on, if the container ends and another keeper service runs. Returns whether a keeper of that
-    /// service has acknowledged them.
+    /// Passes the readers on, if the container is stopping and another keeper service is running. Returns whether a
+    /// keeper of that service acknowledged them.
     ///
-    /// The keeper speaks to the new one as an agent does that is stopped for a restart.
+    /// This keeper sends the same messages as an agent that is stopped for a restart.
     fn hand_over(&mut self) -> bool {
         let now = Instant::now();
         if self.shutdown != Some(Shutdown::Container) || self.files.is_empty() || now < self.next_hand_over {
@@ -639,6 +668,7 @@ impl KeeperProcess {
         let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
         next.proves_access = self.demands_proof;
         next.start(deadline, gate_fds, &self.files.descriptors())?;
+
         next.send(Message::Leave(deadline), &[])?;
         if let Some(agent) = &self.successor {
             next.send(Message::Successor, &[agent.as_fd()])?;
@@ -647,7 +677,7 @@ impl KeeperProcess {
     }
 }
 
-/// Whether an agent has the lock of the model directory.
+/// Whether the error says that an agent holds the lock of the model directory.
 fn is_busy(error: &ossc_modeldir::Error) -> bool {
     matches!(error, ossc_modeldir::Error::Busy { .. })
 }
@@ -661,7 +691,7 @@ const UNLISTED_NUMBERS: RawFd = 16_384;
 /// The socket at which agents find this keeper.
 struct Listener {
     socket: OwnedFd,
-    /// The state directory, and the inode number of the socket in it.
+    /// `None` if the socket's name could not be examined.
     name: Option<(File, u64)>,
 }
 

@@ -1,9 +1,10 @@
-//! Keeper service of a node, which starts a keeper for each agent that connects. These keepers outlive the containers of
-//! their agents, so readers wait while a pod is replaced.
+//! Keeper service of a node, which starts a keeper for each agent that connects.
 //!
-//! `cli` calls [`run_service`] for `ossc-agent keeper`. An agent calls [`connect`], and starts a keeper of its own if no
-//! service answers. Both kinds of keepers are the same process ([`super::run`]). That of the service gets the model
-//! directory as a descriptor, because its path may be another one in the container of the service.
+//! These keepers outlive the containers of their agents, so readers wait while a pod is replaced.
+//!
+//! `cli` calls [`run_service`] for `ossc-agent keeper`. An agent calls [`connect`], and falls back to a keeper of its
+//! own if no service answers. Both kinds of keepers run the same code ([`super::run`]). A keeper of the service
+//! receives the model directory as a descriptor, because its path may differ in the container of the service.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -36,30 +37,34 @@ pub const SERVICE_SOCKET: &str = "/run/ossc/keeper.sock";
 const NAME: &str = "ossc-keepers";
 /// Delay after a connection that could not be served, for example because there are no free descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Intervals at which a service that may linger looks for a successor, in milliseconds, and whether that has ended.
+/// How often a service that may linger polls for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often such a service checks whether a later service has exited and left the socket's name vacant.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a lingering service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
-/// after their agents have had 5 s to finish their requests.
+/// How long a lingering service stays without keepers. An earlier service that stops at the same time may hand its
+/// keepers over, after their agents have had 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
-/// A container is killed if the kubelet ends while it starts.
+/// How long a successor must have run to be relied on. A starting container is killed if the kubelet exits meanwhile.
 const MIN_SUCCESSOR_AGE: Duration = Duration::from_secs(5);
 /// How long an agent waits for the first answer before it starts a keeper of its own.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT. The keepers continue
-/// without this process. If its container ends, they hand over to the next service, or fail their readers. While there are
-/// keepers, the service waits up to `linger` after the signal for that next one.
+/// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT.
+///
+/// The keepers continue without this process. If its container stops, they hand over to the next service, or fail their
+/// readers. While there are keepers, the service waits for the next service for up to `linger` after the signal.
 pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> io::Result<()> {
     let set: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     set.thread_block()?;
     let signals = SignalFd::new(&set)?;
     fs::write(OWN_NAME, NAME)?;
+
     let mut listener = ServiceSocket::listen(socket)?;
     tracing::info!(event = "keeper_service_started", socket = %socket.display(), "keeper service started");
-    // Containers that start earlier would not find the service, and keepers of their own end with them.
+    // Containers that start earlier would not find the service, and their own keepers would exit with them.
     systemd::ready("waiting for agents");
-    // By their process ids, because a keeper gets its name only after its start.
+
+    // Keepers are tracked by process id, because a keeper sets its name only after it has started.
     let mut keepers = Vec::new();
     let (mut signalled, mut last_busy, mut last_look) = (None::<Instant>, Instant::now(), Instant::now());
     let mut is_lingering = false;
@@ -119,6 +124,7 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     Ok(())
 }
 
+/// Accepts one agent, and starts a keeper for it if its user is authorized.
 fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) -> io::Result<()> {
     let agent = unix_socket::accept(listener.as_fd())?;
     match unauthorized_uid(agent.as_fd())? {
@@ -139,8 +145,8 @@ pub fn is_running() -> bool {
     is_bound(Path::new(SERVICE_SOCKET))
 }
 
-/// Asks the service at the other end of `socket` for a keeper. Returns the connection to it; `None` if the service cannot
-/// serve this process. `name` is the agent's path of the directory, if this process is a keeper.
+/// Asks the service at the other end of `socket` for a keeper. Returns the connection to the keeper, or `None` if the
+/// service cannot serve this process. `name` is the agent's path of the directory, if this process is a keeper.
 pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Path>) -> Option<Connection> {
     match introduce(&socket, model_dir, name) {
         Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Connection::new(socket).ok(),
@@ -164,6 +170,7 @@ pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Pa
     None
 }
 
+/// Sends the model directory to the service, and returns its answer.
 fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Result<Received> {
     if unauthorized_uid(socket.as_fd())?.is_some() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -182,19 +189,19 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Res
 }
 
 const MODE: u32 = 0o600;
-/// Mode of the socket of a service that waits for a successor. The further bit has no effect on a socket (unix(7)).
+/// Mode of the socket of a service that waits for a successor. The execute bit has no effect on a socket (unix(7)).
 const ENDING_MODE: u32 = 0o700;
 
 /// A listening socket, whose name another service may have taken.
 ///
-/// The newest service takes the name of the socket. If that one ends first, as in a rollback, an earlier one takes the
+/// The newest service takes the name of the socket. If it exits first, as in a rollback, an earlier service takes the
 /// name back.
 struct ServiceSocket<'p> {
     path: &'p Path,
     fd: OwnedFd,
     /// The listener keeps this inode, so its number is not used again.
     inode: u64,
-    /// The last look has found no service at the name.
+    /// The last check found no service at the name.
     was_vacant: bool,
 }
 
@@ -204,27 +211,29 @@ impl<'p> ServiceSocket<'p> {
         let (parent, name) = parent_and_name(path)?;
         fs::create_dir_all(parent)?;
         ossc_sys::file::ignore_missing(fs::remove_file(path))?;
+
         let fd = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
         fs::set_permissions(path, Permissions::from_mode(MODE))?;
+
         Ok(Self { path, fd, inode: fs::metadata(path)?.ino(), was_vacant: false })
     }
 
-    /// Whether another service has the name and has outlived its start.
+    /// Whether another service owns the name and has survived its startup.
     fn has_successor(&self) -> bool {
         let age = || fs::metadata(self.path).ok()?.modified().ok()?.elapsed().ok();
         !self.has_name() && is_bound(self.path) && age() >= Some(MIN_SUCCESSOR_AGE)
     }
 
-    /// Asks a service that goes on running to take the name.
+    /// Asks a service that keeps running to take the name.
     fn offer_name(&self) {
         if self.has_name() {
-            // Without the mark, the name is taken when this service has ended.
+            // If this fails, the other service takes the name once this one has exited.
             fs::set_permissions(self.path, Permissions::from_mode(ENDING_MODE)).ok();
         }
     }
 
-    /// Takes the name back if it is offered, or was vacant at this call and the one before. A service that is just starting
-    /// leaves it vacant for a moment. Returns whether it has.
+    /// Takes the name back if it is offered, or if it is vacant at two calls in a row: a starting service leaves it
+    /// vacant for a moment. Returns whether the name was taken back.
     fn reclaim_name(&mut self) -> io::Result<bool> {
         let is_offered = fs::metadata(self.path).is_ok_and(|found| found.mode() & 0o777 == ENDING_MODE);
         let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
@@ -251,8 +260,8 @@ fn connect_at(path: &Path, kind: SockType) -> io::Result<OwnedFd> {
     unix_socket::connect_in(File::open(parent)?.as_fd(), name, kind)
 }
 
-/// Whether a service has the name. A connection would make it start a keeper, so this tries a socket of another type, which
-/// a live socket refuses with `EPROTOTYPE` (unix(7)).
+/// Whether a service is bound to `path`. A connection would make it start a keeper, so this connects with a socket of
+/// another type, which a live socket refuses with `EPROTOTYPE` (unix(7)).
 fn is_bound(path: &Path) -> bool {
     connect_at(path, SockType::Stream)
         .is_err_and(|error| error.raw_os_error() == Some(Errno::EPROTOTYPE as i32))

@@ -1,7 +1,7 @@
-//! Detects how much ends together with this process: nothing else, its container, or the machine.
+//! Detects what shuts down with this process: nothing else, its container, or the machine.
 //!
-//! SIGTERM usually comes from a service manager that restarts the agent, and the keeper lives on. When the container or
-//! the machine ends, so does every process in it that holds readers.
+//! SIGTERM usually comes from a service manager that restarts the agent, and the keeper keeps running. When the
+//! container or the machine shuts down, every process in it that holds readers exits.
 
 use nix::unistd::{getpid, getppid};
 
@@ -9,28 +9,29 @@ use ossc_sys::{procfs, systemd};
 
 /// Process name of a keeper in ps(1) and pkill(1); at most 15 bytes.
 pub const KEEPER_NAME: &str = "ossc-keeper";
-/// The name of this process, which it can change.
+/// The file through which this process changes its name.
 pub(super) const OWN_NAME: &str = "/proc/self/comm";
-/// Name of a supervisor or keeper service that was asked to end; at most 15 bytes. Its children read it from /proc.
+/// Name of a supervisor or keeper service that was asked to stop; at most 15 bytes. Its children read it from /proc.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
-/// Parents of the first process of a container: the runtimes, where it has the pid namespace of the host, and the programs
-/// that `docker run --init`, `podman run --init` and images start before it. When it ends, they end all others.
+/// Parents of a container's first process: the runtimes, if the container shares the host's pid namespace, and the init
+/// programs that `docker run --init`, `podman run --init` and images start. When the first process exits, they kill all
+/// others.
 const CONTAINER_PARENTS: [&str; 7] =
     ["containerd-shim", "conmon", "docker-init", "podman-init", "catatonit", "tini", "dumb-init"];
 
 /// The scope of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shutdown {
-    /// Only this process ends.
+    /// Only this process exits.
     Process,
-    /// All processes of the container end, within seconds.
+    /// All processes of the container exit, within seconds.
     Container,
     /// The machine shuts down.
     Machine,
 }
 
 impl Shutdown {
-    /// The scope, for a process that is about to exit or has received a signal to end.
+    /// Detects the scope, for a process that is about to exit or has received a termination signal.
     #[must_use]
     pub fn detect() -> Self {
         if is_container_ending() {
@@ -43,7 +44,7 @@ impl Shutdown {
     }
 }
 
-/// Whether the container ends when this process, or its stopping parent, exits.
+/// Whether the container stops when this process, or its stopping parent, exits.
 pub(super) fn is_container_ending() -> bool {
     let parent = procfs::name_of(getppid().as_raw().unsigned_abs());
     let ends_all = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);

@@ -1,11 +1,12 @@
-//! Supervisor that runs as process 1 of a container and restarts the agent. When process 1 ends, the kernel kills all
-//! other processes, and readers that agent and keeper held would see holes. So the supervisor outlives both. It
-//! restarts an agent that was killed, and one that exited while its keeper still holds readers. It exits when there is
-//! neither agent nor keeper. When the container is stopped, they all end within 2 s, because nothing can hold readers
-//! any longer.
+//! Supervisor that runs as process 1 of a container and restarts the agent.
+//!
+//! When process 1 exits, the kernel kills all other processes, and the readers that agent and keeper held would see
+//! holes. So the supervisor outlives both. It restarts an agent that was killed, and one that exited while its keeper
+//! still holds readers. It exits when there is neither agent nor keeper. When the container is stopped, all three exit
+//! within 2 s, because nothing can hold readers any longer.
 //!
 //! `cli` calls [`supervise`] before there is any other thread. The supervisor does hardly any I/O, so that little can
-//! end it.
+//! make it fail.
 
 use std::ffi::OsString;
 use std::io;
@@ -26,9 +27,9 @@ use ossc_sys::{privileges, procfs, wait};
 
 /// Process name in ps(1); at most 15 bytes.
 const NAME: &str = "ossc-supervisor";
-/// Delay between the end of an agent and the next start.
+/// Delay between the exit of an agent and the next start.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Interval at which SIGTERM is sent to keepers, in milliseconds. A keeper that is just starting may miss it.
+/// How often SIGTERM is resent to keepers. A keeper that is just starting may miss it.
 const TERMINATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether this process was started by [`supervise`].
@@ -38,17 +39,19 @@ pub fn is_supervised() -> bool {
     parent.and_then(procfs::name_of).is_ok_and(|name| name == NAME || name == STOPPING_NAME)
 }
 
-/// Starts the agent with these arguments, and restarts it as long as that helps readers. SIGTERM and SIGINT end it,
-/// together with agent and keeper; SIGHUP is passed on. Returns the exit status for this process.
+/// Starts the agent with these arguments, and restarts it as long as that helps readers. SIGTERM and SIGINT stop
+/// supervisor, agent and keeper; SIGHUP is forwarded. Returns the exit status for this process.
 pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
     let signals = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
     SigSet::thread_block(&signals)?;
     let mut supervisor = Supervisor { signals: SignalFd::new(&signals)?, is_stopping: false };
+
     // The environment may contain access keys.
     privileges::set_nondumpable()?;
     // Makes keepers of dead agents children of this process, even if it is not process 1.
     set_child_subreaper(true)?;
-    // Started by its path, because the agent's process name is the last part of the path.
+
+    // The agent is started by its path, because its process name is the last part of the path.
     let program = std::env::current_exe()?;
     std::fs::write(OWN_NAME, NAME)?;
     'start: loop {
@@ -68,27 +71,29 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
 
 struct Supervisor {
     signals: SignalFd,
-    /// A signal has asked this process to end.
+    /// A signal has asked this process to exit.
     is_stopping: bool,
 }
 
 impl Supervisor {
-    /// The next signal; `None` at `until`. Agent and keepers see from the name of this process that they all end.
+    /// Waits for the next signal. Returns `None` if none arrives before `until`.
     fn next_signal(&mut self, until: Option<Instant>) -> io::Result<Option<Signal>> {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
         if wait::readable([Some(self.signals.as_fd())], left)? == [false] {
             return Ok(None);
         }
+
         let Some(info) = self.signals.read_signal()? else { return Ok(None) };
         let signal = Signal::try_from(info.ssi_signo.cast_signed())?;
         if matches!(signal, Signal::SIGTERM | Signal::SIGINT) {
+            // The name of this process tells the agent and the keepers that they all must exit.
             std::fs::write(OWN_NAME, STOPPING_NAME)?;
             self.is_stopping = true;
         }
         Ok(Some(signal))
     }
 
-    /// Waits until the agent has ended, and passes signals on to it.
+    /// Waits until the agent exits, and forwards signals to it.
     fn wait_for_agent(&mut self, agent: &mut Child) -> io::Result<ExitStatus> {
         let pid = Pid::from_raw(agent.id().cast_signed());
         loop {
@@ -107,7 +112,8 @@ impl Supervisor {
     }
 }
 
-/// Asks the `living` keepers to end, and waits until they have. Each hands its readers over, or fails them.
+/// Asks the keepers that `list_keepers` returns to exit, and waits until they have. Each hands its readers over, or
+/// fails them.
 pub(super) fn end_keepers(
     signals: &SignalFd,
     mut living: impl FnMut() -> io::Result<Vec<Pid>>,
@@ -124,12 +130,12 @@ pub(super) fn end_keepers(
     }
 }
 
-/// Sends a signal to a child. If it has ended just now, the next signal is SIGCHLD.
+/// Sends a signal to a child.
 fn signal(child: Pid, signal: Signal) {
     kill(child, signal).ok();
 }
 
-/// Reaps children that have ended, until `except` is next, for which the caller waits. Returns them.
+/// Reaps children that have exited, and returns their ids. Stops at `except`, for which the caller waits.
 pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
     let (flags, mut reaped) = (WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG, Vec::new());
     loop {
@@ -142,7 +148,7 @@ pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
     }
 }
 
-/// The keepers that live. Without a running agent, these are the keepers of agents that have ended.
+/// The keepers that are alive. While no agent is running, these are the keepers of agents that have exited.
 fn keepers() -> io::Result<Vec<Pid>> {
     // Zombies still have their names, so they are reaped first.
     reap(None)?;

@@ -1,6 +1,8 @@
-//! Takes over the readers and files that a dead agent left. This is the first step of a starting agent: it asks whether
-//! a keeper holds readers of this model directory, and takes duplicates of the keeper's descriptors. The keeper remains
-//! responsible until the agent adopts it (`Keeper::adopt_or_start`), so an agent that fails before that changes nothing.
+//! Takes over the readers and files that a dead agent left.
+//!
+//! This is the first step of a starting agent: it asks whether a keeper holds readers of this model directory, and
+//! takes duplicates of the keeper's descriptors. The keeper remains responsible until the agent adopts it
+//! (`Keeper::adopt_or_start`), so an agent that fails before that changes nothing.
 //!
 //! The call must come before any other code opens descriptors. An event is answered by its descriptor number, so the
 //! numbers of the dead agent's events must be reserved here before the kernel can give one of them to a new event.
@@ -25,14 +27,15 @@ pub enum Takeover {
     NoKeeper,
     /// The keeper has an agent, or another process is taking over.
     Refused,
-    /// The readers of an agent that has ended.
+    /// The readers of an agent that has exited.
     Inherited(Inherited),
 }
 
 /// Descriptors and held readers that a dead agent left with its keeper.
 #[derive(Debug)]
 pub struct Inherited {
-    /// Connection for `Keeper::adopt_or_start`. `None` when the keeper is dead as well and the service manager had copies.
+    /// Connection for `Keeper::adopt_or_start`. `None` if the keeper is dead too, and the descriptors are the service
+    /// manager's copies.
     pub socket: Option<OwnedFd>,
     /// The fanotify group that holds the readers.
     pub group: Group,
@@ -57,8 +60,8 @@ pub struct RestoredFds {
 }
 
 impl RestoredFds {
-    /// Moves the descriptors away from the numbers by which held readers are answered, and group and record above them. Call
-    /// it before any other code opens descriptors, which may then get the old numbers.
+    /// Moves the descriptors away from the numbers by which held readers are answered, and `group` and `record` above
+    /// all of these numbers. Call it before any other code opens descriptors, which may then reuse the old numbers.
     pub fn relocate_fds(self) -> io::Result<Self> {
         process::raise_nofile_limit()?;
         let held = PendingEvents::open(self.record.try_clone()?)?.peek();
@@ -77,16 +80,18 @@ impl RestoredFds {
     /// Takes over from these descriptors. `socket` is the connection to the keeper, if there is one.
     fn take_over(self, socket: Option<OwnedFd>, model_dir: &Path) -> Result<Takeover, Error> {
         let record = PendingEvents::open(self.record).map_err(Error::Record)?;
-        // An event is answered by the number of its descriptor, so no new event may get that number.
+
         let reserve = |(number, pid, wanted)| {
             let reserved_fd =
                 process::duplicate_fd_from(&record, number).ok().filter(|fd| fd.as_raw_fd() == number);
             InheritedEvent { number, pid, wanted, reserved_fd }
         };
         let pending = record.take_over().into_iter().map(reserve).collect();
+
         let with_inode = |fd: OwnedFd| Ok((inode_of(&fd)?, fd));
         let files = self.files.into_iter().map(with_inode).collect::<io::Result<_>>();
         let files = files.map_err(Error::io("examine the files of", model_dir))?;
+
         Ok(Takeover::Inherited(Inherited {
             socket,
             group: Group::from_fd(self.group),
@@ -100,6 +105,7 @@ impl RestoredFds {
 /// Takes over from the keeper of this model directory, or else from `restored`, which is left as it is after a refusal.
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
+
     let ConnectOutcome::Connected(socket) = SOCKET.connect(model_dir).map_err(io_error("connect to"))? else {
         return restored
             .take()
@@ -108,27 +114,32 @@ pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result
     if let Some(uid) = unauthorized_uid(socket.as_fd()).map_err(io_error("check the user of"))? {
         return Err(Error::UnauthorizedUser { model_dir: model_dir.to_owned(), uid });
     }
+
     unix_socket::set_timeout(socket.as_fd(), RESPONSE_TIMEOUT)
         .map_err(io_error("set up the connection to"))?;
     process::raise_nofile_limit().map_err(io_error("raise the limit of open descriptors for"))?;
+
     let received = match receive_fds(socket.as_fd(), model_dir) {
-        // The keeper has ended before it accepted the connection.
+        // The keeper exited before it accepted the connection. Retry.
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::ConnectionReset => {
             return take_over(model_dir, restored);
         }
         received => received?,
     };
     let Some(received) = received else { return Ok(Takeover::Refused) };
-    // The keeper has the same descriptors, and continues.
+
+    // The keeper holds the same descriptors and keeps running, so the service manager's copies can be closed.
     *restored = None;
+
     let received = received.relocate_fds().map_err(io_error("take over the descriptors of"))?;
-    // Above the held readers, too.
+    // The socket moves above the numbers of the held readers, too.
     let socket = process::duplicate_fd_from(socket, received.record.as_raw_fd())
         .map_err(io_error("duplicate the connection to"))?;
+
     received.take_over(Some(socket), model_dir)
 }
 
-/// Receives the descriptors of a keeper; `None` if its agent lives.
+/// Receives the descriptors of a keeper. Returns `None` if its agent is alive.
 fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<RestoredFds>, Error> {
     let unexpected = || Error::UnexpectedReply { model_dir: model_dir.to_owned() };
     let (mut record, mut files) = (None, Vec::new());

@@ -1,8 +1,8 @@
-//! Fails the opens of files that the keeper has emptied, while a mount has them. Root ignores their permissions, and would take
-//! them for empty files.
+//! Fails open(2) of files that the keeper emptied, as long as they are mounted.
 //!
-//! Each file is deleted, so the kernel removes its mark with the last mount, in whatever namespace that is. The marks have a group
-//! of their own, which no agent takes over, and keep no file system busy.
+//! Root ignores their permissions, and would take them for empty files. Each file is deleted, so the kernel removes its
+//! mark with the last mount, in whatever namespace that is. The marks keep no file system busy, and belong to a
+//! separate group, which no agent takes over.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -55,9 +55,10 @@ impl DiscardedFiles {
         self.0.iter().for_each(|group| answer_events(group, |_| false));
     }
 
-    /// Fails readers until the files are gone, or until `terminate` announces the end of the container or the machine.
+    /// Fails readers until the files are gone, or until `terminate` announces a shutdown of the container or machine.
     pub(super) fn deny_until_unused(self, terminate: Option<&SignalFd>) {
         let Some(group) = &self.0 else { return };
+
         while group.has_marks().unwrap_or(false) {
             if wait::readable([self.group(), terminate.map(AsFd::as_fd)], Some(POLL_INTERVAL)).is_err() {
                 std::thread::sleep(POLL_INTERVAL);
@@ -74,16 +75,17 @@ impl DiscardedFiles {
 fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
     let (state_dir, flags) = (ossc_modeldir::state_dir(model_dir)?, OFlag::O_RDONLY | OFlag::O_DIRECTORY);
     let folder = open_beneath(state_dir.as_fd(), Path::new(INCOMING_DIR), flags, Mode::empty())?;
+
     let path = path_of(file);
     let name = path.file_name().ok_or(io::ErrorKind::NotFound)?;
     if fstatat(&folder, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_ino != fstat(file)?.st_ino {
         return Err(io::ErrorKind::NotFound.into());
     }
+
     Ok(unlinkat(&folder, name, UnlinkatFlags::NoRemoveDir)?)
 }
 
-/// Interval between two checks whether a file is still in use or a keeper service has started, and between two attempts to
-/// hide files.
+/// Consumes one pending signal. Returns whether there was one.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Takes a signal that has arrived.

@@ -19,12 +19,14 @@ use ossc_sys::procfs::fd_path;
 /// Longest path in bytes (PATH_MAX, limits.h).
 const PATH_MAX: u64 = 4096;
 
-/// The directory.
+/// An open model directory.
 #[derive(Debug)]
 pub(super) struct ModelDir {
+    /// The path of the descriptor in /proc.
     pub(super) path: PathBuf,
     /// The path that the agent sees. The kernel knows it only as long as the agent's container exists.
     pub(super) name: PathBuf,
+    /// Whether the keeper belongs to the keeper service, and so outlives the agent's container.
     pub(super) is_outer: bool,
     /// Keeps `path` valid.
     _descriptor: OwnedFd,
@@ -32,12 +34,14 @@ pub(super) struct ModelDir {
 }
 
 impl ModelDir {
-    /// The configured directory, or else the one that the agent sends first. `None` if the agent has left.
+    /// Opens the configured directory, or else receives it in the agent's first message. Returns `None` if the agent
+    /// has closed the connection.
     pub(super) fn of(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
             return Self::new(open(path, flags, Mode::empty())?, None, false).map(Some);
         }
+
         match protocol::receive(agent)? {
             Received::Message(Message::ModelDir, mut fds) => {
                 let descriptor = fds.pop().ok_or(io::ErrorKind::InvalidData)?;
@@ -47,7 +51,7 @@ impl ModelDir {
             }
             Received::Closed => Ok(None),
             other => {
-                // From the version of this message, the agent sees why it is refused.
+                // The protocol version in this answer tells the agent why it is refused.
                 answer(agent, Message::Ready { is_outer: false }, &[]);
                 let refused =
                     format!("the agent has another version, or sent no model directory first: {other:?}");
@@ -70,7 +74,7 @@ impl ModelDir {
     }
 }
 
-/// Reads the path that another keeper has written into a pipe.
+/// Reads the path that another keeper wrote into a pipe.
 fn read_name(pipe: OwnedFd) -> io::Result<PathBuf> {
     let mut name = Vec::new();
     File::from(pipe).take(PATH_MAX).read_to_end(&mut name)?;
