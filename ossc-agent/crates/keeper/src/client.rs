@@ -51,8 +51,8 @@ pub struct GateFds {
 impl GateFds {
     /// Duplicates both descriptors.
     pub fn new(group: impl AsFd, record: impl AsFd) -> Result<Self, Error> {
-        let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map_err(Error::Start);
-        Ok(Self { group: Group::from_fd(own(group.as_fd())?), record: own(record.as_fd())? })
+        let duplicate = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map_err(Error::Start);
+        Ok(Self { group: Group::from_fd(duplicate(group.as_fd())?), record: duplicate(record.as_fd())? })
     }
 }
 
@@ -138,9 +138,12 @@ impl Keeper {
     /// Asks the keeper to acknowledge the readers again, before the agent leaves them to it. Returns false if it should
     /// be replaced first: it has died or resigned, or it would exit with this container although a service is running.
     pub fn confirm(&mut self, shutdown: Shutdown) -> bool {
-        let has_better =
-            shutdown == Shutdown::Container && !self.connection.is_outer && service::is_running();
-        !has_better && self.flush_backlog(true).and_then(|()| self.connection.hold(&[])).is_ok()
+        let exits_with_container = shutdown == Shutdown::Container && !self.connection.is_outer;
+        if exits_with_container && service::is_running() {
+            return false;
+        }
+
+        self.flush_backlog(true).is_ok() && self.connection.hold(&[]).is_ok()
     }
 
     /// Whether the keeper keeps running after this shutdown.
@@ -164,7 +167,9 @@ impl Keeper {
     /// until another agent takes over or `deadline` has passed. A keeper of an earlier version does not know the
     /// message, and keeps the deadline it was started with.
     pub fn announce_exit(&self, deadline: Duration) {
-        self.send_last(Message::Leave(deadline)).unwrap_or_else(|error| log_unreachable(&error));
+        if let Err(error) = self.send_last(Message::Leave(deadline)) {
+            log_unreachable(&error);
+        }
     }
 
     /// Sends `Release` for each file in the backlog; `wait` as in [`unix_socket::send`].
@@ -194,11 +199,15 @@ impl Keeper {
     /// those of the backlog. SIGIO must not kill this process: the kernel sends it when a process opens such a file
     /// during the check.
     pub fn release_unused_files(&mut self) {
-        let (group, reachability) = (&self.gate_fds.group, Reachability::new(false));
-        // A mount of such a file outlasts this agent and its gate.
-        let unused =
+        let group = &self.gate_fds.group;
+        let reachability = Reachability::new(false);
+
+        // A mount of such a file outlasts this agent and its gate, so the file is made unreadable first.
+        let is_withdrawn =
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
-        lock(&self.backlog).extend(self.stale_files.extract_if(.., unused).map(|(inode, _)| inode));
+        lock(&self.backlog).extend(self.stale_files.extract_if(.., is_withdrawn).map(|(inode, _)| inode));
+
+        // What cannot be sent stays in the backlog.
         self.flush_backlog(false).ok();
     }
 
@@ -213,7 +222,8 @@ impl Keeper {
 
         let last = is_container_ending() && !self.outlives(Shutdown::Container);
         if self.send_last(Message::Goodbye { last }).is_err() {
-            return self.truncate_open_files(files);
+            self.truncate_open_files(files);
+            return;
         }
 
         if last && !unix_socket::wait_closed(self.socket(), KEEPER_EXIT_TIMEOUT) {
@@ -228,14 +238,17 @@ impl Keeper {
 
     /// Does the keeper's last job in this process, because there is no keeper.
     fn truncate_open_files(self, files: &[BorrowedFd<'_>]) {
-        let mut open = IncompleteFiles::default();
+        let mut incomplete = IncompleteFiles::default();
         for fd in with_stale(&self.stale_files, files) {
-            fd.try_clone_to_owned().map_or_else(|error| log_unreachable(&error), |fd| open.add(fd));
+            match fd.try_clone_to_owned() {
+                Ok(fd) => incomplete.add(fd),
+                Err(error) => log_unreachable(&error),
+            }
         }
 
         let group = &self.gate_fds.group;
-        open.release_unused(group, &Reachability::new(is_container_ending()), |_, _| ());
-        open.truncate(group);
+        incomplete.release_unused(group, &Reachability::new(is_container_ending()), |_, _| ());
+        incomplete.truncate(group);
     }
 
     /// Creates the listening socket, and sends it to a new keeper together with the gate's descriptors and the files.
@@ -266,7 +279,8 @@ fn log_unreachable(error: &io::Error) {
 /// Starts a keeper through the keeper service, or falls back to a child process.
 fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
     let mut arguments = settings.arguments.clone();
-    let is_missing = match service::connect() {
+
+    let is_service_missing = match service::connect() {
         Ok(socket) => match service::request_keeper(socket, &settings.model_dir, None) {
             Some(connection) => return Ok(connection),
             // The service may have stopped before it answered.
@@ -276,7 +290,7 @@ fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
     };
 
     // The keeper cannot detect this itself, because the service may start before the keeper does.
-    if is_missing {
+    if is_service_missing {
         arguments.push(AWAIT_SERVICE.into());
     }
     Connection::spawn(&arguments).map_err(Error::Start)

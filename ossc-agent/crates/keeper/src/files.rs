@@ -106,21 +106,18 @@ impl IncompleteFiles {
 
     /// Truncates each file in a thread of its own, which returns whether it succeeded.
     fn start_truncating(&self) -> Vec<(Inode, JoinHandle<bool>)> {
-        let start = |(inode, fd): &(Inode, OwnedFd)| {
-            let fd = fd.try_clone()?;
-            let thread = thread::Builder::new().spawn(move || {
-                remove_permissions(&fd);
-                let outcome = ftruncate(&fd, 0);
-                match &outcome {
-                    Ok(()) => log_truncated(&fd, "a program has it open"),
-                    Err(error) => log_release_failure(&fd, &(*error).into()),
-                }
-                outcome.is_ok()
-            })?;
-            io::Result::Ok((*inode, thread))
-        };
-        let log = |error| tracing::error!(event = "file_release_failed", %error, "cannot start to truncate an incomplete file");
-        self.0.iter().filter_map(|file| start(file).map_err(log).ok()).collect()
+        let mut truncations = Vec::new();
+        for (inode, fd) in &self.0 {
+            match spawn_truncation(fd) {
+                Ok(thread) => truncations.push((*inode, thread)),
+                Err(error) => tracing::error!(
+                    event = "file_release_failed",
+                    %error,
+                    "cannot start to truncate an incomplete file"
+                ),
+            }
+        }
+        truncations
     }
 
     pub(super) fn len(&self) -> usize {
@@ -134,6 +131,25 @@ impl IncompleteFiles {
     pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.0.iter().map(|(_, fd)| fd.as_fd()).collect()
     }
+}
+
+/// Starts a thread that truncates a file which a program has open, and returns whether it succeeded.
+fn spawn_truncation(file: &OwnedFd) -> io::Result<JoinHandle<bool>> {
+    let file = file.try_clone()?;
+
+    thread::Builder::new().spawn(move || {
+        remove_permissions(&file);
+        match ftruncate(&file, 0) {
+            Ok(()) => {
+                log_truncated(&file, "a program has it open");
+                true
+            }
+            Err(errno) => {
+                log_release_failure(&file, &errno.into());
+                false
+            }
+        }
+    })
 }
 
 /// Result of [`withdraw`].
@@ -152,33 +168,43 @@ pub(super) enum Withdrawal {
 /// Removing its permissions stops users, however they reach the file. Root ignores permissions, so the file is also
 /// truncated if it may be reachable other than by its hidden name.
 pub(super) fn withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> Withdrawal {
-    let withdraw = || {
-        if reachability::is_complete(file)? {
-            return Ok(Withdrawal::Kept);
-        }
-        remove_permissions(file);
-        if lease::is_open_elsewhere(file.as_fd())? {
-            return Ok(Withdrawal::Pending);
-        }
-        let Some(way) = reachability.other_way(file)? else { return Ok(Withdrawal::Kept) };
-        // ftruncate(2) sends an event that would wait for this very thread. The mark for open(2) stays.
-        unmark(group, Mark::PreAccess, file);
-        ftruncate(file, 0)?;
-        if way != Way::Deleted {
-            log_truncated(file, way.as_str());
-        }
-        Ok(Withdrawal::Emptied(way))
-    };
-    withdraw().unwrap_or_else(|error: io::Error| {
+    try_withdraw(file, group, reachability).unwrap_or_else(|error| {
         log_release_failure(file, &error);
         Withdrawal::Pending
     })
 }
 
-/// The agent that continues the file restores its mode. A failure must not keep the file from being truncated.
+fn try_withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> io::Result<Withdrawal> {
+    if reachability::is_complete(file)? {
+        return Ok(Withdrawal::Kept);
+    }
+
+    remove_permissions(file);
+    if lease::is_open_elsewhere(file.as_fd())? {
+        return Ok(Withdrawal::Pending);
+    }
+    let Some(way) = reachability.other_way(file)? else { return Ok(Withdrawal::Kept) };
+
+    // ftruncate(2) sends an event that would wait for this very thread. The mark for open(2) stays.
+    unmark(group, Mark::PreAccess, file);
+    ftruncate(file, 0)?;
+    if way != Way::Deleted {
+        log_truncated(file, way.as_str());
+    }
+
+    Ok(Withdrawal::Emptied(way))
+}
+
+/// Sets the file's mode to 0, until the agent that continues the file restores it. A failure is only logged, because it
+/// must not keep the file from being truncated.
 fn remove_permissions(file: &OwnedFd) {
     if let Err(error) = fchmod(file, Mode::empty()) {
-        tracing::debug!(event = "file_mode_kept", file = ?path_of(file), %error, "cannot change the mode of an incomplete file");
+        tracing::debug!(
+            event = "file_mode_kept",
+            file = ?path_of(file),
+            %error,
+            "cannot change the mode of an incomplete file"
+        );
     }
 }
 
@@ -192,11 +218,12 @@ pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent)
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
-                return tracing::error!(
+                tracing::error!(
                     event = "keeper_read_failed",
                     %error,
                     "the keeper cannot read fanotify events; trying again"
                 );
+                return;
             }
         };
 

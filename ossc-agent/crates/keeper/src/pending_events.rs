@@ -19,6 +19,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 
 use ossc_base::ByteRange;
 use ossc_modeldir::Inode;
@@ -41,6 +42,9 @@ const _: () = assert!(BATCH_AT + MAX_BATCH_BYTES / WORD_BYTES <= SLOTS_AT);
 const FREE: u64 = 0;
 const KNOWN_FILE: u64 = 1;
 const ANY_FILE: u64 = 2;
+
+/// An entry of the list: the event's descriptor number, the reader's process id, and what the reader waits for.
+type ListedEvent = (RawFd, u32, PendingRead);
 
 /// What a reader waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +119,7 @@ impl PendingEvents {
         for (word, value) in (slot + 1..).zip([inode.dev, inode.ino, range.start(), range.end()]) {
             self.memory.store(word, value);
         }
-        self.memory.store(slot, state | u64::from(pid) << 32);
+        self.memory.store(slot, state | (u64::from(pid) << 32));
     }
 
     /// Removes a reader that was answered. Call it while the reader's descriptor is open.
@@ -126,16 +130,20 @@ impl PendingEvents {
     }
 
     /// Returns all events that an earlier agent left without an answer, and moves those in the batch area to slots.
-    pub(super) fn take_over(&self) -> Vec<(RawFd, u32, PendingRead)> {
+    pub(super) fn take_over(&self) -> Vec<ListedEvent> {
         let held = self.held();
-        for taken in fanotify::unanswered_events(&self.memory, BATCH_AT) {
-            if held.iter().all(|(number, ..)| *number != taken.fd) {
-                let range = taken.range.map_or(ByteRange::new(0, u64::MAX), |span| match span.count {
-                    0 => ByteRange::new(span.offset, u64::MAX),
-                    count => ByteRange::at(span.offset, count),
-                });
-                self.insert(taken.fd, taken.pid, PendingRead::AnyFile(range));
+        for event in fanotify::unanswered_events(&self.memory, BATCH_AT) {
+            let has_slot = held.iter().any(|(number, ..)| *number == event.fd);
+            if has_slot {
+                continue;
             }
+
+            let range = match event.range {
+                None => ByteRange::new(0, u64::MAX),
+                Some(span) if span.count == 0 => ByteRange::new(span.offset, u64::MAX),
+                Some(span) => ByteRange::at(span.offset, span.count),
+            };
+            self.insert(event.fd, event.pid, PendingRead::AnyFile(range));
         }
 
         for word in BATCH_AT..SLOTS_AT {
@@ -146,27 +154,34 @@ impl PendingEvents {
     }
 
     /// The events that `take_over` would return, without a change to the list.
-    pub(super) fn peek(&self) -> Vec<(RawFd, u32, PendingRead)> {
-        let any = PendingRead::AnyFile(ByteRange::new(0, u64::MAX));
-        let taken = fanotify::unanswered_events(&self.memory, BATCH_AT);
-        self.held().into_iter().chain(taken.iter().map(|taken| (taken.fd, taken.pid, any))).collect()
+    pub(super) fn peek(&self) -> Vec<ListedEvent> {
+        let anything = PendingRead::AnyFile(ByteRange::new(0, u64::MAX));
+        let batch = fanotify::unanswered_events(&self.memory, BATCH_AT);
+        let in_batch = batch.iter().map(|event| (event.fd, event.pid, anything));
+        self.held().into_iter().chain(in_batch).collect()
     }
 
-    fn held(&self) -> Vec<(RawFd, u32, PendingRead)> {
+    /// The events that are stored in slots.
+    fn held(&self) -> Vec<ListedEvent> {
         let highest = usize::try_from(self.memory.load(HIGHEST_AT)).unwrap_or(0).min(MAX_OPEN_FILES);
-        (0..highest)
-            .filter_map(|number| {
-                let slot = SLOTS_AT + number * SLOT_WORDS;
-                let [state, dev, ino, start, end] = [0, 1, 2, 3, 4].map(|word| self.memory.load(slot + word));
-                let range = ByteRange::new(start, end);
-                let wanted = match state & u64::from(u32::MAX) {
-                    KNOWN_FILE => PendingRead::File(Inode { dev, ino }, range),
-                    ANY_FILE => PendingRead::AnyFile(range),
-                    _ => return None,
-                };
-                Some((RawFd::try_from(number).ok()?, u32::try_from(state >> 32).ok()?, wanted))
-            })
-            .collect()
+        (0..highest).filter_map(|number| self.read_slot(number)).collect()
+    }
+
+    /// Reads the slot of a descriptor number. Returns `None` if it is not in use.
+    fn read_slot(&self, number: usize) -> Option<ListedEvent> {
+        let slot = SLOTS_AT + number * SLOT_WORDS;
+        let [state_and_pid, dev, ino, start, end] = [0, 1, 2, 3, 4].map(|word| self.memory.load(slot + word));
+
+        let range = ByteRange::new(start, end);
+        let wanted = match state_and_pid & u64::from(u32::MAX) {
+            KNOWN_FILE => PendingRead::File(Inode { dev, ino }, range),
+            ANY_FILE => PendingRead::AnyFile(range),
+            _ => return None,
+        };
+
+        let number = RawFd::try_from(number).ok()?;
+        let pid = u32::try_from(state_and_pid >> 32).ok()?;
+        Some((number, pid, wanted))
     }
 }
 
@@ -178,7 +193,6 @@ impl AsFd for PendingEvents {
 
 /// Clears a list that this process has not mapped, except for its header.
 pub(super) fn clear(fd: BorrowedFd<'_>) -> io::Result<()> {
-    use nix::fcntl::{FallocateFlags, fallocate};
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     let bytes = |words: usize| i64::try_from(words * WORD_BYTES).map_err(|_| Errno::EFBIG);
     Ok(fallocate(fd, flags, bytes(BATCH_AT)?, bytes(WORDS - BATCH_AT)?)?)

@@ -99,10 +99,12 @@ impl Message {
     }
 
     pub(super) fn decode(bytes: &[u8; LENGTH]) -> Option<Self> {
-        let [MAGIC, kind, a, b] = std::array::from_fn(|at| u64::from_ne_bytes(bytes.as_chunks().0[at]))
-        else {
+        let (words, _) = bytes.as_chunks();
+        let [magic, kind, a, b] = std::array::from_fn(|index| u64::from_ne_bytes(words[index]));
+        if magic != MAGIC {
             return None;
-        };
+        }
+
         Some(match kind {
             1 => Self::Start(deadline(a)),
             2 => Self::Hold,
@@ -155,9 +157,10 @@ pub(super) fn send_all(
     message: Message,
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
-    descriptors
-        .chunks(unix_socket::MAX_DESCRIPTORS)
-        .try_for_each(|descriptors| send(socket, message, descriptors, true))
+    for chunk in descriptors.chunks(unix_socket::MAX_DESCRIPTORS) {
+        send(socket, message, chunk, true)?;
+    }
+    Ok(())
 }
 
 /// Receives one message with its descriptors.
@@ -168,12 +171,17 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
     if length == 0 {
         return Ok(Received::Closed);
     }
-    let message = bytes.first_chunk().filter(|_| length == LENGTH).and_then(Message::decode);
-    Ok(match (message, version(bytes.first_chunk())) {
-        (Some(message), _) => Received::Message(message, descriptors),
-        (None, Some(version)) if version != VERSION => Received::Version(version),
-        (None, _) => Received::Unknown,
-    })
+
+    if length == LENGTH
+        && let Some(message) = bytes.first_chunk().and_then(Message::decode)
+    {
+        return Ok(Received::Message(message, descriptors));
+    }
+
+    match version(bytes.first_chunk()) {
+        Some(version) if version != VERSION => Ok(Received::Version(version)),
+        _ => Ok(Received::Unknown),
+    }
 }
 
 /// The version of a message, from its first word alone, because the rest may have the format of another version.

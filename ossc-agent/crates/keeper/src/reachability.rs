@@ -69,20 +69,22 @@ impl Reachability {
             1 if !is_removed => {}
             _ => return Ok(Some(Way::Linked)),
         }
-        Ok(match self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables)) {
-            Some(tables) => is_mounted(&path, tables).then_some(Way::Mounted),
-            None => Some(Way::Unknown),
-        })
+
+        match self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables)) {
+            Some(tables) if is_mounted(&path, tables) => Ok(Some(Way::Mounted)),
+            Some(_) => Ok(None),
+            None => Ok(Some(Way::Unknown)),
+        }
     }
 
     /// Whether /proc shows the processes that may have mounted a file. In a pid namespace that another program started,
     /// such as a virtual system or a container with a shell, they are assumed to be in that namespace.
     fn sees_readers(&self) -> bool {
         // `hidepid=` hides process 1, too.
-        procfs::name_of(1).is_ok_and(|first| {
-            procfs::is_initial_pid_namespace()
-                || !self.has_outside_readers && !first.starts_with(OWN_PROCESSES)
-        })
+        let Ok(init_name) = procfs::name_of(1) else { return false };
+
+        procfs::is_initial_pid_namespace()
+            || (!self.has_outside_readers && !init_name.starts_with(OWN_PROCESSES))
     }
 }
 

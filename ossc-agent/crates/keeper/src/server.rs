@@ -24,7 +24,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::fstatat;
 use nix::unistd::{dup2_stdin, setsid};
 
-use self::discarded::{DiscardedFiles, POLL_INTERVAL, has_signal};
+use self::discarded::{DiscardedFiles, POLL_INTERVAL, take_signal};
 use self::model_dir::ModelDir;
 use super::connection::Connection;
 use super::files::IncompleteFiles;
@@ -54,6 +54,11 @@ const IGNORED_SIGNALS: [Signal; 9] = [
 ];
 /// Poll interval during a shutdown.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long programs may take to close their files after the error. An evicted pod may have only 2 s in total.
+const CLOSE_TIME: Duration = Duration::from_millis(500);
+/// Descriptor numbers up to this one are answered even if the list of held readers lacks them. Answering every number
+/// that a process can have would take up to a second.
+const UNLISTED_NUMBERS: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
@@ -70,7 +75,21 @@ pub struct Config {
 
 /// Serves the agent at the other end of standard input, and its successors. Returns when no file needs a keeper.
 pub fn run(config: &Config) -> io::Result<()> {
-    // In a session of its own, the keeper gets no signals that a terminal or `kill` sends to the agent's process group.
+    harden_process()?;
+
+    let sigterm = SigSet::from(Signal::SIGTERM);
+    sigterm.thread_block()?;
+    let terminate = SignalFd::with_flags(&sigterm, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+
+    let agent = io::stdin().as_fd().try_clone_to_owned()?;
+    dup2_stdin(File::open("/dev/null")?)?;
+
+    serve(config, agent, Some(terminate))
+}
+
+/// Makes this process hard to kill by accident, and sets its privileges and limits.
+fn harden_process() -> io::Result<()> {
+    // In its own session, the keeper receives no signals that a terminal or `kill` sends to the agent's process group.
     if let Err(error) = setsid() {
         tracing::debug!(event = "keeper_session_failed", %error, "cannot start a new session for the keeper");
     }
@@ -89,53 +108,52 @@ pub fn run(config: &Config) -> io::Result<()> {
     privileges::set_nondumpable()?;
     privileges::retain_capabilities(privileges::KEEPER);
     process::raise_nofile_limit()?;
-    let terminate = SigSet::from(Signal::SIGTERM);
-    terminate.thread_block()?;
-    let terminate = SignalFd::with_flags(&terminate, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
-    let agent = io::stdin().as_fd().try_clone_to_owned()?;
-    dup2_stdin(File::open("/dev/null")?)?;
-    serve(config, agent, Some(terminate))
+    Ok(())
 }
 
 /// Serves the agent at the other end of this socket, and its successors. `terminate` receives SIGTERM.
 pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>) -> io::Result<()> {
     unix_socket::set_timeout(agent.as_fd(), RESPONSE_TIMEOUT)?;
-    let Some(model_dir) = ModelDir::of(config.model_dir.as_deref(), agent.as_fd())? else { return Ok(()) };
-    match protocol::receive(agent.as_fd())? {
-        Received::Message(Message::Start(deadline), fds) => {
-            let Ok([group, record, listener]) = <[OwnedFd; 3]>::try_from(fds) else {
-                return Err(io::ErrorKind::InvalidData.into());
-            };
-            let keeper = KeeperProcess {
-                awaits_service: config.awaits_service,
-                listener: Listener::new(listener, &model_dir.path),
-                model_dir,
-                group: Group::from_fd(group),
-                record,
-                files: IncompleteFiles::default(),
-                discarded: DiscardedFiles::default(),
-                deadline,
-                handover_expected: false,
-                is_abandoned: false,
-                phase: Phase::Guarding(agent, AgentState::Connected),
-                terminate,
-                shutdown: None,
-                demands_proof: true,
-                has_resigned: false,
-                next_hand_over: Instant::now(),
-                next_service_search: Instant::now(),
-                waiting_agent: None,
-                successor: None,
-            };
-            if let Some((discarded, terminate)) = keeper.run(config.clean_up) {
-                discarded.deny_until_unused(terminate.as_ref());
-            }
-            Ok(())
-        }
-        // The agent ended before it sent any descriptors.
-        Received::Closed => Ok(()),
-        _ => Err(io::ErrorKind::InvalidData.into()),
+    let Some(model_dir) = ModelDir::open_or_receive(config.model_dir.as_deref(), agent.as_fd())? else {
+        return Ok(());
+    };
+
+    let (deadline, fds) = match protocol::receive(agent.as_fd())? {
+        Received::Message(Message::Start(deadline), fds) => (deadline, fds),
+        // The agent exited before it sent any descriptors.
+        Received::Closed => return Ok(()),
+        _ => return Err(io::ErrorKind::InvalidData.into()),
+    };
+    let Ok([group, record, listener]) = <[OwnedFd; 3]>::try_from(fds) else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
+
+    let keeper = KeeperProcess {
+        awaits_service: config.awaits_service,
+        listener: Listener::new(listener, &model_dir.path),
+        model_dir,
+        group: Group::from_fd(group),
+        record,
+        files: IncompleteFiles::default(),
+        discarded: DiscardedFiles::default(),
+        deadline,
+        handover_expected: false,
+        is_abandoned: false,
+        phase: Phase::Guarding(agent, AgentState::Connected),
+        terminate,
+        shutdown: None,
+        demands_proof: true,
+        has_resigned: false,
+        next_hand_over: Instant::now(),
+        next_service_search: Instant::now(),
+        waiting_agent: None,
+        successor: None,
+    };
+
+    if let Some(Leftovers { discarded, terminate }) = keeper.run(config.clean_up) {
+        discarded.deny_until_unused(terminate.as_ref());
     }
+    Ok(())
 }
 
 /// Which process answers readers.
@@ -152,6 +170,12 @@ enum Phase {
     Replaced,
 }
 
+impl Phase {
+    fn denying(hidden: bool) -> Self {
+        Self::Denying { hidden, since: Instant::now() }
+    }
+}
+
 /// State of the connection to the agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AgentState {
@@ -163,10 +187,20 @@ enum AgentState {
     Resigned,
 }
 
-impl Phase {
-    fn denying(hidden: bool) -> Self {
-        Self::Denying { hidden, since: Instant::now() }
-    }
+/// Which descriptors a poll found readable.
+#[derive(Default)]
+struct Readable {
+    agent: bool,
+    listener: bool,
+    successor: bool,
+    terminate: bool,
+}
+
+/// What a keeper still guards after it has left the model directory to others.
+struct Leftovers {
+    discarded: DiscardedFiles,
+    /// Receives SIGTERM.
+    terminate: Option<SignalFd>,
 }
 
 struct KeeperProcess {
@@ -205,28 +239,33 @@ struct KeeperProcess {
 impl KeeperProcess {
     /// Runs the poll loop, and then leaves the model directory to others. Returns what is left to guard, unless this
     /// process must exit.
-    fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<(DiscardedFiles, Option<SignalFd>)> {
+    fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<Leftovers> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
-            let [agent, listener, successor, terminate, ..] = self.wait();
+            let readable = self.wait();
             self.discarded.deny_readers();
 
             // Handle one source at a time, in this order: the agent may have exited before its successor connected, and
             // its last messages say which files are complete.
-            if agent {
+            if readable.agent {
                 self.read_agent();
-            } else if successor {
+            } else if readable.successor {
                 self.read_successor();
-            } else if terminate {
+            } else if readable.terminate {
                 self.read_signal();
-            } else if listener {
+            } else if readable.listener {
                 self.accept_successor();
             }
 
             self.advance_phase();
         }
-        let left = self.shutdown.is_none().then_some((self.discarded, self.terminate));
+
+        let mut leftovers = Some(Leftovers { discarded: self.discarded, terminate: self.terminate });
+        if self.shutdown.is_some() {
+            // This process must exit soon, so their descriptors are closed here.
+            leftovers = None;
+        }
         if matches!(self.phase, Phase::Replaced) {
-            return left;
+            return leftovers;
         }
 
         // No process can reach an incomplete file, so the kernel lock has nothing to protect.
@@ -239,43 +278,65 @@ impl KeeperProcess {
         if self.is_abandoned {
             clean_up(&self.model_dir.path, &self.model_dir.name);
         }
-        left
+
+        leftovers
     }
 
     /// Polls the sockets, SIGTERM and the two groups, until one is readable or something is due.
-    fn wait(&self) -> [bool; 6] {
-        let (agent, timeout) = match &self.phase {
-            Phase::Guarding(agent, _) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
-            _ if self.shutdown.is_some() => (None, Some(SHUTDOWN_POLL_INTERVAL)),
-            // Nothing is due until the successor has adopted the keeper or is gone.
-            _ if self.successor.is_some() => (None, None),
-            // After the deadline, while a starting agent has the lock, the keeper checks again at intervals.
-            Phase::Waiting { until } if !self.has_resigned => {
-                (None, Some(until.saturating_duration_since(Instant::now()).max(POLL_INTERVAL)))
-            }
-            _ => (None, Some(POLL_INTERVAL)),
+    fn wait(&self) -> Readable {
+        let timeout = self.poll_timeout();
+
+        let agent = match &self.phase {
+            Phase::Guarding(agent, _) => Some(agent.as_fd()),
+            _ => None,
         };
-        let denying = matches!(self.phase, Phase::Denying { .. }) && self.successor.is_none();
-        let group = denying.then(|| self.group.as_fd());
+        let listener = Some(self.listener.socket.as_fd());
         let successor = self.successor.as_ref().map(AsFd::as_fd);
         let terminate = self.terminate.as_ref().map(AsFd::as_fd);
-        let sources =
-            [agent, Some(self.listener.socket.as_fd()), successor, terminate, group, self.discarded.group()];
-        wait::readable(sources, timeout).unwrap_or_else(|error| {
-            tracing::error!(
-                event = "keeper_poll_failed",
-                %error,
-                "the keeper cannot poll its sockets; trying again"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-            Default::default()
-        })
+        let is_denying = matches!(self.phase, Phase::Denying { .. }) && self.successor.is_none();
+        let group = if is_denying { Some(self.group.as_fd()) } else { None };
+
+        match wait::readable([agent, listener, successor, terminate, group, self.discarded.group()], timeout)
+        {
+            // The groups only wake the loop, which reads their events without checking.
+            Ok([agent, listener, successor, terminate, _, _]) => {
+                Readable { agent, listener, successor, terminate }
+            }
+            Err(error) => {
+                tracing::error!(
+                    event = "keeper_poll_failed",
+                    %error,
+                    "the keeper cannot poll its sockets; trying again"
+                );
+                std::thread::sleep(POLL_INTERVAL);
+                Readable::default()
+            }
+        }
     }
 
-    /// Handles SIGTERM, which the keeper ignores unless its container or machine ends.
+    /// How long the next poll may block. `None` means without a limit.
+    fn poll_timeout(&self) -> Option<Duration> {
+        match &self.phase {
+            Phase::Guarding(..) if self.awaits_service => Some(POLL_INTERVAL),
+            Phase::Guarding(..) => None,
+            _ if self.shutdown.is_some() => Some(SHUTDOWN_POLL_INTERVAL),
+            // Nothing is due until the successor has adopted the keeper or is gone.
+            _ if self.successor.is_some() => None,
+            // After the deadline, the keeper keeps polling while a starting agent holds the lock.
+            Phase::Waiting { until } if !self.has_resigned => {
+                Some(until.saturating_duration_since(Instant::now()).max(POLL_INTERVAL))
+            }
+            _ => Some(POLL_INTERVAL),
+        }
+    }
+
+    /// Handles SIGTERM, which the keeper ignores unless its container or machine is shutting down.
     fn read_signal(&mut self) {
-        if self.terminate.as_ref().is_some_and(has_signal) && self.shutdown.is_none() {
-            self.shutdown = Some(Shutdown::detect()).filter(|shutdown| *shutdown != Shutdown::Process);
+        if self.terminate.as_ref().is_some_and(take_signal) && self.shutdown.is_none() {
+            self.shutdown = match Shutdown::detect() {
+                Shutdown::Process => None,
+                shutdown => Some(shutdown),
+            };
         }
     }
 
@@ -305,34 +366,50 @@ impl KeeperProcess {
 
     fn handle_message(&mut self, message: Message, mut fds: Vec<OwnedFd>) {
         match message {
-            Message::Hold => fds.into_iter().for_each(|fd| self.files.add(fd)),
-            Message::Release(inode) => self.files.release(inode),
-            Message::Sync { proves_access } => {
-                self.demands_proof = proves_access;
-                if let Phase::Guarding(agent, state) = &mut self.phase
-                    && *state != AgentState::Resigned
-                {
-                    answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer }, &[]);
-                    *state = AgentState::Acknowledged;
+            Message::Hold => {
+                for fd in fds {
+                    self.files.add(fd);
                 }
             }
+            Message::Release(inode) => self.files.release(inode),
+            Message::Sync { proves_access } => self.on_sync(proves_access),
             Message::Leave(deadline) => {
                 self.deadline = deadline;
                 self.handover_expected = true;
             }
             Message::Successor => self.successor = fds.pop(),
-            Message::Goodbye { last } => {
-                self.shutdown = self.shutdown.or(last.then_some(Shutdown::Container));
-                self.has_resigned = false;
-                let former = std::mem::replace(&mut self.phase, Phase::denying(true));
-                self.waiting_agent = if let Phase::Guarding(agent, _) = former { Some(agent) } else { None };
-            }
+            Message::Goodbye { last } => self.on_goodbye(last),
             _ => tracing::error!(
                 event = "agent_message_unexpected",
                 received = ?message,
                 "the keeper ignores an unexpected message of its agent"
             ),
         }
+    }
+
+    /// Acknowledges the agent's files, unless this keeper has resigned.
+    fn on_sync(&mut self, proves_access: bool) {
+        self.demands_proof = proves_access;
+
+        if let Phase::Guarding(agent, state) = &mut self.phase
+            && *state != AgentState::Resigned
+        {
+            answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer }, &[]);
+            *state = AgentState::Acknowledged;
+        }
+    }
+
+    /// Starts to deny readers after a clean stop of the agent, which has hidden the incomplete files.
+    fn on_goodbye(&mut self, last: bool) {
+        if last && self.shutdown.is_none() {
+            self.shutdown = Some(Shutdown::Container);
+        }
+        self.has_resigned = false;
+
+        self.waiting_agent = match std::mem::replace(&mut self.phase, Phase::denying(true)) {
+            Phase::Guarding(agent, _) => Some(agent),
+            _ => None,
+        };
     }
 
     fn on_agent_closed(&mut self) {
@@ -346,7 +423,9 @@ impl KeeperProcess {
             self.phase = Phase::Done;
             return;
         }
-        let (incomplete, model_dir) = (self.files.len(), &self.model_dir);
+
+        let incomplete = self.files.len();
+        let model_dir = &self.model_dir;
         let deadline_s = self.deadline.as_secs();
         if std::mem::take(&mut self.handover_expected) {
             let message = "the agent was stopped; its readers are held for the next one";
@@ -368,23 +447,33 @@ impl KeeperProcess {
         }
 
         // Agents of earlier versions close the connection before they have started another keeper.
-        let may_get_replaced = self.has_resigned
-            && self.successor.is_none()
-            && ossc_modeldir::check_unlocked(&self.model_dir.path, Duration::ZERO)
-                .is_err_and(|error| is_busy(&error));
-        if self.has_resigned && self.is_replaced() || !may_get_replaced && self.hand_over() {
+        let may_get_replaced = self.has_resigned && self.successor.is_none() && self.is_model_dir_locked();
+        let was_replaced = self.has_resigned && self.is_replaced();
+        if was_replaced || (!may_get_replaced && self.hand_over()) {
             self.phase = Phase::Replaced;
+            return;
         }
+        if may_get_replaced || self.successor.is_some() {
+            return;
+        }
+
         match self.phase {
-            _ if may_get_replaced || self.successor.is_some() => {}
             Phase::Waiting { until } if self.shutdown.is_some() || Instant::now() >= until => self.expire(),
             Phase::Denying { .. } => self.deny(),
             _ => {}
         }
     }
 
-    /// The deadline has passed: hides the incomplete files, then fails their readers. If hiding fails, readers fail all
-    /// the same, and the keeper stays until it succeeds: as long as it runs, a visible file shows no holes.
+    /// Whether an agent holds the lock of the model directory.
+    fn is_model_dir_locked(&self) -> bool {
+        ossc_modeldir::check_unlocked(&self.model_dir.path, Duration::ZERO)
+            .is_err_and(|error| is_busy(&error))
+    }
+
+    /// Hides the incomplete files and then fails their readers, because the deadline has passed.
+    ///
+    /// If hiding fails, the readers fail anyway, and the keeper stays until hiding succeeds: as long as the keeper
+    /// runs, a visible file shows no holes.
     fn expire(&mut self) {
         let hidden = match self.model_dir.hide_incomplete() {
             Ok(()) => true,
@@ -406,6 +495,13 @@ impl KeeperProcess {
             hidden,
             "no agent took over in time; readers of incomplete files get EIO"
         );
+
+        self.deny_held_readers();
+        self.phase = Phase::denying(hidden);
+    }
+
+    /// Fails the readers that the dead agent held, by their descriptor numbers, and clears their list.
+    fn deny_held_readers(&self) {
         let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
         let highest = match listed {
             Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
@@ -432,7 +528,6 @@ impl KeeperProcess {
                 "cannot clear the list of held readers; the next agent will find readers that are gone"
             );
         }
-        self.phase = Phase::denying(hidden);
     }
 
     /// Fails newly arrived readers, and finishes once the files are hidden and no process can read one.
@@ -442,7 +537,10 @@ impl KeeperProcess {
     fn deny(&mut self) {
         let Phase::Denying { hidden, since } = &mut self.phase else { return };
         self.files.deny_readers(&self.group);
-        *hidden = *hidden || self.model_dir.hide_incomplete().is_ok();
+
+        if !*hidden {
+            *hidden = self.model_dir.hide_incomplete().is_ok();
+        }
         if *hidden {
             let is_outer = self.model_dir.is_outer;
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
@@ -450,7 +548,7 @@ impl KeeperProcess {
             // A hard link may exist forever, so no keeper stays for one. An agent's own keeper stays only for a mount
             // that it can see, because a supervisor restarts the agent as long as its keeper is alive.
             let discard = |file: &OwnedFd, way| {
-                if way == Way::Mounted || is_outer && way != Way::Linked {
+                if way == Way::Mounted || (is_outer && way != Way::Linked) {
                     self.discarded.add(file, &self.model_dir.path);
                 }
             };
@@ -479,42 +577,19 @@ impl KeeperProcess {
         let socket = match unix_socket::accept(self.listener.socket.as_fd()) {
             Ok(socket) => socket,
             Err(error) => {
-                return tracing::warn!(
+                tracing::warn!(
                     event = "keeper_accept_failed",
                     %error,
                     "the keeper cannot accept a connection; trying again"
                 );
+                return;
             }
         };
 
         let is_free =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
-        let has_proof = SOCKET.authorizer(&self.model_dir.path).is_ok_and(|check| check(socket.as_fd()));
-        match unauthorized_uid(socket.as_fd()) {
-            Ok(None) if self.demands_proof && !has_proof => {
-                return tracing::error!(
-                    event = "keeper_connection_refused",
-                    model_dir = %self.model_dir,
-                    "connection to the keeper refused: the process has the model directory read-only, or is an agent of \
-                     an earlier version in another container, which can start when the keeper's deadline has passed"
-                );
-            }
-            Ok(None) if is_free => {}
-            Ok(None) => return,
-            Ok(Some(uid)) => {
-                return tracing::error!(
-                    event = "keeper_connection_refused",
-                    uid,
-                    "connection to the keeper refused: start the agent as the user of the keeper, or as root"
-                );
-            }
-            Err(error) => {
-                return tracing::error!(
-                    event = "keeper_peer_unknown",
-                    %error,
-                    "connection to the keeper refused, because its user cannot be determined"
-                );
-            }
+        if !self.authorize(socket.as_fd()) || !is_free {
+            return;
         }
 
         match self.send_inherited(socket.as_fd()) {
@@ -527,6 +602,41 @@ impl KeeperProcess {
         }
     }
 
+    /// Checks the user and the write access of the process that connected. Logs the reason if it is refused.
+    fn authorize(&self, socket: BorrowedFd<'_>) -> bool {
+        let has_proof = SOCKET.authorizer(&self.model_dir.path).is_ok_and(|check| check(socket));
+
+        match unauthorized_uid(socket) {
+            Ok(None) if self.demands_proof && !has_proof => {
+                tracing::error!(
+                    event = "keeper_connection_refused",
+                    model_dir = %self.model_dir,
+                    "connection to the keeper refused: the process has the model directory read-only, or is an agent of \
+                     an earlier version in another container, which can start when the keeper's deadline has passed"
+                );
+                false
+            }
+            Ok(None) => true,
+            Ok(Some(uid)) => {
+                tracing::error!(
+                    event = "keeper_connection_refused",
+                    uid,
+                    "connection to the keeper refused: start the agent as the user of the keeper, or as root"
+                );
+                false
+            }
+            Err(error) => {
+                tracing::error!(
+                    event = "keeper_peer_unknown",
+                    %error,
+                    "connection to the keeper refused, because its user cannot be determined"
+                );
+                false
+            }
+        }
+    }
+
+    /// Sends a successor the list of held readers, the incomplete files and the group.
     fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
         protocol::send(socket, Message::Record, &[self.record.as_fd()], true)?;
@@ -546,7 +656,9 @@ impl KeeperProcess {
                 );
 
                 self.deadline = deadline;
-                (self.handover_expected, self.has_resigned, self.is_abandoned) = (false, false, false);
+                self.handover_expected = false;
+                self.has_resigned = false;
+                self.is_abandoned = false;
                 self.phase = Phase::Guarding(successor, AgentState::Connected);
             }
             Ok(Received::Closed) => tracing::warn!(
@@ -604,7 +716,8 @@ impl KeeperProcess {
 
         // Fails if the agent has closed the socket, which the next read shows.
         unix_socket::shut_down_writing(agent.as_fd()).ok();
-        (*state, self.has_resigned) = (AgentState::Resigned, true);
+        *state = AgentState::Resigned;
+        self.has_resigned = true;
     }
 
     /// Whether the agent has started another keeper, and that one holds the readers.
@@ -639,17 +752,22 @@ impl KeeperProcess {
             return false;
         }
         self.next_hand_over = now + POLL_INTERVAL;
-        let (path, name) = (&self.model_dir.path, &self.model_dir.name);
-        let next =
-            service::connect().ok().and_then(|socket| service::request_keeper(socket, path, Some(name)));
-        let Some(next) = next else { return false };
+
+        let Ok(socket) = service::connect() else { return false };
+        let Some(next) = service::request_keeper(socket, &self.model_dir.path, Some(&self.model_dir.name))
+        else {
+            return false;
+        };
+
         let deadline = match self.phase {
             Phase::Waiting { until } => until.saturating_duration_since(now),
             _ => Duration::ZERO,
         };
-        let (incomplete, model_dir) = (self.files.len(), &self.model_dir);
-        // Messages have whole seconds.
+        // Messages carry whole seconds, so round up.
         let deadline_s = deadline.as_secs() + u64::from(deadline.subsec_nanos() > 0);
+
+        let incomplete = self.files.len();
+        let model_dir = &self.model_dir;
         match self.send_readers(next, Duration::from_secs(deadline_s)) {
             Ok(()) => {
                 let message = "a keeper of the next keeper service holds the readers";
@@ -682,28 +800,36 @@ fn is_busy(error: &ossc_modeldir::Error) -> bool {
     matches!(error, ossc_modeldir::Error::Busy { .. })
 }
 
-/// Time that programs get to close their files after the error. A pod that is evicted may have 2 s in all.
-const CLOSE_TIME: Duration = Duration::from_millis(500);
-/// Descriptor numbers whose events are answered even if the list of held readers lacks them. All that a process can have
-/// would take up to a second.
-const UNLISTED_NUMBERS: RawFd = 16_384;
-
 /// The socket at which agents find this keeper.
 struct Listener {
     socket: OwnedFd,
     /// `None` if the socket's name could not be examined.
-    name: Option<(File, u64)>,
+    name: Option<SocketName>,
+}
+
+/// The entry of a listening socket in the state directory.
+struct SocketName {
+    state_dir: File,
+    inode: u64,
+}
+
+impl SocketName {
+    fn find(model_dir: &Path) -> Option<Self> {
+        let state_dir = ossc_modeldir::state_dir(model_dir).ok()?;
+        let inode = socket_inode(&state_dir)?;
+        Some(Self { state_dir, inode })
+    }
 }
 
 impl Listener {
     fn new(socket: OwnedFd, model_dir: &Path) -> Self {
-        let with_inode = |state_dir| socket_inode(&state_dir).map(|inode| (state_dir, inode));
-        Self { socket, name: ossc_modeldir::state_dir(model_dir).ok().and_then(with_inode) }
+        Self { socket, name: SocketName::find(model_dir) }
     }
 
     /// Whether an agent has given the name to the socket of another keeper.
     fn is_replaced(&self) -> bool {
-        self.name.as_ref().is_some_and(|(dir, own)| socket_inode(dir).is_some_and(|inode| inode != *own))
+        let Some(name) = &self.name else { return false };
+        socket_inode(&name.state_dir).is_some_and(|inode| inode != name.inode)
     }
 }
 

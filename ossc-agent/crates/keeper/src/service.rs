@@ -54,9 +54,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The keepers continue without this process. If its container stops, they hand over to the next service, or fail their
 /// readers. While there are keepers, the service waits for the next service for up to `linger` after the signal.
 pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> io::Result<()> {
-    let set: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
-    set.thread_block()?;
-    let signals = SignalFd::new(&set)?;
+    let handled: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
+    handled.thread_block()?;
+    let signals = SignalFd::new(&handled)?;
     fs::write(OWN_NAME, NAME)?;
 
     let mut listener = ServiceSocket::listen(socket)?;
@@ -66,20 +66,87 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
 
     // Keepers are tracked by process id, because a keeper sets its name only after it has started.
     let mut keepers = Vec::new();
-    let (mut signalled, mut last_busy, mut last_look) = (None::<Instant>, Instant::now(), Instant::now());
-    let mut is_lingering = false;
+    let mut succession = Succession::new(linger);
+    let timeout = if linger.is_zero() { None } else { Some(POLL_INTERVAL) };
     loop {
         if !keepers.is_empty() {
-            last_busy = Instant::now();
+            succession.last_busy = Instant::now();
         }
-        if let Some(since) = signalled {
-            if since.elapsed() >= linger
-                || since.max(last_busy).elapsed() >= IDLE_TIME
-                || listener.has_successor()
-            {
-                break;
+        if succession.should_exit(&listener) {
+            break;
+        }
+        succession.offer_or_reclaim_name(&mut listener)?;
+
+        let [is_connected, is_signalled] =
+            wait::readable([Some(listener.fd.as_fd()), Some(signals.as_fd())], timeout)?;
+
+        if is_connected && let Err(error) = accept(&listener.fd, arguments, &mut keepers) {
+            tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
+            thread::sleep(RETRY_DELAY);
+        }
+
+        if is_signalled && let Some(signal) = signals.read_signal()? {
+            if signal.ssi_signo != Signal::SIGCHLD as u32 {
+                succession.stop_requested_at.get_or_insert_with(Instant::now);
             }
-            if !std::mem::replace(&mut is_lingering, true) {
+            reap_keepers(&mut keepers)?;
+        }
+    }
+
+    // Agents that look for a keeper from here on start their own, including those whose keepers are stopped below.
+    drop(listener);
+
+    if is_container_ending() {
+        fs::write(OWN_NAME, STOPPING_NAME)?;
+        end_keepers(&signals, || {
+            reap_keepers(&mut keepers)?;
+            Ok(keepers.clone())
+        })?;
+    }
+    Ok(())
+}
+
+/// Decides when a service exits, and when it passes the socket's name to another service or takes it back.
+struct Succession {
+    /// How long the service may wait for a successor after it is asked to stop.
+    linger: Duration,
+    /// When the first SIGTERM or SIGINT arrived.
+    stop_requested_at: Option<Instant>,
+    /// When the service last had keepers.
+    last_busy: Instant,
+    /// When the service last checked whether to reclaim the name.
+    last_reclaim_check: Instant,
+    /// Whether the service has begun to wait for a successor.
+    is_lingering: bool,
+}
+
+impl Succession {
+    fn new(linger: Duration) -> Self {
+        Self {
+            linger,
+            stop_requested_at: None,
+            last_busy: Instant::now(),
+            last_reclaim_check: Instant::now(),
+            is_lingering: false,
+        }
+    }
+
+    /// Whether the service was asked to stop, and has no reason to linger.
+    fn should_exit(&self, listener: &ServiceSocket<'_>) -> bool {
+        let Some(requested_at) = self.stop_requested_at else { return false };
+
+        requested_at.elapsed() >= self.linger
+            || requested_at.max(self.last_busy).elapsed() >= IDLE_TIME
+            || listener.has_successor()
+    }
+
+    /// Offers the name once if the service is stopping. Otherwise, periodically tries to take it back.
+    fn offer_or_reclaim_name(&mut self, listener: &mut ServiceSocket<'_>) -> io::Result<()> {
+        let linger = self.linger;
+
+        if self.stop_requested_at.is_some() {
+            if !self.is_lingering {
+                self.is_lingering = true;
                 listener.offer_name();
                 tracing::info!(
                     event = "keeper_successor_awaited",
@@ -87,8 +154,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
                     "waiting for the next keeper service"
                 );
             }
-        } else if !linger.is_zero() && last_look.elapsed() >= RECLAIM_INTERVAL {
-            last_look = Instant::now();
+        } else if !linger.is_zero() && self.last_reclaim_check.elapsed() >= RECLAIM_INTERVAL {
+            self.last_reclaim_check = Instant::now();
             if listener.reclaim_name()? {
                 tracing::info!(
                     event = "keeper_socket_reclaimed",
@@ -96,31 +163,14 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
                 );
             }
         }
-        let timeout = (!linger.is_zero()).then_some(POLL_INTERVAL);
-        let [is_connected, is_signalled] =
-            wait::readable([Some(listener.fd.as_fd()), Some(signals.as_fd())], timeout)?;
-        if is_connected && let Err(error) = accept(&listener.fd, arguments, &mut keepers) {
-            tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
-            thread::sleep(RETRY_DELAY);
-        }
-        if is_signalled && let Some(signal) = signals.read_signal()? {
-            if signal.ssi_signo != Signal::SIGCHLD as u32 {
-                signalled.get_or_insert_with(Instant::now);
-            }
-            let ended = reap(None)?;
-            keepers.retain(|keeper| !ended.contains(keeper));
-        }
+        Ok(())
     }
-    // Agents that look for a keeper from now on start their own, also those whose keepers end below.
-    drop(listener);
-    if is_container_ending() {
-        fs::write(OWN_NAME, STOPPING_NAME)?;
-        end_keepers(&signals, || {
-            let ended = reap(None)?;
-            keepers.retain(|keeper| !ended.contains(keeper));
-            Ok(keepers.clone())
-        })?;
-    }
+}
+
+/// Reaps the children that have exited, and removes them from `keepers`.
+fn reap_keepers(keepers: &mut Vec<Pid>) -> io::Result<()> {
+    let exited = reap(None)?;
+    keepers.retain(|keeper| !exited.contains(keeper));
     Ok(())
 }
 
@@ -133,8 +183,11 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
             uid,
             "connection to the keeper service refused: start the agent as the user of the service, or as root"
         ),
-        // `reap` waits for the keeper.
-        None => keepers.push(Pid::from_raw(spawn_keeper(arguments, agent)?.id().cast_signed())),
+        None => {
+            // `reap` waits for the keeper.
+            let pid = spawn_keeper(arguments, agent)?.id();
+            keepers.push(Pid::from_raw(pid.cast_signed()));
+        }
     }
     Ok(())
 }
@@ -176,18 +229,32 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Res
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     unix_socket::set_timeout(socket.as_fd(), ANSWER_TIMEOUT)?;
-    // A pipe takes a page without blocking (pipe(7)), and no path is longer.
-    let in_pipe = |name: &Path| {
-        let (reader, mut writer) = io::pipe()?;
-        writer.write_all(name.as_os_str().as_bytes()).map(|()| reader)
+
+    let name_pipe = match name {
+        Some(name) => Some(write_to_pipe(name)?),
+        None => None,
     };
-    let name = name.map(in_pipe).transpose()?;
     let directory = open(model_dir, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-    let fds: Vec<_> = name.iter().map(AsFd::as_fd).chain([directory.as_fd()]).collect();
+
+    let mut fds = Vec::new();
+    if let Some(pipe) = &name_pipe {
+        fds.push(pipe.as_fd());
+    }
+    fds.push(directory.as_fd());
+
     protocol::send(socket.as_fd(), Message::ModelDir, &fds, true)?;
     protocol::receive(socket.as_fd())
 }
 
+/// Writes a path into a new pipe, closes the write end, and returns the read end.
+fn write_to_pipe(path: &Path) -> io::Result<io::PipeReader> {
+    let (reader, mut writer) = io::pipe()?;
+    // A pipe takes a page without blocking (pipe(7)), and no path is longer.
+    writer.write_all(path.as_os_str().as_bytes())?;
+    Ok(reader)
+}
+
+/// Mode of the socket of a running service.
 const MODE: u32 = 0o600;
 /// Mode of the socket of a service that waits for a successor. The execute bit has no effect on a socket (unix(7)).
 const ENDING_MODE: u32 = 0o700;
@@ -237,8 +304,9 @@ impl<'p> ServiceSocket<'p> {
     fn reclaim_name(&mut self) -> io::Result<bool> {
         let is_offered = fs::metadata(self.path).is_ok_and(|found| found.mode() & 0o777 == ENDING_MODE);
         let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
-        let is_due =
-            std::mem::replace(&mut self.was_vacant, is_vacant) && is_vacant || is_offered && !self.has_name();
+        let was_vacant = std::mem::replace(&mut self.was_vacant, is_vacant);
+
+        let is_due = (was_vacant && is_vacant) || (is_offered && !self.has_name());
         if is_due {
             *self = Self::listen(self.path)?;
         }

@@ -47,6 +47,6 @@ impl Shutdown {
 /// Whether the container stops when this process, or its stopping parent, exits.
 pub(super) fn is_container_ending() -> bool {
     let parent = procfs::name_of(getppid().as_raw().unsigned_abs());
-    let ends_all = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);
-    getpid().as_raw() == 1 || parent.is_ok_and(|name| ends_all(&name))
+    let stops_container = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);
+    getpid().as_raw() == 1 || parent.is_ok_and(|name| stops_container(&name))
 }

@@ -54,18 +54,15 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
     // The agent is started by its path, because its process name is the last part of the path.
     let program = std::env::current_exe()?;
     std::fs::write(OWN_NAME, NAME)?;
-    'start: loop {
+
+    loop {
         let mut agent = ossc_sys::start_state::restore(Command::new(&program).args(arguments)).spawn()?;
         let status = supervisor.wait_for_agent(&mut agent)?;
-        let restart_at = Instant::now() + RESTART_DELAY;
-        // An agent that was killed is restarted in any case.
-        while !supervisor.is_stopping && (status.code().is_none() || !keepers()?.is_empty()) {
-            if supervisor.next_signal(Some(restart_at))?.is_none() {
-                continue 'start;
-            }
+
+        if !supervisor.wait_for_restart(status)? {
+            end_keepers(&supervisor.signals, live_keepers)?;
+            return Ok(shell_status(status));
         }
-        end_keepers(&supervisor.signals, keepers)?;
-        return Ok(shell_status(status));
     }
 }
 
@@ -78,8 +75,9 @@ struct Supervisor {
 impl Supervisor {
     /// Waits for the next signal. Returns `None` if none arrives before `until`.
     fn next_signal(&mut self, until: Option<Instant>) -> io::Result<Option<Signal>> {
-        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        if wait::readable([Some(self.signals.as_fd())], left)? == [false] {
+        let timeout = until.map(|until| until.saturating_duration_since(Instant::now()));
+        let [is_signalled] = wait::readable([Some(self.signals.as_fd())], timeout)?;
+        if !is_signalled {
             return Ok(None);
         }
 
@@ -104,11 +102,25 @@ impl Supervisor {
                     }
                     reap(Some(pid))?;
                 }
-                Some(Signal::SIGHUP) => signal(pid, Signal::SIGHUP),
-                Some(_) => signal(pid, Signal::SIGTERM),
+                Some(Signal::SIGHUP) => send_signal(pid, Signal::SIGHUP),
+                Some(_) => send_signal(pid, Signal::SIGTERM),
                 None => {}
             }
         }
+    }
+
+    /// Waits for `RESTART_DELAY` after the agent exited with `status`. Returns whether to restart it: always if it was
+    /// killed, and otherwise only while a keeper is alive. A stopping supervisor restarts nothing.
+    fn wait_for_restart(&mut self, status: ExitStatus) -> io::Result<bool> {
+        let restart_at = Instant::now() + RESTART_DELAY;
+        let was_killed = status.code().is_none();
+
+        while !self.is_stopping && (was_killed || !live_keepers()?.is_empty()) {
+            if self.next_signal(Some(restart_at))?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -116,49 +128,63 @@ impl Supervisor {
 /// fails them.
 pub(super) fn end_keepers(
     signals: &SignalFd,
-    mut living: impl FnMut() -> io::Result<Vec<Pid>>,
+    mut list_keepers: impl FnMut() -> io::Result<Vec<Pid>>,
 ) -> io::Result<()> {
     loop {
-        let keepers = living()?;
+        let keepers = list_keepers()?;
         if keepers.is_empty() {
             return Ok(());
         }
-        keepers.into_iter().for_each(|keeper| signal(keeper, Signal::SIGTERM));
-        if wait::readable([Some(signals.as_fd())], Some(TERMINATE_INTERVAL))? == [true] {
+
+        for keeper in keepers {
+            send_signal(keeper, Signal::SIGTERM);
+        }
+
+        let [is_signalled] = wait::readable([Some(signals.as_fd())], Some(TERMINATE_INTERVAL))?;
+        if is_signalled {
             signals.read_signal()?;
         }
     }
 }
 
 /// Sends a signal to a child.
-fn signal(child: Pid, signal: Signal) {
+fn send_signal(child: Pid, signal: Signal) {
+    // If the child has just exited, the next SIGCHLD reports that.
     kill(child, signal).ok();
 }
 
 /// Reaps children that have exited, and returns their ids. Stops at `except`, for which the caller waits.
 pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
-    let (flags, mut reaped) = (WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG, Vec::new());
+    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
+    let mut reaped = Vec::new();
+
     loop {
-        match waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
+        // `WNOWAIT` finds the next child without reaping it.
+        let exited = match waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(reaped),
-            Ok(ended) if ended.pid() == except => return Ok(reaped),
-            Ok(ended) => reaped.extend(waitid(ended.pid().map_or(Id::All, Id::Pid), flags)?.pid()),
+            Ok(status) => status.pid(),
             Err(error) => return Err(error.into()),
+        };
+        if exited == except {
+            return Ok(reaped);
+        }
+
+        let status = waitid(exited.map_or(Id::All, Id::Pid), flags)?;
+        if let Some(pid) = status.pid() {
+            reaped.push(pid);
         }
     }
 }
 
 /// The keepers that are alive. While no agent is running, these are the keepers of agents that have exited.
-fn keepers() -> io::Result<Vec<Pid>> {
+fn live_keepers() -> io::Result<Vec<Pid>> {
     // Zombies still have their names, so they are reaped first.
     reap(None)?;
-    let is_ours = |pid: &u32| {
+
+    let is_our_keeper = |pid: &u32| {
         procfs::name_of(*pid).is_ok_and(|name| name == KEEPER_NAME)
             && procfs::parent_pid(*pid).is_ok_and(|parent| parent == std::process::id())
     };
-    Ok(procfs::process_ids()?
-        .into_iter()
-        .filter(is_ours)
-        .map(|pid| Pid::from_raw(pid.cast_signed()))
-        .collect())
+    let keepers = procfs::process_ids()?.into_iter().filter(is_our_keeper);
+    Ok(keepers.map(|pid| Pid::from_raw(pid.cast_signed())).collect())
 }

@@ -64,16 +64,21 @@ impl RestoredFds {
     /// all of these numbers. Call it before any other code opens descriptors, which may then reuse the old numbers.
     pub fn relocate_fds(self) -> io::Result<Self> {
         process::raise_nofile_limit()?;
-        let held = PendingEvents::open(self.record.try_clone()?)?.peek();
-        let held: BTreeSet<RawFd> = held.iter().map(|(number, ..)| *number).collect();
-        let lowest = held.last().map_or(0, |highest| highest.saturating_add(1));
-        let moved = |fd: OwnedFd| process::duplicate_fd_from(fd, lowest);
+
+        // The duplicate of `record` is closed at the end of this statement, so it occupies no reader's number later.
+        let held_events = PendingEvents::open(self.record.try_clone()?)?.peek();
+        let held_numbers: BTreeSet<RawFd> = held_events.iter().map(|(number, ..)| *number).collect();
+        let lowest_safe = held_numbers.last().map_or(0, |highest| highest.saturating_add(1));
+
+        let move_up = |fd: OwnedFd| process::duplicate_fd_from(fd, lowest_safe);
         // With a low limit, there may be few numbers above the held readers, and there may be many files.
-        let cleared = |fd: OwnedFd| if held.contains(&fd.as_raw_fd()) { moved(fd) } else { Ok(fd) };
+        let move_if_held =
+            |fd: OwnedFd| if held_numbers.contains(&fd.as_raw_fd()) { move_up(fd) } else { Ok(fd) };
+
         Ok(Self {
-            group: moved(self.group)?,
-            record: moved(self.record)?,
-            files: self.files.into_iter().map(cleared).collect::<io::Result<_>>()?,
+            group: move_up(self.group)?,
+            record: move_up(self.record)?,
+            files: self.files.into_iter().map(move_if_held).collect::<io::Result<_>>()?,
         })
     }
 
@@ -82,8 +87,7 @@ impl RestoredFds {
         let record = PendingEvents::open(self.record).map_err(Error::Record)?;
 
         let reserve = |(number, pid, wanted)| {
-            let reserved_fd =
-                process::duplicate_fd_from(&record, number).ok().filter(|fd| fd.as_raw_fd() == number);
+            let reserved_fd = reserve_number(&record, number);
             InheritedEvent { number, pid, wanted, reserved_fd }
         };
         let pending = record.take_over().into_iter().map(reserve).collect();
@@ -102,14 +106,24 @@ impl RestoredFds {
     }
 }
 
-/// Takes over from the keeper of this model directory, or else from `restored`, which is left as it is after a refusal.
+/// Occupies a descriptor number with a duplicate of `record`. Returns `None` if that number is not available.
+///
+/// An event is answered by the number of its descriptor, so the kernel must not give that number to a new event.
+fn reserve_number(record: &PendingEvents, number: RawFd) -> Option<OwnedFd> {
+    let duplicate = process::duplicate_fd_from(record, number).ok()?;
+    if duplicate.as_raw_fd() == number { Some(duplicate) } else { None }
+}
+
+/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. A refusal
+/// leaves `restored` unchanged.
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
 
     let ConnectOutcome::Connected(socket) = SOCKET.connect(model_dir).map_err(io_error("connect to"))? else {
-        return restored
-            .take()
-            .map_or(Ok(Takeover::NoKeeper), |restored| restored.take_over(None, model_dir));
+        return match restored.take() {
+            Some(restored) => restored.take_over(None, model_dir),
+            None => Ok(Takeover::NoKeeper),
+        };
     };
     if let Some(uid) = unauthorized_uid(socket.as_fd()).map_err(io_error("check the user of"))? {
         return Err(Error::UnauthorizedUser { model_dir: model_dir.to_owned(), uid });
@@ -142,13 +156,18 @@ pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result
 /// Receives the descriptors of a keeper. Returns `None` if its agent is alive.
 fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<RestoredFds>, Error> {
     let unexpected = || Error::UnexpectedReply { model_dir: model_dir.to_owned() };
-    let (mut record, mut files) = (None, Vec::new());
+    let mut record = None;
+    let mut files = Vec::new();
+
     loop {
         match protocol::receive(keeper).map_err(Error::io("read a message from", model_dir))? {
             Received::Closed if record.is_none() => return Ok(None),
             Received::Version(theirs) => {
-                let (model_dir, ours) = (model_dir.to_owned(), protocol::VERSION);
-                return Err(Error::VersionMismatch { model_dir, theirs, ours });
+                return Err(Error::VersionMismatch {
+                    model_dir: model_dir.to_owned(),
+                    theirs,
+                    ours: protocol::VERSION,
+                });
             }
             Received::Message(Message::Record, mut fds) => record = fds.pop(),
             Received::Message(Message::Files, fds) => files.extend(fds),

@@ -21,21 +21,17 @@ use ossc_sys::fanotify::{Group, Mark};
 use ossc_sys::file::open_beneath;
 use ossc_sys::wait;
 
-/// The group with the marks, from the first file on.
+/// How often to check whether a file is still in use or a keeper service has started, and to retry hiding files.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The group with the marks of the emptied files. It is created for the first file.
 #[derive(Debug, Default)]
 pub(super) struct DiscardedFiles(Option<Group>);
 
 impl DiscardedFiles {
     /// Deletes an emptied file from the hidden files of a model directory, and fails its opens from now on.
     pub(super) fn add(&mut self, file: &OwnedFd, model_dir: &Path) {
-        let mut add = || -> io::Result<()> {
-            if fstat(file)?.st_nlink > 0 {
-                remove_hidden(file, model_dir)?;
-            }
-            let group = self.0.take().map_or_else(Group::new, Ok)?;
-            self.0.insert(group).mark(Mark::Open, file.as_fd())
-        };
-        if let Err(error) = add() {
+        if let Err(error) = self.try_add(file, model_dir) {
             tracing::warn!(
                 event = "emptied_file_unguarded",
                 file = ?path_of(file),
@@ -45,14 +41,28 @@ impl DiscardedFiles {
         }
     }
 
-    /// Is readable while a reader waits.
+    fn try_add(&mut self, file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
+        if fstat(file)?.st_nlink > 0 {
+            remove_hidden(file, model_dir)?;
+        }
+
+        let group = match &mut self.0 {
+            Some(group) => group,
+            None => self.0.insert(Group::new()?),
+        };
+        group.mark(Mark::Open, file.as_fd())
+    }
+
+    /// The group's descriptor, which is readable while a reader waits.
     pub(super) fn group(&self) -> Option<BorrowedFd<'_>> {
         self.0.as_ref().map(AsFd::as_fd)
     }
 
     /// Fails the readers that wait.
     pub(super) fn deny_readers(&self) {
-        self.0.iter().for_each(|group| answer_events(group, |_| false));
+        if let Some(group) = &self.0 {
+            answer_events(group, |_| false);
+        }
     }
 
     /// Fails readers until the files are gone, or until `terminate` announces a shutdown of the container or machine.
@@ -64,7 +74,8 @@ impl DiscardedFiles {
                 std::thread::sleep(POLL_INTERVAL);
             }
             self.deny_readers();
-            if terminate.is_some_and(has_signal) && Shutdown::detect() != Shutdown::Process {
+
+            if terminate.is_some_and(take_signal) && Shutdown::detect() != Shutdown::Process {
                 return;
             }
         }
@@ -73,7 +84,8 @@ impl DiscardedFiles {
 
 /// Removes the hidden name of a file. Only the last part of its path is valid in every container.
 fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
-    let (state_dir, flags) = (ossc_modeldir::state_dir(model_dir)?, OFlag::O_RDONLY | OFlag::O_DIRECTORY);
+    let state_dir = ossc_modeldir::state_dir(model_dir)?;
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
     let folder = open_beneath(state_dir.as_fd(), Path::new(INCOMING_DIR), flags, Mode::empty())?;
 
     let path = path_of(file);
@@ -86,9 +98,6 @@ fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
 }
 
 /// Consumes one pending signal. Returns whether there was one.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Takes a signal that has arrived.
-pub(super) fn has_signal(signals: &SignalFd) -> bool {
+pub(super) fn take_signal(signals: &SignalFd) -> bool {
     matches!(signals.read_signal(), Ok(Some(_)))
 }

@@ -36,7 +36,7 @@ pub(super) struct ModelDir {
 impl ModelDir {
     /// Opens the configured directory, or else receives it in the agent's first message. Returns `None` if the agent
     /// has closed the connection.
-    pub(super) fn of(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
+    pub(super) fn open_or_receive(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
             return Self::new(open(path, flags, Mode::empty())?, None, false).map(Some);
@@ -45,7 +45,12 @@ impl ModelDir {
         match protocol::receive(agent)? {
             Received::Message(Message::ModelDir, mut fds) => {
                 let descriptor = fds.pop().ok_or(io::ErrorKind::InvalidData)?;
-                let model_dir = Self::new(descriptor, fds.pop().map(read_name).transpose()?, true)?;
+                let name = match fds.pop() {
+                    Some(pipe) => Some(read_name(pipe)?),
+                    None => None,
+                };
+                let model_dir = Self::new(descriptor, name, true)?;
+
                 answer(agent, Message::Ready { is_outer: true }, &[]);
                 Ok(Some(model_dir))
             }
@@ -62,7 +67,11 @@ impl ModelDir {
 
     fn new(descriptor: OwnedFd, name: Option<PathBuf>, is_outer: bool) -> io::Result<Self> {
         let path = fd_path(&descriptor);
-        let name = name.map_or_else(|| path.read_link(), Ok)?;
+        let name = match name {
+            Some(name) => name,
+            None => path.read_link()?,
+        };
+
         Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
     }
 
