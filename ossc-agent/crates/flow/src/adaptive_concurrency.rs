@@ -1,6 +1,8 @@
-//! Adapts the number of concurrent reads from a disk to the measured throughput. `warm` begins with few reads and doubles
-//! them while that increases the throughput. A slow disk needs many, but on a full one more reads only increase the latency.
-//! Every few seconds, the controller tries a few more. It reduces the number when the latency rises without more throughput.
+//! Adapts the number of concurrent reads from a disk to the measured throughput.
+//!
+//! `warm` begins with few reads and doubles them while that increases the throughput. A slow disk needs many, but on a
+//! saturated disk more reads only increase the latency. Every few seconds, the controller tries a few more. It reduces
+//! the number when the latency rises without more throughput.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -62,15 +64,17 @@ impl ConcurrencyLimit {
         number < self.limit()
     }
 
-    /// Records a finished request. `latency`: the current average time until a response arrives, or zero if it is not
+    /// Records a finished request. `latency` is the current average time until a response arrives, or zero if it is not
     /// known yet.
     pub fn on_bytes(&self, bytes: u64, latency: Duration, now: Instant) {
         let state = &mut *lock(&self.state);
+
         // The time before the first response says nothing about the throughput.
         let Some(began) = state.began else {
             state.began = Some(now);
             return;
         };
+
         state.bytes += bytes;
         let elapsed = now.saturating_duration_since(began);
         if elapsed < PERIOD {
@@ -95,6 +99,7 @@ impl ConcurrencyLimit {
         if !latency.is_zero() {
             state.min_latency = Some(state.min_latency.map_or(latency, |min| min.min(latency)));
         }
+
         if throughput > state.best_throughput + state.best_throughput / 100 * MIN_GAIN_PERCENT {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
             (state.best_throughput, state.best_limit) = (throughput, limit);
@@ -102,6 +107,7 @@ impl ConcurrencyLimit {
             let is_doubled = was_raised && state.next_probe_at.is_none();
             return if is_doubled { (limit * 2).min(self.max) } else { limit };
         }
+
         if limit > state.best_limit {
             // The additional reads brought no gain.
             state.next_probe_at = Some(now + PROBE_INTERVAL);
@@ -111,12 +117,14 @@ impl ConcurrencyLimit {
             state.best_limit = limit;
             return (limit * 7 / 8).max(self.initial.min(limit));
         }
+
         if state.next_probe_at.is_none_or(|at| at <= now) {
             state.next_probe_at = Some(now + PROBE_INTERVAL);
             // Compare the probe with the current throughput, not with the best one of the past.
             (state.best_throughput, state.best_limit) = (throughput, limit);
             return (limit + limit.div_ceil(4)).min(self.max);
         }
+
         limit
     }
 }

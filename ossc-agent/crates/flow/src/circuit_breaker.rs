@@ -1,4 +1,4 @@
-//! Circuit breaker, which pauses requests to a target that fails. `peer` has one for each peer, `fetch` for each NIC.
+//! Circuit breaker, which pauses requests to a target that fails. `peer` keeps one per peer, `fetch` one per NIC.
 
 use std::time::Instant;
 
@@ -38,7 +38,7 @@ impl CircuitBreaker {
         self.is_slow = true;
     }
 
-    /// Records an answer.
+    /// Records a reply, which closes the breaker unless the target is slow.
     pub fn on_reply(&mut self) {
         if !self.is_slow {
             self.on_success();

@@ -1,11 +1,16 @@
 //! Chooses the number of connections to a store, and the duration of their requests.
 //!
-//! The latency and the speed of a body are measured apart, so that a measurement takes 100 ms however long the requests are.
-//! The controller adds connections while the throughput grows with them. When it does not, the link is full, and some
-//! more connections remain than fill it: they use the link while others wait for a response. Later probes, with more and
-//! with fewer connections in turn, follow a path that changes. Throttling reduces the number. Where a round trip
-//! takes milliseconds, `congestion` sees a full link or a lossy path sooner, and has precedence. The controller does no I/O and
-//! reads no clock. `fetch` reports the requests, and its `simulation` runs the controller over many paths.
+//! Latency and body speed are measured separately, so that a measurement takes 100 ms however long the requests are.
+//!
+//! The controller adds connections while the throughput grows with them. When it stops growing, the link is full. The
+//! controller then keeps a few more connections than fill the link: they use it while others wait for a response. Later
+//! probes, with more and with fewer connections in turn, follow a path that changes. Throttling reduces the number.
+//!
+//! Where a round trip takes milliseconds, `congestion` detects a full link or a lossy path sooner, and takes
+//! precedence.
+//!
+//! The controller does no I/O and reads no clock. `fetch` reports the requests, and its `simulation` runs the
+//! controller over many paths.
 
 mod congestion;
 mod measurement;
@@ -26,18 +31,21 @@ use ossc_base::TcpSample;
 const INITIAL_LIMIT: u32 = 8;
 /// Connections after a late first response. Each step of growth would cost such a path four latencies.
 const DISTANT_LIMIT: u32 = 32;
-/// The same for small objects: as many as request this many bytes at once, up to four times `DISTANT_LIMIT`.
+/// With small objects, a late first response raises the limit until this many bytes are requested at once, up to four
+/// times `DISTANT_LIMIT`.
 const DISTANT_BYTES: u64 = 32 << 20;
+
 /// Duration of a measurement that may add connections.
 const WINDOW: Duration = Duration::from_millis(100);
 /// Shortest duration of a measurement that ends the growth. It lasts at least four latencies, for TCP's slow start.
 const LONG_WINDOW: Duration = Duration::from_millis(300);
 /// Shortest time between two probes, and from throttling to the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The same in latencies, because a probe lasts about ten of them.
+/// Shortest time between two probes in latencies, because a probe lasts about ten of them.
 const PROBE_INTERVAL_LATENCIES: u32 = 100;
-/// A step of growth loses up to four latencies. At this latency it triples the connections, and at five times as much it
-/// may go from `DISTANT_LIMIT` to nearly 1000. Chosen in the simulation.
+
+/// A step of growth loses up to four latencies. At this latency a step triples the connections, and at five times this
+/// latency it may go from `DISTANT_LIMIT` to nearly 1000. Chosen in the simulation.
 const STEP_LATENCY: Duration = Duration::from_millis(35);
 /// A large step adds no more connections than would load the rest in this time.
 const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
@@ -51,17 +59,18 @@ const LINEAR_GAIN: f64 = 0.6;
 const MIN_GAIN: f64 = 1.1;
 /// Connections that are kept for each one that the link needs. Also the step of a later probe.
 const HEADROOM: f64 = 1.75;
-/// The same if the link may need fewer. Also the step of growth after throttling.
+/// Replaces `HEADROOM` if the link may need fewer connections. Also the step of growth after throttling.
 const SMALL_STEP: f64 = 1.25;
-/// Bytes per second of a connection below which more are never tried: less than the lowest limit that OSS lets a user set
-/// for a request (`x-oss-traffic-limit`, 100 KiB/s).
+/// Bytes per second of a connection below which more connections are never tried. It is less than the lowest limit that
+/// OSS lets a user set for a request (`x-oss-traffic-limit`, 100 KiB/s).
 const MIN_SPEED: f64 = 65_536.0;
-/// Bytes or seconds of bodies from which their speed counts. The time of a tiny body is that of this machine, not of the path.
+
+/// Bytes of bodies from which their speed counts. The time of a tiny body measures this machine, not the path.
 const MIN_SAMPLE: (f64, f64) = (65_536.0, 0.5);
 /// Shortest duration of a request. At 100 Gbit/s with 32 MiB each, some 400 requests per second are sent, far below the
 /// limit of OSS: 10 000 for an account (2 000 for sequential keys).
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
-/// Duration of a request in latencies, and its maximum. Longer ones would blur the order in which blocks arrive.
+/// Default duration of a request. Longer requests would blur the order in which blocks arrive.
 const REQUEST_TIME: (u32, Duration) = (6, Duration::from_secs(2));
 /// The same on a path with loss, where a connection is also idle while the last segments of a response are sent again.
 const LOSSY_REQUEST_TIME: (u32, Duration) = (16, Duration::from_secs(2));
@@ -70,13 +79,14 @@ const LONG_REQUEST_TIME: (u32, Duration) = (100, Duration::from_secs(20));
 /// With a lower maximum of connections, requests are never that long, because readers wait for their end.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
-/// Fewest connections that a full link keeps. They use it while one of them waits for a response or recovers from a loss.
+/// Fewest connections that a full link keeps. The others use the link while one waits for a response or recovers from a
+/// loss.
 const MIN_CONGESTED_LIMIT: u32 = 4;
-/// One in this many connections may be preempted after each round with a queue, and after each one of overload.
+/// One in this many connections may be preempted after each round with a queue.
 const PREEMPTION_RATIO: (u32, u32) = (10, 4);
 /// A NAT or firewall limits the connections if one in this many of the limit gets no answer. Loss hits far fewer.
 const UNANSWERED_RATIO: u32 = 8;
-/// Time from such a limit to the next probe, which meets it again.
+/// Time from hitting the limit of a NAT or firewall to the next probe, which hits it again.
 const CONNECTION_LIMIT_HOLD: Duration = Duration::from_secs(10);
 
 /// Controller for the connections of one load.
@@ -89,7 +99,7 @@ pub struct ConnectionController {
     window: Option<Window>,
     latency: Latency,
     congestion: CongestionDetector,
-    /// Bytes and seconds of recent bodies; older ones count less.
+    /// Bytes of recent bodies; older bodies count less.
     recent: (f64, f64),
     /// Moving average of the size of requests.
     request_bytes: f64,
@@ -99,7 +109,7 @@ pub struct ConnectionController {
     is_presumed_distant: bool,
     /// The limit for a distant store, while the first rounds of a far path show whether its link has room for it.
     deferred_limit: Option<u32>,
-    /// The last probe has shown that more connections bring no more throughput.
+    /// The last probe showed that more connections bring no more throughput.
     is_link_full: bool,
     /// Fewest connections that a full link keeps.
     min_congested_limit: u32,
@@ -176,7 +186,8 @@ impl ConnectionController {
         self.latency.is_distant()
     }
 
-    /// Whether the first response was late, and no quick one has followed. This is known sooner than [`Self::is_distant`].
+    /// Whether the first response was late, and no quick one has followed. This is known sooner than
+    /// [`Self::is_distant`].
     #[must_use]
     pub fn is_presumed_distant(&self) -> bool {
         self.is_presumed_distant
@@ -194,7 +205,7 @@ impl ConnectionController {
         self.congestion.rtt()
     }
 
-    /// The same with the present queueing delay.
+    /// The round trip plus the current queueing delay.
     #[must_use]
     pub fn loaded_rtt(&self) -> Duration {
         self.rtt().unwrap_or_default() + self.congestion.queue()
@@ -243,7 +254,7 @@ impl ConnectionController {
         (seconds > 0.0 && (bytes >= MIN_SAMPLE.0 || seconds >= MIN_SAMPLE.1)).then(|| bytes / seconds)
     }
 
-    /// The same for a connection that is added now, if it has to share the link with the others.
+    /// Expected bytes per second of a connection that is added now, if it has to share the link with the others.
     #[must_use]
     pub fn speed_of_new_connection(&self) -> Option<f64> {
         match self.phase {
@@ -264,26 +275,29 @@ impl ConnectionController {
         self.latency().saturating_mul(latencies).clamp(MIN_REQUEST_TIME, longest)
     }
 
-    /// Whether the store has asked for fewer requests, or refused connections, a moment ago.
+    /// Whether the store recently throttled requests or refused connections.
     #[must_use]
     pub fn is_backing_off(&self, now: Instant) -> bool {
         self.last_reduced.is_some_and(|at| now < at + PROBE_INTERVAL)
     }
 
-    /// Has a full link keep so many connections, because each one pauses for several round trips between its requests.
+    /// Keeps at least `connections` on a full link, because each pauses for several round trips between its requests.
     pub fn keep_at_least(&mut self, connections: u32) {
         self.min_congested_limit = connections.max(MIN_CONGESTED_LIMIT);
     }
 
-    /// Records a request for `bytes`. The load has `remaining` more.
+    /// Records a request for `bytes`. The load has `remaining` bytes left to request.
     pub fn on_request(&mut self, bytes: u64, remaining: u64) {
         let weight = if self.request_bytes > 0.0 { 1.0 / f64::from(self.limit) } else { 1.0 };
         self.request_bytes += (bytes as f64 - self.request_bytes) * weight;
         self.remaining = remaining;
     }
 
-    /// Raises the limit, unless the first request has a response by now. `object_bytes` is the average size of an object, and `rtt` the
-    /// duration of a handshake. Large objects over a far path may fill its link with the initial connections, so the first rounds decide.
+    /// Raises the limit, unless the first response has arrived in the meantime.
+    ///
+    /// `object_bytes` is the average size of an object, and `rtt` the duration of a handshake. With large objects, the
+    /// initial connections may already fill the link of a far path, so the raise is deferred until the first rounds
+    /// decide.
     pub fn on_late_first_response(&mut self, object_bytes: u64, rtt: Option<Duration>) {
         if self.latency.is_unknown() && self.last_reduced.is_none() {
             let for_objects = u32::try_from(DISTANT_BYTES / object_bytes.max(1)).unwrap_or(u32::MAX);
@@ -319,11 +333,13 @@ impl ConnectionController {
             Phase::Steady { next: Probe::First, .. } | Phase::Growing { is_confirming: false, .. } => WINDOW,
             _ => LONG_WINDOW.max(self.latency().saturating_mul(4)),
         };
+
         // Connections are still being opened or closed, or there is not enough work for all.
         if busy.abs_diff(self.limit) > self.limit / 4 {
             self.window = None;
             return;
         }
+
         let window = self.window.get_or_insert_with(|| Window::new(now));
         window.add_bytes(bytes, time, began);
         if let Some(sample) = window.sample(duration, busy, now) {
@@ -373,12 +389,15 @@ impl ConnectionController {
         self.limit < self.max && self.no_growth_until.is_none_or(|until| now >= until)
     }
 
-    /// Records that `count` dials have no answer after a timeout, `is_repeated` if one of them was tried again. That shows a NAT or
-    /// firewall which takes no more connections than the `busy` ones. Some of these are left to readers and other requests.
+    /// Records that `count` dials timed out without an answer. `is_repeated` says that one of them was retried.
+    ///
+    /// That indicates a NAT or firewall which accepts no more connections than the `busy` ones. Some of these are left
+    /// to readers and other requests.
     pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
         let is_limited = count > 0 && is_repeated || count > self.limit / UNANSWERED_RATIO;
         // After a reduction, the shed connections keep their places until their requests end.
         let is_known = self.no_growth_until.is_some_and(|until| now < until);
+
         if is_limited && !is_known && (self.initial..self.limit).contains(&busy) {
             self.back_off((busy - busy / UNANSWERED_RATIO).max(self.initial), CONNECTION_LIMIT_HOLD, now);
         }
@@ -408,6 +427,7 @@ impl ConnectionController {
         (self.last_reduced, self.is_presumed_distant) = (Some(now), false);
         self.no_growth_until = self.no_growth_until.max(Some(now + pause));
         self.congestion.on_limited();
+
         self.enter(limit, Phase::Steady { until: self.no_growth_until, next: Probe::More });
     }
 
@@ -452,18 +472,20 @@ impl ConnectionController {
         }
     }
 
-    /// Whether enough of the load is left for a probe. One with fewer connections loses some latencies, and gains no time.
+    /// Starts a probe that is compared with `base`, if it is worthwhile.
     fn is_worth(&self, probe: Probe, sample: Sample) -> bool {
         let min = match probe {
             Probe::Fewer => MIN_LOAD_TIME_TO_SHRINK,
             _ => self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES / 2),
         };
-        // Its requests must be over before the last ones begin.
+        // The probe's requests must finish before the last requests of the load begin.
         self.seconds_left(sample) > min.as_secs_f64().max(PROBE_REQUESTS * self.request_bytes / sample.speed)
     }
 
-    /// Factor by which the connections grow at once. It is 2 unless steps take long, much is left to load, and connections
-    /// are so fast that a reader can bear to share the link with more. Loss may be that of a full link.
+    /// Factor by which the connections grow in one step.
+    ///
+    /// It is 2, unless steps take long, much is left to load, and connections are so fast that a reader can afford to
+    /// share the link with more of them. It is also 2 after loss, which may come from a full link.
     fn step(&self, sample: Sample) -> f64 {
         let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
         let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
@@ -481,6 +503,7 @@ impl ConnectionController {
         if base.speed < MIN_SPEED && !self.is_lossy() {
             return self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
         }
+
         // The load would be over before new connections are open.
         let is_too_late = self.seconds_left(base) < 3.0 * self.latency().as_secs_f64();
         if self.limit == self.max || is_too_late {
@@ -491,12 +514,14 @@ impl ConnectionController {
         self.enter(count(limit * step), phase);
     }
 
+    /// Keeps `limit` until the `next` probe is due.
     fn settle(&mut self, limit: u32, next: Probe, now: Instant) {
         let interval = self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES);
         let until = Some(now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL)).max(self.no_growth_until);
         self.enter(limit, Phase::Steady { until, next });
     }
 
+    /// Sets the limit and the phase, and discards the measurement in progress.
     fn enter(&mut self, limit: u32, phase: Phase) {
         (self.limit, self.phase, self.window) = (limit.clamp(1, self.max), phase, None);
         self.deferred_limit = None;

@@ -1,4 +1,4 @@
-//! Flow control without I/O, which `fetch`, `peer` and `warm` share. The callers pass the time.
+//! Flow control without I/O, which `fetch`, `peer` and `warm` share. Callers pass in the current time.
 
 mod adaptive_concurrency;
 mod circuit_breaker;

@@ -1,4 +1,4 @@
-//! Token bucket whose tokens are time. A request takes as much as its bytes need at the limited rate.
+//! Token bucket whose tokens are time. A request takes as much time as its bytes need at the limited rate.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ impl TokenBucket {
         Self { capacity, full_at }
     }
 
-    /// Takes `time`, and returns how long to wait before it begins: until earlier requests have used theirs.
+    /// Reserves `time`, and returns how long the caller must wait until earlier requests have used their time.
     pub fn reserve(&mut self, time: Duration, now: Instant) -> Duration {
         let full_at = self.full_at.max(now);
         self.full_at = full_at + time;

@@ -2,14 +2,13 @@
 //!
 //! The signals of each round give one of three results:
 //!
-//! | queue | loss | path | advice |
-//! |---|---|---|---|
-//! | yes | yes, or the queue is longer than the round trip | the link is full | shed the connections that only fill the queue, as TCP Vegas does with its window |
-//! | no | yes | loss limits each connection | add connections |
-//! | no | no | the store limits each connection | none: the probes of the controller decide |
+//! - **The link is full**: there is a queue, and either loss or a queue longer than the round trip. The advice is to
+//!   shed the connections that only fill the queue, as TCP Vegas does with its window.
+//! - **Loss limits each connection**: there is loss, but no queue. The advice is to add connections.
+//! - **The store limits each connection**: there is neither. There is no advice, and the controller's probes decide.
 //!
-//! Pauses of a sender, jitter and the traffic of others look like a queue, and a policer looks like loss. So the throughput
-//! checks each change: shed connections return if it falls, and added ones remain only if it rises.
+//! Pauses of a sender, jitter and other traffic look like a queue, and a policer looks like loss. So each change is
+//! checked against the throughput: shed connections return if it falls, and added ones remain only if it rises.
 
 use std::time::{Duration, Instant};
 
@@ -18,71 +17,74 @@ use super::receive_window::ReceiveWindow;
 use super::round::{Round, Signals, median_rate};
 use ossc_base::TcpSample;
 
-/// Duration of a round in round trips, and its minimum.
+/// Duration of a round in round trips.
 const ROUND: (u32, Duration) = (2, Duration::from_millis(150));
 /// Rounds of which the median counts. BBR pauses for one or two of them every 10 s (`bbr_min_rtt_win_sec`).
 const MEDIAN_ROUNDS: usize = 5;
-/// Rounds in which a queue that comes and goes is waited for, as it does after the losses of slow start.
+/// For this many rounds, the detector waits for a queue that comes and goes, as it does after the losses of slow start.
 const START_ROUNDS: u32 = 10;
-/// Rounds in which the initial connections fill a slow link; and the same if they see a queue, which may only be the time
-/// that the store takes for a response.
+/// Rounds in which the initial connections fill a slow link.
 const DEFERRED_ROUNDS: (u32, u32) = (2, 3);
 /// With fewer connections, a few random losses look like a round of heavy loss.
 const FEW_CONNECTIONS: u32 = 16;
 /// Rounds of heavy loss that neither a slow start nor a pause of the senders explains.
 const OVERLOAD_ROUNDS: usize = 3;
-/// Round trips in which a new connection on a full link gets its first blocks.
+/// Round trips in which a new connection on a full link receives its first blocks.
 const SLOW_START_RTTS: u32 = 20;
 /// How long the result of a check holds, in rounds.
 const HOLD_ROUNDS: u32 = 40;
-/// Share of the limit that must have a request for a round to tell the throughput of that limit.
+/// Share of the limit that must have a request for a round to measure the throughput of that limit.
 const BUSY: f64 = 0.8;
-/// Share of the bytes that a standing queue delays. Under heavy loss the second one is enough, because the queue empties
-/// whenever the senders recover.
+
+/// Share of the bytes that a standing queue delays.
 const STANDING_QUEUE: (f64, f64) = (0.8, 0.6);
 /// With a smaller share of delayed bytes, the link has room.
 const EMPTY_QUEUE: f64 = 0.25;
-/// A queue that is longer than this and than the round trip needs no loss to be believed (bufferbloat).
+/// A queue that is longer than this and than the round trip counts even without loss (bufferbloat).
 const LONG_QUEUE: Duration = Duration::from_millis(50);
+
 /// Share of the bytes that arrive out of order on a path with loss.
 const LOSS: f64 = 0.04;
-/// The same if loss limits a connection: Reno's window is 1.22/√p segments (Mathis et al., 1997), so this is p = 0.4 %.
+/// Share of out-of-order bytes if loss limits a connection. Reno's window is 1.22/√p segments (Mathis et al., 1997), so
+/// this is p = 0.4 %.
 const STEADY_LOSS: f64 = 0.08;
-/// The same if most responses lose a segment in their last round trips.
+/// Share of out-of-order bytes if most responses lose a segment in their last round trips.
 const SLOW_TAILS: f64 = 0.15;
-/// The same under overload, where each connection loses a segment in each round trip. BBR does not yield to such loss, so the
-/// queue understates the excess.
+/// Share of out-of-order bytes under overload, where each connection loses a segment in each round trip. BBR does not
+/// yield to such loss, so the queue understates the excess.
 const HEAVY_LOSS: f64 = 0.6;
-/// Most connections that remain after a round with a queue, as a share; and the same under heavy loss.
+
+/// Largest share of the connections that remains after a round with a queue.
 const MAX_KEPT: (f64, f64) = (0.8, 0.5);
 /// Bytes in flight for which a connection is kept. A sender buffers two round trips while it repeats a lost segment, and Linux
 /// allows it about 2.5 MB by default (`tcp_wmem`, 4 MiB with its overhead). So it could not take over the share of one that pauses.
 const BYTES_IN_FLIGHT: f64 = 1e6;
-/// Most connections that are kept for this reason. More of them add loss and hardly any throughput (`bench --tcp`).
+/// Most connections that are kept for `BYTES_IN_FLIGHT`. More add loss and hardly any throughput (`bench --tcp`).
 const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
 /// Connections that are kept for each one that the link is known to need.
 const HEADROOM: f64 = 1.1;
-/// Smallest ratio of the link to an earlier throughput by which that one has left room.
+/// An earlier throughput left room on the link if the link is at least this many times as fast.
 const MIN_ROOM: f64 = 1.12;
+
 /// Ratio of the throughputs of two rounds while connections are in slow start.
 const SLOW_START_GAIN: f64 = 1.2;
-/// Below this share of the best throughput, a queue is not that of the load's own connections.
+/// Below this share of the best throughput, a queue is not caused by the load's own connections.
 const MIN_UTILIZATION: f64 = 0.85;
 /// Below this share of the best throughput, connections are added if there is no queue.
 const TARGET_UTILIZATION: f64 = 0.95;
-/// Smallest and largest step of growth. The gain of a smaller one is lost in noise.
+/// Smallest step of growth. The gain of a smaller step is lost in noise.
 const STEP: (f64, f64) = (1.5, 3.0);
 /// Share of their possible gain that added connections must bring to remain, and to be followed by more.
 const GAIN: (f64, f64) = (0.1, 0.55);
 
-/// What the controller is to do.
+/// What the controller should do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Advice {
     /// The link is full. Keep this many connections.
     Shed(u32),
     /// Use this many connections.
     Use(u32),
-    /// A measurement of the throughput would be void.
+    /// A measurement of the throughput would be invalid.
     Wait,
 }
 
@@ -90,10 +92,11 @@ pub(super) enum Advice {
 #[derive(Debug, Clone, Copy)]
 struct Baseline {
     limit: u32,
-    /// Bytes per second of all connections, and of one.
+    /// Bytes per second of all connections.
     rate: f64,
+    /// Bytes per second of one connection.
     connection_rate: f64,
-    /// Hardly any segment was lost, so the store has limited each connection, and none can take over the share of another.
+    /// Hardly any segment was lost, so the store limited each connection, and none can take over another's share.
     is_store_limited: bool,
     /// The round up to which the baseline holds.
     until: u32,
@@ -102,12 +105,12 @@ struct Baseline {
 /// State of the path of one load.
 #[derive(Debug, Default)]
 pub(super) struct CongestionDetector {
-    /// Of all connections.
+    /// Shortest round trip of all connections.
     min_rtt: Option<Duration>,
-    /// Of all rounds in which the link was full.
+    /// Longest queueing delay of all rounds in which the link was full.
     longest_queue: Duration,
     round: Option<Round>,
-    /// The last rounds, the latest last.
+    /// The most recent rounds, oldest first.
     history: Vec<Signals>,
     /// Number of all rounds, by which the holds are timed.
     rounds: u32,
@@ -119,15 +122,17 @@ pub(super) struct CongestionDetector {
     baseline: Option<Baseline>,
     /// Added connections are not judged yet.
     is_on_trial: bool,
+    /// The last round found the link full.
     is_full: bool,
     /// The bottleneck has shown its queue. So later queues count without loss, and the link has room without one.
     was_full: bool,
-    /// Added connections have brought little without a standing queue, as with a policer or a small buffer.
+    /// Added connections gained little without a standing queue, as with a policer or a small buffer.
     has_plateau: bool,
-    /// Loss has come without a queue.
+    /// There was loss without a queue.
     is_lossy: bool,
-    /// Rounds up to which queues are ignored, and up to which no connections are added.
+    /// The round up to which queues are ignored.
     ignores_queue_until: u32,
+    /// The round up to which no connections are added.
     no_growth_until: u32,
 }
 
@@ -158,8 +163,8 @@ impl CongestionDetector {
         self.history.last().is_some_and(|last| last.queued < EMPTY_QUEUE || is_harmless(last))
     }
 
-    /// Whether a link that was full carries the `remaining` bytes at its present rate before a new connection is up to speed.
-    /// The load would wait for that one.
+    /// Whether a link that was full carries the `remaining` bytes at its current rate before a new connection is up to
+    /// speed. The load would then wait for the new connection.
     pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
         self.was_full
@@ -175,7 +180,8 @@ impl CongestionDetector {
         self.rtt().is_none() || self.history.last().is_some_and(is_known)
     }
 
-    /// Whether the last round had a queue that jitter cannot explain: a long one, a deep one with loss, or one with heavy loss.
+    /// Whether the last round had a queue that jitter cannot explain: a long one, a deep one with loss, or one with
+    /// heavy loss.
     pub(super) fn is_saturated(&self) -> bool {
         self.window.of_connection(1).is_some()
             || self.is_overloaded(1)
@@ -196,7 +202,7 @@ impl CongestionDetector {
         self.history.last().is_some_and(|last| last.out_of_order >= SLOW_TAILS)
     }
 
-    /// Records a sample. `busy` connections have a request. `None` if the controller's probes are to decide.
+    /// Records a sample. `busy` connections have a request. Returns `None` to let the controller's probes decide.
     pub(super) fn record(
         &mut self,
         sample: TcpSample,
@@ -210,12 +216,14 @@ impl CongestionDetector {
         let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(self.rtt()?);
         let queueing_delay = sample.queueing_delay + sample.min_rtt.saturating_sub(min_rtt);
         let sample = TcpSample { min_rtt, queueing_delay, ..sample };
+
         let round = self.round.get_or_insert_with(|| Round::new(now));
         round.add(sample, busy);
         let Some(signals) = round.signals(duration, now) else {
             let is_unsettled = self.is_on_trial || self.steady_rounds().is_none() || self.may_be_filling();
             return is_unsettled.then_some(Advice::Wait);
         };
+
         self.round = Some(Round::new(now));
         self.add_round(signals, limit);
         let advice = self.advise(signals, limit);
@@ -223,7 +231,7 @@ impl CongestionDetector {
         advice
     }
 
-    /// Forgets the best throughput and a trial, because the connections for them cannot be had.
+    /// Forgets the best throughput and any trial, because the connections that they need are not available.
     pub(super) fn on_limited(&mut self) {
         (self.capacity, self.baseline, self.is_on_trial) = (0.0, None, false);
     }
@@ -240,6 +248,7 @@ impl CongestionDetector {
                 Some(Baseline { limit: self.same_limit.0, rate, connection_rate, is_store_limited, until });
             self.is_on_trial = true;
         }
+
         self.rounds = self.rounds.saturating_add(1);
         self.history.drain(..self.history.len().saturating_sub(MEDIAN_ROUNDS - 1));
         self.history.push(signals);
@@ -280,7 +289,7 @@ impl CongestionDetector {
         self.rounds < START_ROUNDS && self.has_queue() && self.has_slow_tails()
     }
 
-    /// The rounds of the present limit, if they are three or more and slow start is over.
+    /// The rounds of the current limit, if there are at least three and slow start is over.
     fn steady_rounds(&self) -> Option<&[Signals]> {
         let rounds = self.history.get(self.history.len().saturating_sub(self.same_limit.1)..)?;
         let [.., _, before, last] = rounds else { return None };
@@ -296,8 +305,9 @@ impl CongestionDetector {
         self.history.iter().rev().take(rounds).all(|round| round.out_of_order >= HEAVY_LOSS)
     }
 
+    /// Updates the capacity and the receive window after the round `last`, and advises the controller.
     fn advise(&mut self, last: Signals, limit: u32) -> Option<Advice> {
-        // The link may have become slower.
+        // After lasting overload the best throughput is forgotten, because the link may have become slower.
         let best = if self.is_overloaded(MEDIAN_ROUNDS) { 0.0 } else { self.capacity };
         self.capacity = median_rate(&self.history).max(best);
         let steady = self.steady_rounds().map(median_rate);
@@ -308,6 +318,7 @@ impl CongestionDetector {
         } else {
             self.window.on_round(last, self.is_full && last.out_of_order >= LOSS, self.capacity);
         }
+
         if self.is_full && is_utilized {
             return self.shed(last, limit);
         }
@@ -332,11 +343,12 @@ impl CongestionDetector {
         } else {
             return None;
         };
+
         // Shed connections may still be busy, and a step below their number would add none.
         Some(Advice::Use(count(f64::from(limit).max(last.connections) * step)))
     }
 
-    /// Ends the trial of added connections. Returns the limit before them if they have brought nothing.
+    /// Ends the trial of added connections. Returns the earlier limit if they gained too little.
     fn judge_trial(&mut self, rate: f64, limit: u32) -> Option<u32> {
         let before =
             self.baseline.filter(|before| std::mem::take(&mut self.is_on_trial) && before.limit < limit)?;
@@ -350,8 +362,8 @@ impl CongestionDetector {
         Some(before.limit)
     }
 
-    /// Keeps the share of the connections whose bytes are on the wire, and not in the queue. Where fewer connections have
-    /// left room, it keeps as many as fill the link at their speed.
+    /// Keeps the share of the connections whose bytes are on the wire, and not in the queue. If fewer connections left
+    /// room earlier, it keeps as many as fill the link at their speed.
     fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
         let has_loss = last.out_of_order >= LOSS;
         if self.same_limit.1 == 0 && !has_loss && !has_long_queue(last) {
@@ -359,6 +371,7 @@ impl CongestionDetector {
             return Some(Advice::Wait);
         }
         self.is_on_trial = false;
+
         // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
         let is_doubtful = self.is_lossy || limit < FEW_CONNECTIONS;
         let is_overloaded = self.is_overloaded(if is_doubtful { OVERLOAD_ROUNDS } else { 1 });

@@ -1,21 +1,24 @@
-//! Measurements of a path: its latency, and the speed of bodies. `connection_controller` decides by them.
+//! Measurements of a path: its latency, and the speed of bodies. `connection_controller` acts on them.
 //!
 //! This file defines for all crates when a store is near or distant.
 
 use std::time::{Duration, Instant};
 
-/// A store is near if a response takes less. One on the same machine or switch answers within a millisecond.
+/// A store is near if a response is faster than this. A store on the same machine or switch answers within a
+/// millisecond.
 pub(super) const NEAR: Duration = Duration::from_millis(5);
-/// A store is distant if no response takes less. From this latency on, requests are longer than those to a near one.
+/// A store is distant if no response is faster than this. From this latency on, requests are longer than those to a
+/// near store.
 const DISTANT: Duration = Duration::from_millis(20);
-/// A store is presumed distant if the first response or the listing takes longer: three latencies, for TCP, TLS and the request,
-/// of a store in the same data center.
+/// A store is presumed distant if the first response or the listing takes longer than this: three latencies, for TCP,
+/// TLS and the request, of a store in the same data center.
 pub(super) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
 /// Responses on open connections that show whether the store is distant, or what the latency of a window is.
 const MIN_RESPONSES: u32 = 8;
 /// Round trips of the first request of a connection: TCP, TLS 1.3 and the request itself.
 const FIRST_ROUND_TRIPS: u32 = 3;
-/// Bytes that a window needs of each connection, unless each has had a response: the smallest amount that is reported.
+/// Bytes that a window needs per connection, unless there was a response for each. It is the smallest amount that is
+/// reported.
 const MIN_BYTES: u64 = 128 << 10;
 
 /// Time from a request to its response.
@@ -28,14 +31,17 @@ pub(super) struct Latency {
 }
 
 impl Latency {
-    /// Records a response, and returns the time that it counts with: the slow tail says nothing about the path.
+    /// Records a response, and returns the latency that is counted for it. That value is capped, because the slow tail
+    /// says nothing about the path.
     pub(super) fn record(&mut self, latency: Duration, is_new_connection: bool) -> Duration {
         self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
         if is_new_connection {
             return *self.average.get_or_insert(latency / FIRST_ROUND_TRIPS);
         }
+
         let average = self.average.unwrap_or(latency);
         let counted = latency.min(average.saturating_mul(4).saturating_add(NEAR));
+
         self.responses = self.responses.saturating_add(1);
         let weight = self.responses.min(MIN_RESPONSES);
         self.average = Some(average - average / weight + counted / weight);
@@ -70,10 +76,10 @@ impl Latency {
 pub(super) struct Window {
     began: Instant,
     bytes: u64,
-    /// Time that the bodies took for `bytes`, all together.
+    /// Total time that the bodies took for `bytes`.
     body_time: Duration,
     responses: u32,
-    /// Time that these responses took, all together.
+    /// Total time that these responses took.
     response_time: Duration,
 }
 
@@ -95,7 +101,7 @@ impl Window {
         }
     }
 
-    /// The result, if the window has lasted for `duration` and all `connections` have had their share in it.
+    /// The result, if the window has lasted for `duration` and all `connections` have contributed to it.
     pub(super) fn sample(&self, duration: Duration, connections: u32, now: Instant) -> Option<Sample> {
         let has_all = self.bytes >= u64::from(connections) * MIN_BYTES || self.responses >= connections;
         let is_complete = now >= self.began + duration && has_all && self.bytes > 0;

@@ -1,21 +1,24 @@
 //! Limits the receive windows while the senders overflow a deep queue.
 //!
-//! BBR does not yield to loss. Each pause between two requests makes the other connections overestimate their share, so even four of
-//! them keep the queue full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
+//! BBR does not yield to loss. Each pause between two requests makes the other connections overestimate their share, so
+//! even four connections keep the queue full. The receiver's window bounds their bytes in flight, as in rLEDBAT
+//! (RFC 9840).
 
 use super::measurement::count;
 use super::round::Signals;
 
-/// Bytes in flight of all connections, in bandwidth-delay products. The surplus fills the link while one connection waits for a response.
+/// Bytes in flight of all connections, in bandwidth-delay products. The surplus fills the link while one connection
+/// waits for a response.
 const GAIN: f64 = 1.5;
 /// Shortest queue that is limited, in round trips. The surplus must fit into it.
 const MIN_QUEUE: f64 = 0.75;
-/// Longest one. BBR has about two bandwidth-delay products in flight, so a deeper queue overflows only under a sender that yields to loss.
-/// A limit would gain little there, and its short segments cost 0.7 % of a slow link.
+/// Longest queue that is limited, in round trips. BBR keeps about two bandwidth-delay products in flight, so a deeper
+/// queue overflows only under a sender that yields to loss. A limit would gain little there, and its short segments
+/// cost 0.7 % of a slow link.
 const MAX_QUEUE: f64 = 4.0;
 /// Smallest window of a connection in bytes: some segments of the largest size.
 const MIN_WINDOW: f64 = 32_768.0;
-/// Rounds without a limit after others have taken the link.
+/// Rounds without a limit after other traffic has taken the link.
 const PAUSE_ROUNDS: u32 = 200;
 
 #[derive(Debug, Default)]
@@ -27,23 +30,26 @@ pub(super) struct ReceiveWindow {
 }
 
 impl ReceiveWindow {
-    /// Updates the limit after a round. `overflows`: the link is full and loses packets. `capacity` is in bytes per second.
+    /// Updates the limit after a round. `overflows` says that the link is full and loses packets. `capacity` is in
+    /// bytes per second.
     pub(super) fn on_round(&mut self, last: Signals, overflows: bool, capacity: f64) {
         self.pause = self.pause.saturating_sub(1);
+
         let is_deep = (last.rtt * MIN_QUEUE..=last.rtt * MAX_QUEUE).contains(&last.queue);
         if self.total.is_some() || self.pause == 0 && overflows && is_deep {
             self.total = Some(capacity.max(last.rate) * last.rtt * GAIN);
         }
     }
 
-    /// Ends the limit, because the load does not fill the link. If `has_queue`, that is the traffic of others, to which a limit would yield.
+    /// Lifts the limit, because the load does not fill the link. If there is a queue nevertheless (`has_queue`), other
+    /// traffic causes it, and a limit would yield to that traffic.
     pub(super) fn lift(&mut self, has_queue: bool) {
         if self.total.take().is_some() && has_queue {
             self.pause = PAUSE_ROUNDS;
         }
     }
 
-    /// The window of each of so many connections.
+    /// The window of one connection in bytes, if `connections` share the limit. `None` without a limit.
     pub(super) fn of_connection(&self, connections: u32) -> Option<u32> {
         self.total.map(|total| count((total / f64::from(connections.max(1))).max(MIN_WINDOW)))
     }

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use ossc_base::TcpSample;
 
-/// Smallest delay that counts as a queue. TCP timestamps, by which a receiver measures, have a resolution of 1 ms (`TCP_TS_HZ`).
+/// Smallest delay that counts as a queue. A receiver measures with TCP timestamps, whose resolution is 1 ms
+/// (`TCP_TS_HZ`).
 const MIN_QUEUE: Duration = Duration::from_millis(4);
-/// The same as a fraction of the round trip.
+/// A delay must also reach the round trip divided by this number to count as a queue.
 const MIN_QUEUE_DIVISOR: u32 = 25;
 
 /// A round in progress.
@@ -23,11 +24,13 @@ pub(super) struct Round {
 pub(super) struct Signals {
     /// Bytes per second of all connections.
     pub(super) rate: f64,
-    /// Seconds of a round trip without a queue, and in the queue.
+    /// Seconds of a round trip without a queue.
     pub(super) rtt: f64,
+    /// Seconds spent in the queue.
     pub(super) queue: f64,
-    /// Shares of the bytes that have waited in a queue, and that arrived out of order.
+    /// Share of the bytes that waited in a queue.
     pub(super) queued: f64,
+    /// Share of the bytes that arrived out of order.
     pub(super) out_of_order: f64,
     /// Connections with a request.
     pub(super) connections: f64,
@@ -64,7 +67,7 @@ impl Round {
     }
 }
 
-/// The median throughput of some rounds; of an even number, the lower one.
+/// The median throughput of some rounds. For an even number of rounds, it is the lower of the two middle values.
 pub(super) fn median_rate(rounds: &[Signals]) -> f64 {
     let mut values: Vec<f64> = rounds.iter().map(|round| round.rate).collect();
     values.sort_by(f64::total_cmp);
