@@ -45,6 +45,14 @@ struct State {
     min_latency: Option<Duration>,
 }
 
+impl State {
+    /// Makes the current limit and its `throughput` the baseline for later periods.
+    fn set_best(&mut self, throughput: u64) {
+        self.best_throughput = throughput;
+        self.best_limit = self.limit;
+    }
+}
+
 impl ConcurrencyLimit {
     /// Limit for up to `max` reads on `threads` threads.
     #[must_use]
@@ -80,8 +88,12 @@ impl ConcurrencyLimit {
         if elapsed < PERIOD {
             return;
         }
-        let (before, throughput) = (state.limit, per_second(std::mem::take(&mut state.bytes), elapsed));
+
+        let throughput = per_second(state.bytes, elapsed);
+        state.bytes = 0;
         state.began = Some(now);
+
+        let before = state.limit;
         state.limit = self.decide(state, throughput, latency, now);
         if state.limit != before {
             tracing::debug!(
@@ -102,10 +114,11 @@ impl ConcurrencyLimit {
 
         if throughput > state.best_throughput + state.best_throughput / 100 * MIN_GAIN_PERCENT {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
-            (state.best_throughput, state.best_limit) = (throughput, limit);
+            state.set_best(throughput);
+
             // A gain without more reads means that the path has changed. The next probe tries more reads.
-            let is_doubled = was_raised && state.next_probe_at.is_none();
-            return if is_doubled { (limit * 2).min(self.max) } else { limit };
+            let should_double = was_raised && state.next_probe_at.is_none();
+            return if should_double { (limit * 2).min(self.max) } else { limit };
         }
 
         if limit > state.best_limit {
@@ -113,7 +126,9 @@ impl ConcurrencyLimit {
             state.next_probe_at = Some(now + PROBE_INTERVAL);
             return state.best_limit;
         }
-        if state.min_latency.is_some_and(|min| latency > min * QUEUEING_FACTOR) {
+
+        let is_queueing = state.min_latency.is_some_and(|min| latency > min * QUEUEING_FACTOR);
+        if is_queueing {
             state.best_limit = limit;
             return (limit * 7 / 8).max(self.initial.min(limit));
         }
@@ -121,7 +136,7 @@ impl ConcurrencyLimit {
         if state.next_probe_at.is_none_or(|at| at <= now) {
             state.next_probe_at = Some(now + PROBE_INTERVAL);
             // Compare the probe with the current throughput, not with the best one of the past.
-            (state.best_throughput, state.best_limit) = (throughput, limit);
+            state.set_best(throughput);
             return (limit + limit.div_ceil(4)).min(self.max);
         }
 

@@ -66,28 +66,43 @@ const SMALL_STEP: f64 = 1.25;
 const MIN_SPEED: f64 = 65_536.0;
 
 /// Bytes of bodies from which their speed counts. The time of a tiny body measures this machine, not the path.
-const MIN_SAMPLE: (f64, f64) = (65_536.0, 0.5);
+const MIN_SAMPLE_BYTES: f64 = 65_536.0;
+/// Seconds of bodies from which their speed counts, even with fewer than `MIN_SAMPLE_BYTES`.
+const MIN_SAMPLE_SECONDS: f64 = 0.5;
+/// Factor by which each report of bytes reduces the weight of the earlier ones.
+const RECENT_DECAY: f64 = 0.95;
+
 /// Shortest duration of a request. At 100 Gbit/s with 32 MiB each, some 400 requests per second are sent, far below the
 /// limit of OSS: 10 000 for an account (2 000 for sequential keys).
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// Default duration of a request. Longer requests would blur the order in which blocks arrive.
-const REQUEST_TIME: (u32, Duration) = (6, Duration::from_secs(2));
-/// The same on a path with loss, where a connection is also idle while the last segments of a response are sent again.
-const LOSSY_REQUEST_TIME: (u32, Duration) = (16, Duration::from_secs(2));
-/// The same if all connections together do not fill the link, so that each latency is lost.
-const LONG_REQUEST_TIME: (u32, Duration) = (100, Duration::from_secs(20));
-/// With a lower maximum of connections, requests are never that long, because readers wait for their end.
+const REQUEST_TIME: RequestTime = RequestTime { latencies: 6, max: Duration::from_secs(2) };
+/// Duration of a request on a lossy path, where a connection is also idle while the last segments of a response are
+/// retransmitted.
+const LOSSY_REQUEST_TIME: RequestTime = RequestTime { latencies: 16, max: Duration::from_secs(2) };
+/// Duration of a request if all connections together do not fill the link, so that each latency is lost time.
+const LONG_REQUEST_TIME: RequestTime = RequestTime { latencies: 100, max: Duration::from_secs(20) };
+/// With a lower maximum of connections, `LONG_REQUEST_TIME` never applies, because readers wait for requests to finish.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
 /// Fewest connections that a full link keeps. The others use the link while one waits for a response or recovers from a
 /// loss.
 const MIN_CONGESTED_LIMIT: u32 = 4;
 /// One in this many connections may be preempted after each round with a queue.
-const PREEMPTION_RATIO: (u32, u32) = (10, 4);
-/// A NAT or firewall limits the connections if one in this many of the limit gets no answer. Loss hits far fewer.
+const PREEMPTION_RATIO: u32 = 10;
+/// One in this many connections may be preempted after each round of overload.
+const OVERLOAD_PREEMPTION_RATIO: u32 = 4;
+/// A NAT or firewall limits the connections if one in this many of the limit stays unanswered. Loss hits far fewer.
 const UNANSWERED_RATIO: u32 = 8;
 /// Time from hitting the limit of a NAT or firewall to the next probe, which hits it again.
 const CONNECTION_LIMIT_HOLD: Duration = Duration::from_secs(10);
+
+/// How long the body of a request should take.
+struct RequestTime {
+    /// The duration as a multiple of the latency.
+    latencies: u32,
+    max: Duration,
+}
 
 /// Controller for the connections of one load.
 #[derive(Debug)]
@@ -100,7 +115,9 @@ pub struct ConnectionController {
     latency: Latency,
     congestion: CongestionDetector,
     /// Bytes of recent bodies; older bodies count less.
-    recent: (f64, f64),
+    recent_bytes: f64,
+    /// Seconds that `recent_bytes` took, weighted in the same way.
+    recent_seconds: f64,
     /// Moving average of the size of requests.
     request_bytes: f64,
     /// Bytes of the load that are not requested yet.
@@ -154,7 +171,8 @@ impl ConnectionController {
             window: None,
             latency: Latency::default(),
             congestion: CongestionDetector::default(),
-            recent: (0.0, 0.0),
+            recent_bytes: 0.0,
+            recent_seconds: 0.0,
             request_bytes: 0.0,
             remaining: 0,
             is_presumed_distant: false,
@@ -220,7 +238,7 @@ impl ConnectionController {
     /// Largest receive window in bytes for each of the `busy` connections; `None` leaves it to the kernel.
     #[must_use]
     pub fn receive_window(&self, busy: u32) -> Option<u32> {
-        self.congestion.window.of_connection(busy)
+        self.congestion.window.per_connection(busy)
     }
 
     /// Whether more connections have brought no more throughput, or have kept a queue.
@@ -250,8 +268,13 @@ impl ConnectionController {
     /// Bytes per second of one body; `None` until enough bytes have arrived.
     #[must_use]
     pub fn speed(&self) -> Option<f64> {
-        let (bytes, seconds) = self.recent;
-        (seconds > 0.0 && (bytes >= MIN_SAMPLE.0 || seconds >= MIN_SAMPLE.1)).then(|| bytes / seconds)
+        let has_enough_data =
+            self.recent_bytes >= MIN_SAMPLE_BYTES || self.recent_seconds >= MIN_SAMPLE_SECONDS;
+        if self.recent_seconds > 0.0 && has_enough_data {
+            Some(self.recent_bytes / self.recent_seconds)
+        } else {
+            None
+        }
     }
 
     /// Expected bytes per second of a connection that is added now, if it has to share the link with the others.
@@ -267,12 +290,15 @@ impl ConnectionController {
     #[must_use]
     pub fn request_time(&self) -> Duration {
         let is_long = self.limit == self.max && self.max >= MIN_LIMIT_FOR_LONG_REQUESTS && !self.is_link_full;
-        let (latencies, longest) = match (is_long, self.congestion.has_slow_tails()) {
-            (true, _) => LONG_REQUEST_TIME,
-            (false, true) => LOSSY_REQUEST_TIME,
-            (false, false) => REQUEST_TIME,
+        let time = if is_long {
+            LONG_REQUEST_TIME
+        } else if self.congestion.has_slow_tails() {
+            LOSSY_REQUEST_TIME
+        } else {
+            REQUEST_TIME
         };
-        self.latency().saturating_mul(latencies).clamp(MIN_REQUEST_TIME, longest)
+
+        self.latency().saturating_mul(time.latencies).clamp(MIN_REQUEST_TIME, time.max)
     }
 
     /// Whether the store recently throttled requests or refused connections.
@@ -299,27 +325,35 @@ impl ConnectionController {
     /// initial connections may already fill the link of a far path, so the raise is deferred until the first rounds
     /// decide.
     pub fn on_late_first_response(&mut self, object_bytes: u64, rtt: Option<Duration>) {
-        if self.latency.is_unknown() && self.last_reduced.is_none() {
-            let for_objects = u32::try_from(DISTANT_BYTES / object_bytes.max(1)).unwrap_or(u32::MAX);
-            let limit = for_objects.clamp(DISTANT_LIMIT, 4 * DISTANT_LIMIT).clamp(self.initial, self.max);
-            if for_objects < self.initial && rtt.is_some_and(|rtt| rtt >= measurement::NEAR) {
-                self.deferred_limit = Some(limit);
-            } else {
-                self.limit = limit;
-            }
-            self.is_presumed_distant = true;
+        if !self.latency.is_unknown() || self.last_reduced.is_some() {
+            return;
         }
+
+        let objects_at_once = u32::try_from(DISTANT_BYTES / object_bytes.max(1)).unwrap_or(u32::MAX);
+        let limit = objects_at_once.clamp(DISTANT_LIMIT, 4 * DISTANT_LIMIT).clamp(self.initial, self.max);
+
+        let has_large_objects = objects_at_once < self.initial;
+        let is_far = rtt.is_some_and(|rtt| rtt >= measurement::NEAR);
+        if has_large_objects && is_far {
+            self.deferred_limit = Some(limit);
+        } else {
+            self.limit = limit;
+        }
+        self.is_presumed_distant = true;
     }
 
     /// Records a response that took `latency`, which includes the time to connect if `is_new_connection`.
     pub fn on_response(&mut self, latency: Duration, is_new_connection: bool) {
         let is_quick = is_new_connection && latency < Self::FIRST_RESPONSE_TIMEOUT;
-        let latency = self.latency.record(latency, is_new_connection);
-        if let (Some(window), false) = (&mut self.window, is_new_connection) {
-            window.add_response(latency);
+
+        let counted_latency = self.latency.record(latency, is_new_connection);
+        if !is_new_connection && let Some(window) = &mut self.window {
+            window.add_response(counted_latency);
         }
-        if (is_quick || self.latency.is_near()) && std::mem::take(&mut self.is_presumed_distant) {
+
+        if self.is_presumed_distant && (is_quick || self.latency.is_near()) {
             // Only the first responses were late.
+            self.is_presumed_distant = false;
             self.enter(self.initial.min(self.limit), Phase::Steady { until: None, next: Probe::First });
         }
     }
@@ -327,7 +361,9 @@ impl ConnectionController {
     /// Records `bytes` that arrived since `began`, in bodies that took `time` for them. `busy` is the number of open
     /// connections that have a request.
     pub fn on_bytes(&mut self, bytes: u64, time: Duration, began: Instant, busy: u32, now: Instant) {
-        self.recent = (self.recent.0 * 0.95 + bytes as f64, self.recent.1 * 0.95 + time.as_secs_f64());
+        self.recent_bytes = self.recent_bytes * RECENT_DECAY + bytes as f64;
+        self.recent_seconds = self.recent_seconds * RECENT_DECAY + time.as_secs_f64();
+
         let duration = match self.phase {
             Phase::Steady { until: Some(until), .. } if now < until => return,
             Phase::Steady { next: Probe::First, .. } | Phase::Growing { is_confirming: false, .. } => WINDOW,
@@ -350,39 +386,60 @@ impl ConnectionController {
     /// Records what TCP has received on one connection. `busy` is as for [`Self::on_bytes`].
     pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
         let advice = self.congestion.record(sample, busy, self.limit, now);
-        if let Some(limit) = self.deferred_limit.filter(|_| !self.congestion.is_saturated()) {
+
+        if let Some(limit) = self.deferred_limit
+            && !self.congestion.is_saturated()
+        {
             self.window = None;
             if self.congestion.has_room_at_start() {
-                (self.limit, self.deferred_limit) = (limit, None);
+                self.limit = limit;
+                self.deferred_limit = None;
             }
             return;
         }
-        // The requests in flight are half done on average, and idle connections may take over their rest.
-        let bytes_left = self.remaining as f64 + self.request_bytes * f64::from(busy) / 2.0;
+
         match advice {
             None => {}
             Some(Advice::Wait) => self.window = None,
-            Some(Advice::Use(limit)) if limit > self.limit && self.congestion.is_ending(bytes_left) => {}
-            Some(Advice::Use(limit)) if limit > self.limit && !self.may_grow(now) => {
-                self.congestion.on_limited()
-            }
+            Some(Advice::Use(limit)) if limit > self.limit => self.raise_on_advice(limit, busy, now),
             Some(Advice::Use(limit)) => self.settle(limit, Probe::More, now),
-            Some(Advice::Shed(limit)) => {
-                (self.is_link_full, self.is_presumed_distant) = (true, false);
-                let is_overloaded = self.congestion.is_overloaded(2);
-                self.preemptions =
-                    busy.div_ceil(if is_overloaded { PREEMPTION_RATIO.1 } else { PREEMPTION_RATIO.0 });
-                self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
-            }
+            Some(Advice::Shed(limit)) => self.shed(limit, busy, now),
         }
     }
 
-    /// Whether a shed connection may end its request at once. Only some may in each round, so that the others can take over
-    /// their share of the link.
+    /// Raises the limit as `congestion` advises, unless the load is about to finish or may not grow.
+    fn raise_on_advice(&mut self, limit: u32, busy: u32, now: Instant) {
+        // The requests in flight are half done on average, and idle connections may take over their rest.
+        let bytes_left = self.remaining as f64 + self.request_bytes * f64::from(busy) / 2.0;
+        if self.congestion.is_ending(bytes_left) {
+            return;
+        }
+
+        if self.may_grow(now) {
+            self.settle(limit, Probe::More, now);
+        } else {
+            self.congestion.on_limited();
+        }
+    }
+
+    /// Lowers the limit towards `limit`, because the link is full, and allows some preemptions.
+    fn shed(&mut self, limit: u32, busy: u32, now: Instant) {
+        self.is_link_full = true;
+        self.is_presumed_distant = false;
+
+        let ratio =
+            if self.congestion.is_overloaded(2) { OVERLOAD_PREEMPTION_RATIO } else { PREEMPTION_RATIO };
+        self.preemptions = busy.div_ceil(ratio);
+
+        self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
+    }
+
+    /// Whether a shed connection may abort its request at once. Only a few may do so in each round, so that the others
+    /// can take over their share of the link.
     pub fn take_preemption(&mut self) -> bool {
-        let had_some = self.preemptions > 0;
+        let is_allowed = self.preemptions > 0;
         self.preemptions = self.preemptions.saturating_sub(1);
-        had_some
+        is_allowed
     }
 
     fn may_grow(&self, now: Instant) -> bool {
@@ -394,12 +451,13 @@ impl ConnectionController {
     /// That indicates a NAT or firewall which accepts no more connections than the `busy` ones. Some of these are left
     /// to readers and other requests.
     pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
-        let is_limited = count > 0 && is_repeated || count > self.limit / UNANSWERED_RATIO;
+        let is_limited = (count > 0 && is_repeated) || count > self.limit / UNANSWERED_RATIO;
         // After a reduction, the shed connections keep their places until their requests end.
         let is_known = self.no_growth_until.is_some_and(|until| now < until);
 
         if is_limited && !is_known && (self.initial..self.limit).contains(&busy) {
-            self.back_off((busy - busy / UNANSWERED_RATIO).max(self.initial), CONNECTION_LIMIT_HOLD, now);
+            let limit = (busy - busy / UNANSWERED_RATIO).max(self.initial);
+            self.back_off(limit, CONNECTION_LIMIT_HOLD, now);
         }
     }
 
@@ -424,7 +482,8 @@ impl ConnectionController {
     }
 
     fn back_off(&mut self, limit: u32, pause: Duration, now: Instant) {
-        (self.last_reduced, self.is_presumed_distant) = (Some(now), false);
+        self.last_reduced = Some(now);
+        self.is_presumed_distant = false;
         self.no_growth_until = self.no_growth_until.max(Some(now + pause));
         self.congestion.on_limited();
 
@@ -433,64 +492,91 @@ impl ConnectionController {
 
     /// Chooses the next limit after a measurement.
     fn decide(&mut self, sample: Sample, now: Instant) {
-        let limit = self.limit;
         match self.phase {
-            Phase::Steady { next: next @ (Probe::More | Probe::Fewer), .. }
-                if !self.is_worth(next, sample) =>
-            {
-                self.settle(limit, Probe::More, now);
-            }
-            Phase::Steady { next: Probe::Fewer, .. } if limit > self.initial && self.is_link_full => {
-                self.enter((limit / 2).max(self.initial), Phase::Shrinking { base: sample, before: limit });
-            }
-            Phase::Steady { next: Probe::First, .. } => self.grow(sample, self.step(sample), SMALL_STEP, now),
-            Phase::Steady { .. } => self.grow(sample, HEADROOM, 1.0, now),
+            Phase::Steady { next, .. } => self.start_probe(next, sample, now),
             Phase::Growing { base, fallback, is_confirming } => {
-                let gain = sample.gain_over(base, self.request_bytes, self.latency());
-                let added = sample.connections / base.connections - 1.0;
-                if (gain >= MIN_GAIN || limit == self.max) && gain - 1.0 >= LINEAR_GAIN * added {
-                    self.is_link_full = false;
-                    self.grow(sample, self.step(sample), HEADROOM, now);
-                } else if is_confirming {
-                    self.is_link_full = true;
-                    let kept = if gain >= MIN_GAIN { count(base.connections * gain * HEADROOM) } else { 0 };
-                    self.settle(kept.max(fallback).min(limit), Probe::Fewer, now);
-                } else {
-                    self.enter(limit, Phase::Growing { base, fallback, is_confirming: true });
-                }
+                self.judge_growth(sample, base, fallback, is_confirming, now);
             }
-            Phase::Shrinking { base, before } => {
-                let gain = base.gain_over(sample, self.request_bytes, self.latency());
-                let (kept, next) = if gain >= MIN_GAIN {
-                    (gain * HEADROOM, Probe::More)
-                } else {
-                    (SMALL_STEP, Probe::Fewer)
-                };
-                let kept = count(sample.connections * kept).min(before);
-                self.settle(kept, if kept < before { next } else { Probe::More }, now);
-            }
+            Phase::Shrinking { base, before } => self.judge_shrinking(sample, base, before, now),
         }
     }
 
     /// Starts a probe that is compared with `base`, if it is worthwhile.
-    fn is_worth(&self, probe: Probe, sample: Sample) -> bool {
-        let min = match probe {
+    fn start_probe(&mut self, probe: Probe, base: Sample, now: Instant) {
+        let limit = self.limit;
+        match probe {
+            Probe::First => self.grow(base, self.growth_factor(base), SMALL_STEP, now),
+            _ if !self.is_worth_probing(probe, base) => self.settle(limit, Probe::More, now),
+            Probe::Fewer if limit > self.initial && self.is_link_full => {
+                self.enter((limit / 2).max(self.initial), Phase::Shrinking { base, before: limit });
+            }
+            Probe::More | Probe::Fewer => self.grow(base, HEADROOM, 1.0, now),
+        }
+    }
+
+    /// Keeps growing if the added connections raised the throughput. If they did not, and a second measurement confirms
+    /// that, the link is full.
+    fn judge_growth(
+        &mut self,
+        sample: Sample,
+        base: Sample,
+        fallback: u32,
+        is_confirming: bool,
+        now: Instant,
+    ) {
+        let limit = self.limit;
+        let gain = sample.gain_over(base, self.request_bytes, self.latency());
+        let added_share = sample.connections / base.connections - 1.0;
+        let is_scaling = (gain >= MIN_GAIN || limit == self.max) && gain - 1.0 >= LINEAR_GAIN * added_share;
+
+        if is_scaling {
+            self.is_link_full = false;
+            self.grow(sample, self.growth_factor(sample), HEADROOM, now);
+        } else if is_confirming {
+            self.is_link_full = true;
+            let kept = if gain >= MIN_GAIN { count(base.connections * gain * HEADROOM) } else { 0 };
+            self.settle(kept.max(fallback).min(limit), Probe::Fewer, now);
+        } else {
+            self.enter(limit, Phase::Growing { base, fallback, is_confirming: true });
+        }
+    }
+
+    /// Chooses the limit after a probe with fewer connections than `before`.
+    fn judge_shrinking(&mut self, sample: Sample, base: Sample, before: u32, now: Instant) {
+        let gain = base.gain_over(sample, self.request_bytes, self.latency());
+        let lost_throughput = gain >= MIN_GAIN;
+
+        let factor = if lost_throughput { gain * HEADROOM } else { SMALL_STEP };
+        let kept = count(sample.connections * factor).min(before);
+
+        let next = if !lost_throughput && kept < before { Probe::Fewer } else { Probe::More };
+        self.settle(kept, next, now);
+    }
+
+    /// Whether enough of the load is left for a probe. A probe with fewer connections loses some latencies, and gains
+    /// no time.
+    fn is_worth_probing(&self, probe: Probe, sample: Sample) -> bool {
+        let min_load_time = match probe {
             Probe::Fewer => MIN_LOAD_TIME_TO_SHRINK,
             _ => self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES / 2),
         };
         // The probe's requests must finish before the last requests of the load begin.
-        self.seconds_left(sample) > min.as_secs_f64().max(PROBE_REQUESTS * self.request_bytes / sample.speed)
+        let probe_seconds = PROBE_REQUESTS * self.request_bytes / sample.speed;
+
+        self.seconds_left(sample) > min_load_time.as_secs_f64().max(probe_seconds)
     }
 
     /// Factor by which the connections grow in one step.
     ///
     /// It is 2, unless steps take long, much is left to load, and connections are so fast that a reader can afford to
     /// share the link with more of them. It is also 2 after loss, which may come from a full link.
-    fn step(&self, sample: Sample) -> f64 {
+    fn growth_factor(&self, sample: Sample) -> f64 {
         let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
         let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
         let by_loss = if self.congestion.has_loss() { 2.0 } else { f64::MAX };
-        by_latency.min(by_load).min(by_loss).min(sample.speed / (2.0 * MIN_SPEED)).max(2.0)
+        let by_speed = sample.speed / (2.0 * MIN_SPEED);
+
+        by_latency.min(by_load).min(by_loss).min(by_speed).max(2.0)
     }
 
     fn seconds_left(&self, sample: Sample) -> f64 {
@@ -499,17 +585,22 @@ impl ConnectionController {
 
     /// Tries `step` times as many connections. Without a gain, `kept` times as many remain.
     fn grow(&mut self, base: Sample, step: f64, kept: f64, now: Instant) {
-        let limit = f64::from(self.limit);
         if base.speed < MIN_SPEED && !self.is_lossy() {
-            return self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
+            self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
+            return;
         }
 
         // The load would be over before new connections are open.
         let is_too_late = self.seconds_left(base) < 3.0 * self.latency().as_secs_f64();
         if self.limit == self.max || is_too_late {
-            return self.settle(self.limit, Probe::Fewer, now);
+            self.settle(self.limit, Probe::Fewer, now);
+            return;
         }
-        let (step, kept) = if self.was_throttled { (SMALL_STEP, 1.0) } else { (step, kept) };
+
+        let step = if self.was_throttled { SMALL_STEP } else { step };
+        let kept = if self.was_throttled { 1.0 } else { kept };
+
+        let limit = f64::from(self.limit);
         let phase = Phase::Growing { base, fallback: count(limit * kept), is_confirming: false };
         self.enter(count(limit * step), phase);
     }
@@ -523,7 +614,9 @@ impl ConnectionController {
 
     /// Sets the limit and the phase, and discards the measurement in progress.
     fn enter(&mut self, limit: u32, phase: Phase) {
-        (self.limit, self.phase, self.window) = (limit.clamp(1, self.max), phase, None);
+        self.limit = limit.clamp(1, self.max);
+        self.phase = phase;
+        self.window = None;
         self.deferred_limit = None;
     }
 }

@@ -18,13 +18,17 @@ use super::round::{Round, Signals, median_rate};
 use ossc_base::TcpSample;
 
 /// Duration of a round in round trips.
-const ROUND: (u32, Duration) = (2, Duration::from_millis(150));
+const ROUND_RTTS: u32 = 2;
+/// Shortest duration of a round.
+const MIN_ROUND: Duration = Duration::from_millis(150);
 /// Rounds of which the median counts. BBR pauses for one or two of them every 10 s (`bbr_min_rtt_win_sec`).
 const MEDIAN_ROUNDS: usize = 5;
 /// For this many rounds, the detector waits for a queue that comes and goes, as it does after the losses of slow start.
 const START_ROUNDS: u32 = 10;
 /// Rounds in which the initial connections fill a slow link.
-const DEFERRED_ROUNDS: (u32, u32) = (2, 3);
+const DEFERRED_ROUNDS: u32 = 2;
+/// Replaces `DEFERRED_ROUNDS` if there is a queue, which may only be the time that the store takes for a response.
+const DEFERRED_ROUNDS_WITH_QUEUE: u32 = 3;
 /// With fewer connections, a few random losses look like a round of heavy loss.
 const FEW_CONNECTIONS: u32 = 16;
 /// Rounds of heavy loss that neither a slow start nor a pause of the senders explains.
@@ -37,7 +41,9 @@ const HOLD_ROUNDS: u32 = 40;
 const BUSY: f64 = 0.8;
 
 /// Share of the bytes that a standing queue delays.
-const STANDING_QUEUE: (f64, f64) = (0.8, 0.6);
+const STANDING_QUEUE: f64 = 0.8;
+/// Under heavy loss this share is enough for a standing queue, because the queue empties whenever the senders recover.
+const STANDING_QUEUE_UNDER_HEAVY_LOSS: f64 = 0.6;
 /// With a smaller share of delayed bytes, the link has room.
 const EMPTY_QUEUE: f64 = 0.25;
 /// A queue that is longer than this and than the round trip counts even without loss (bufferbloat).
@@ -55,9 +61,13 @@ const SLOW_TAILS: f64 = 0.15;
 const HEAVY_LOSS: f64 = 0.6;
 
 /// Largest share of the connections that remains after a round with a queue.
-const MAX_KEPT: (f64, f64) = (0.8, 0.5);
-/// Bytes in flight for which a connection is kept. A sender buffers two round trips while it repeats a lost segment, and Linux
-/// allows it about 2.5 MB by default (`tcp_wmem`, 4 MiB with its overhead). So it could not take over the share of one that pauses.
+const MAX_KEPT: f64 = 0.8;
+/// Largest share of the connections that remains after a round with a queue and heavy loss.
+const MAX_KEPT_UNDER_OVERLOAD: f64 = 0.5;
+/// Bytes in flight for which one connection is kept.
+///
+/// A sender buffers two round trips while it retransmits a lost segment, and Linux allows it about 2.5 MB by default
+/// (`tcp_wmem`, 4 MiB with its overhead). So it could not take over the share of a connection that pauses.
 const BYTES_IN_FLIGHT: f64 = 1e6;
 /// Most connections that are kept for `BYTES_IN_FLIGHT`. More add loss and hardly any throughput (`bench --tcp`).
 const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
@@ -73,9 +83,13 @@ const MIN_UTILIZATION: f64 = 0.85;
 /// Below this share of the best throughput, connections are added if there is no queue.
 const TARGET_UTILIZATION: f64 = 0.95;
 /// Smallest step of growth. The gain of a smaller step is lost in noise.
-const STEP: (f64, f64) = (1.5, 3.0);
-/// Share of their possible gain that added connections must bring to remain, and to be followed by more.
-const GAIN: (f64, f64) = (0.1, 0.55);
+const MIN_STEP: f64 = 1.5;
+/// Largest step of growth.
+const MAX_STEP: f64 = 3.0;
+/// Share of their possible gain that added connections must bring to remain.
+const GAIN_TO_KEEP: f64 = 0.1;
+/// Share of their possible gain that added connections must bring to be followed by more.
+const GAIN_TO_CONTINUE: f64 = 0.55;
 
 /// What the controller should do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +116,14 @@ struct Baseline {
     until: u32,
 }
 
+/// A run of rounds with the same limit.
+#[derive(Debug, Default)]
+struct LimitStreak {
+    limit: u32,
+    /// For how many rounds in a row the connections of this limit have been busy.
+    busy_rounds: usize,
+}
+
 /// State of the path of one load.
 #[derive(Debug, Default)]
 pub(super) struct CongestionDetector {
@@ -114,8 +136,7 @@ pub(super) struct CongestionDetector {
     history: Vec<Signals>,
     /// Number of all rounds, by which the holds are timed.
     rounds: u32,
-    /// The limit, and for how many rounds its connections have been busy.
-    same_limit: (u32, usize),
+    streak: LimitStreak,
     /// Best throughput, in bytes per second.
     capacity: f64,
     pub(super) window: ReceiveWindow,
@@ -149,43 +170,55 @@ impl CongestionDetector {
 
     /// Bytes per second, if the last round had a standing queue of the load's connections.
     pub(super) fn congested_rate(&self) -> Option<f64> {
-        self.history.last().filter(|_| self.is_full).map(|last| last.rate)
+        if self.is_full { self.last_rate() } else { None }
     }
 
     /// Bytes per second of the last round, if the path has a queue.
     pub(super) fn queued_rate(&self) -> Option<f64> {
-        self.history.last().filter(|_| self.has_queue()).map(|last| last.rate)
+        if self.has_queue() { self.last_rate() } else { None }
+    }
+
+    /// Bytes per second of the last round.
+    fn last_rate(&self) -> Option<f64> {
+        self.history.last().map(|last| last.rate)
     }
 
     /// Whether the last round had no queue, or only a delay that has never come with loss.
     pub(super) fn has_room(&self) -> bool {
-        let is_harmless = |last: &Signals| !self.was_full && last.out_of_order < LOSS;
-        self.history.last().is_some_and(|last| last.queued < EMPTY_QUEUE || is_harmless(last))
+        let Some(last) = self.history.last() else { return false };
+
+        let is_harmless = !self.was_full && last.out_of_order < LOSS;
+        last.queued < EMPTY_QUEUE || is_harmless
     }
 
     /// Whether a link that was full carries the `remaining` bytes at its current rate before a new connection is up to
     /// speed. The load would then wait for the new connection.
     pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
-        self.was_full
-            && remaining < self.history.last().map_or(0.0, |last| last.rate) * slow_start.as_secs_f64()
+        let bytes_during_slow_start = self.last_rate().unwrap_or(0.0) * slow_start.as_secs_f64();
+        self.was_full && remaining < bytes_during_slow_start
     }
 
     /// Whether the path is near, or the first rounds are over in which a slow link would be saturated.
     pub(super) fn has_room_at_start(&self) -> bool {
-        let is_known = |last: &Signals| match last.queued < EMPTY_QUEUE {
-            true => last.out_of_order >= LOSS || self.rounds >= DEFERRED_ROUNDS.0,
-            false => self.rounds >= DEFERRED_ROUNDS.1,
-        };
-        self.rtt().is_none() || self.history.last().is_some_and(is_known)
+        if self.rtt().is_none() {
+            return true;
+        }
+        let Some(last) = self.history.last() else { return false };
+
+        if last.queued < EMPTY_QUEUE {
+            last.out_of_order >= LOSS || self.rounds >= DEFERRED_ROUNDS
+        } else {
+            self.rounds >= DEFERRED_ROUNDS_WITH_QUEUE
+        }
     }
 
     /// Whether the last round had a queue that jitter cannot explain: a long one, a deep one with loss, or one with
     /// heavy loss.
     pub(super) fn is_saturated(&self) -> bool {
-        self.window.of_connection(1).is_some()
+        self.window.per_connection(1).is_some()
             || self.is_overloaded(1)
-            || self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last))
+            || (self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last)))
     }
 
     pub(super) fn is_lossy(&self) -> bool {
@@ -211,9 +244,11 @@ impl CongestionDetector {
         now: Instant,
     ) -> Option<Advice> {
         self.min_rtt = Some(self.min_rtt.map_or(sample.min_rtt, |rtt| rtt.min(sample.min_rtt)));
-        let duration = (self.rtt()? * ROUND.0 + self.queue()).max(ROUND.1);
+        let rtt = self.rtt()?;
+        let duration = (rtt * ROUND_RTTS + self.queue()).max(MIN_ROUND);
+
         // A connection that is opened while the queue stands never sees the round trip without it.
-        let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(self.rtt()?);
+        let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(rtt);
         let queueing_delay = sample.queueing_delay + sample.min_rtt.saturating_sub(min_rtt);
         let sample = TcpSample { min_rtt, queueing_delay, ..sample };
 
@@ -221,7 +256,7 @@ impl CongestionDetector {
         round.add(sample, busy);
         let Some(signals) = round.signals(duration, now) else {
             let is_unsettled = self.is_on_trial || self.steady_rounds().is_none() || self.may_be_filling();
-            return is_unsettled.then_some(Advice::Wait);
+            return if is_unsettled { Some(Advice::Wait) } else { None };
         };
 
         self.round = Some(Round::new(now));
@@ -233,42 +268,75 @@ impl CongestionDetector {
 
     /// Forgets the best throughput and any trial, because the connections that they need are not available.
     pub(super) fn on_limited(&mut self) {
-        (self.capacity, self.baseline, self.is_on_trial) = (0.0, None, false);
+        self.capacity = 0.0;
+        self.baseline = None;
+        self.is_on_trial = false;
     }
 
     fn add_round(&mut self, signals: Signals, limit: u32) {
-        if let Some(rounds @ [.., before, last]) = self.steady_rounds().filter(|_| limit > self.same_limit.0)
+        if limit > self.streak.limit
+            && let Some(baseline) = self.measure_baseline()
         {
-            let is_store_limited = before.out_of_order.max(last.out_of_order) < SLOW_TAILS;
-            let until =
-                self.rounds.saturating_add(if is_store_limited { 5 * HOLD_ROUNDS } else { HOLD_ROUNDS });
-            let rate = median_rate(rounds).min(last.rate);
-            let connection_rate = rate / last.connections.max(1.0);
-            self.baseline =
-                Some(Baseline { limit: self.same_limit.0, rate, connection_rate, is_store_limited, until });
+            self.baseline = Some(baseline);
             self.is_on_trial = true;
         }
 
         self.rounds = self.rounds.saturating_add(1);
         self.history.drain(..self.history.len().saturating_sub(MEDIAN_ROUNDS - 1));
         self.history.push(signals);
-        let rounds = if self.same_limit.0 == limit { self.same_limit.1.saturating_add(1) } else { 1 };
-        self.same_limit = (limit, if signals.connections >= BUSY * f64::from(limit) { rounds } else { 0 });
-        let has_loss = signals.out_of_order >= LOSS;
-        // One such round also ends the slow start on a lossy path.
-        let standing = if self.has_heavy_loss(2) { STANDING_QUEUE.1 } else { STANDING_QUEUE.0 };
-        // A pause of BBR has looked like the queue of others.
+
+        let is_busy = signals.connections >= BUSY * f64::from(limit);
+        let busy_rounds = if !is_busy {
+            0
+        } else if self.streak.limit == limit {
+            self.streak.busy_rounds.saturating_add(1)
+        } else {
+            1
+        };
+        self.streak = LimitStreak { limit, busy_rounds };
+
+        self.classify_path(signals);
+    }
+
+    /// Summarizes the steady rounds of the current streak, for comparison with a higher limit.
+    fn measure_baseline(&self) -> Option<Baseline> {
+        let rounds = self.steady_rounds()?;
+        let [.., before, last] = rounds else { return None };
+
+        let is_store_limited = before.out_of_order.max(last.out_of_order) < SLOW_TAILS;
+        let hold_rounds = if is_store_limited { 5 * HOLD_ROUNDS } else { HOLD_ROUNDS };
+        let rate = median_rate(rounds).min(last.rate);
+
+        Some(Baseline {
+            limit: self.streak.limit,
+            rate,
+            connection_rate: rate / last.connections.max(1.0),
+            is_store_limited,
+            until: self.rounds.saturating_add(hold_rounds),
+        })
+    }
+
+    /// Decides whether the link is full and whether the path is lossy, after `signals` was added to the history.
+    fn classify_path(&mut self, signals: Signals) {
+        // Overload at the best throughput is the load's own: a pause of BBR was mistaken for a queue of other traffic.
         if self.has_heavy_loss(OVERLOAD_ROUNDS) && signals.rate >= self.capacity * TARGET_UTILIZATION {
             self.ignores_queue_until = 0;
         }
+
+        // This takes two rounds of heavy loss, because one such round also ends the slow start on a lossy path.
+        let standing = if self.has_heavy_loss(2) { STANDING_QUEUE_UNDER_HEAVY_LOSS } else { STANDING_QUEUE };
+        let has_loss = signals.out_of_order >= LOSS;
         self.is_full = signals.queued >= standing
             && self.rounds >= self.ignores_queue_until
             && (has_loss || has_long_queue(signals) || self.was_full);
-        self.was_full |= self.is_full;
         if self.is_full {
+            self.was_full = true;
             self.longest_queue = self.longest_queue.max(self.queue());
         }
-        self.is_lossy |= self.has_steady_loss() && signals.queued < EMPTY_QUEUE && !self.was_full;
+
+        if self.has_steady_loss() && signals.queued < EMPTY_QUEUE && !self.was_full {
+            self.is_lossy = true;
+        }
     }
 
     /// Whether each of the last three rounds had loss, and not only the one in which slow start ended.
@@ -280,8 +348,9 @@ impl CongestionDetector {
 
     /// Whether the last round had a queue, or the last three on average.
     fn has_queue(&self) -> bool {
-        let queued = || self.history.iter().rev().map(|round| round.queued);
-        (queued().take(3).sum::<f64>() / 3.0).max(queued().next().unwrap_or(0.0)) >= EMPTY_QUEUE
+        let last = self.history.last().map_or(0.0, |round| round.queued);
+        let average = self.history.iter().rev().take(3).map(|round| round.queued).sum::<f64>() / 3.0;
+        average.max(last) >= EMPTY_QUEUE
     }
 
     /// Whether a queue comes and goes with the losses of slow start, so that the next rounds may show a full link.
@@ -291,9 +360,11 @@ impl CongestionDetector {
 
     /// The rounds of the current limit, if there are at least three and slow start is over.
     fn steady_rounds(&self) -> Option<&[Signals]> {
-        let rounds = self.history.get(self.history.len().saturating_sub(self.same_limit.1)..)?;
+        let rounds = self.history.get(self.history.len().saturating_sub(self.streak.busy_rounds)..)?;
         let [.., _, before, last] = rounds else { return None };
-        (last.rate < before.rate * SLOW_START_GAIN).then_some(rounds)
+
+        let is_slow_start_over = last.rate < before.rate * SLOW_START_GAIN;
+        if is_slow_start_over { Some(rounds) } else { None }
     }
 
     /// Whether the queue stands and this many rounds had heavy loss.
@@ -310,36 +381,49 @@ impl CongestionDetector {
         // After lasting overload the best throughput is forgotten, because the link may have become slower.
         let best = if self.is_overloaded(MEDIAN_ROUNDS) { 0.0 } else { self.capacity };
         self.capacity = median_rate(&self.history).max(best);
-        let steady = self.steady_rounds().map(median_rate);
-        let is_utilized = steady.unwrap_or(0.0).max(last.rate) >= self.capacity * MIN_UTILIZATION;
-        let is_empty = self.history.iter().all(|round| round.queued < EMPTY_QUEUE);
-        if is_empty || !is_utilized && (steady.is_some() || self.is_full) {
+
+        let steady_rate = self.steady_rounds().map(median_rate);
+        let is_utilized = steady_rate.unwrap_or(0.0).max(last.rate) >= self.capacity * MIN_UTILIZATION;
+
+        let is_queue_empty = self.history.iter().all(|round| round.queued < EMPTY_QUEUE);
+        let is_underused = !is_utilized && (steady_rate.is_some() || self.is_full);
+        if is_queue_empty || is_underused {
             self.window.lift(self.is_full);
         } else {
-            self.window.on_round(last, self.is_full && last.out_of_order >= LOSS, self.capacity);
+            let overflows = self.is_full && last.out_of_order >= LOSS;
+            self.window.on_round(last, overflows, self.capacity);
         }
 
         if self.is_full && is_utilized {
             return self.shed(last, limit);
         }
-        let Some(rate) = steady else { return Some(Advice::Wait) };
-        if let Some(limit) = self.judge_trial(rate, limit) {
-            return Some(Advice::Use(limit));
+        let Some(rate) = steady_rate else { return Some(Advice::Wait) };
+        if let Some(earlier_limit) = self.judge_trial(rate, limit) {
+            return Some(Advice::Use(earlier_limit));
         }
-        let to_capacity = (self.capacity / rate).clamp(STEP.0, STEP.1);
+
+        self.grow(last, rate, is_utilized, limit)
+    }
+
+    /// Advises more connections if the link has room for them. `rate` is the median throughput of the steady rounds.
+    fn grow(&mut self, last: Signals, rate: f64, is_utilized: bool, limit: u32) -> Option<Advice> {
+        let to_capacity = (self.capacity / rate).clamp(MIN_STEP, MAX_STEP);
+
         let step = if self.is_full && !self.is_overloaded(1) {
-            (self.ignores_queue_until, self.was_full) = (self.rounds.saturating_add(HOLD_ROUNDS), false);
+            // The throughput is below `MIN_UTILIZATION` here, so other traffic causes the queue.
+            self.ignores_queue_until = self.rounds.saturating_add(HOLD_ROUNDS);
+            self.was_full = false;
             to_capacity
         } else if self.has_queue() {
-            return self.may_be_filling().then_some(Advice::Wait);
+            return if self.may_be_filling() { Some(Advice::Wait) } else { None };
         } else if !is_utilized && (self.was_full || self.has_plateau) {
             to_capacity
         } else if self.rounds < self.no_growth_until {
             return None;
         } else if self.was_full && rate.max(last.rate) < self.capacity * TARGET_UTILIZATION {
-            STEP.0
+            MIN_STEP
         } else if self.has_steady_loss() && !self.was_full && !self.has_plateau {
-            STEP.1
+            MAX_STEP
         } else {
             return None;
         };
@@ -350,15 +434,25 @@ impl CongestionDetector {
 
     /// Ends the trial of added connections. Returns the earlier limit if they gained too little.
     fn judge_trial(&mut self, rate: f64, limit: u32) -> Option<u32> {
-        let before =
-            self.baseline.filter(|before| std::mem::take(&mut self.is_on_trial) && before.limit < limit)?;
-        let gain = (rate / before.rate - 1.0) / (f64::from(limit) / f64::from(before.limit) - 1.0);
-        self.has_plateau |= gain < GAIN.1;
-        if gain >= GAIN.0 {
+        let before = self.baseline?;
+        let was_on_trial = std::mem::take(&mut self.is_on_trial);
+        if !was_on_trial || before.limit >= limit {
             return None;
         }
+
+        let actual_gain = rate / before.rate - 1.0;
+        let possible_gain = f64::from(limit) / f64::from(before.limit) - 1.0;
+        let gain = actual_gain / possible_gain;
+        if gain < GAIN_TO_CONTINUE {
+            self.has_plateau = true;
+        }
+        if gain >= GAIN_TO_KEEP {
+            return None;
+        }
+
         self.on_limited();
-        (self.no_growth_until, self.ignores_queue_until) = (self.rounds.saturating_add(HOLD_ROUNDS), 0);
+        self.no_growth_until = self.rounds.saturating_add(HOLD_ROUNDS);
+        self.ignores_queue_until = 0;
         Some(before.limit)
     }
 
@@ -366,8 +460,8 @@ impl CongestionDetector {
     /// room earlier, it keeps as many as fill the link at their speed.
     fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
         let has_loss = last.out_of_order >= LOSS;
-        if self.same_limit.1 == 0 && !has_loss && !has_long_queue(last) {
-            // Added connections may still bring more, if the queue is only the pauses of a sender.
+        if self.streak.busy_rounds == 0 && !has_loss && !has_long_queue(last) {
+            // Added connections may still raise the throughput, if the queue is only the pauses of a sender.
             return Some(Advice::Wait);
         }
         self.is_on_trial = false;
@@ -375,18 +469,30 @@ impl CongestionDetector {
         // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
         let is_doubtful = self.is_lossy || limit < FEW_CONNECTIONS;
         let is_overloaded = self.is_overloaded(if is_doubtful { OVERLOAD_ROUNDS } else { 1 });
-        let link = self.capacity.max(last.rate);
-        let floor = self
-            .baseline
-            .filter(|before| self.rounds < before.until && link >= before.rate * MIN_ROOM)
-            .filter(|before| before.is_store_limited || !is_overloaded)
-            .map_or(0, |before| count(link / before.connection_rate * HEADROOM));
-        let kept =
-            (last.rtt / (last.rtt + last.queue)).min(if is_overloaded { MAX_KEPT.1 } else { MAX_KEPT.0 });
-        let for_buffers = count(link * last.rtt / BYTES_IN_FLIGHT).min(MAX_FOR_BYTES_IN_FLIGHT);
-        // By the busy connections, because those above the limit still finish their requests.
-        let needed = count(last.connections * kept).max(floor).max(for_buffers);
-        (floor < limit || has_loss).then_some(Advice::Shed(needed.min(limit)))
+
+        let link_rate = self.capacity.max(last.rate);
+        let floor = self.floor_from_baseline(link_rate, is_overloaded);
+        let for_buffers = count(link_rate * last.rtt / BYTES_IN_FLIGHT).min(MAX_FOR_BYTES_IN_FLIGHT);
+
+        let max_kept = if is_overloaded { MAX_KEPT_UNDER_OVERLOAD } else { MAX_KEPT };
+        let kept_share = (last.rtt / (last.rtt + last.queue)).min(max_kept);
+        // The share applies to the busy connections, because those above the limit still finish their requests.
+        let needed = count(last.connections * kept_share).max(floor).max(for_buffers);
+
+        if floor < limit || has_loss { Some(Advice::Shed(needed.min(limit))) } else { None }
+    }
+
+    /// How many connections fill the link at the speed that each had in the baseline, or 0 if no baseline applies.
+    fn floor_from_baseline(&self, link_rate: f64, is_overloaded: bool) -> u32 {
+        let Some(before) = self.baseline else { return 0 };
+
+        let is_current = self.rounds < before.until;
+        let left_room = link_rate >= before.rate * MIN_ROOM;
+        if is_current && left_room && (before.is_store_limited || !is_overloaded) {
+            count(link_rate / before.connection_rate * HEADROOM)
+        } else {
+            0
+        }
     }
 }
 

@@ -103,13 +103,17 @@ impl Window {
 
     /// The result, if the window has lasted for `duration` and all `connections` have contributed to it.
     pub(super) fn sample(&self, duration: Duration, connections: u32, now: Instant) -> Option<Sample> {
-        let has_all = self.bytes >= u64::from(connections) * MIN_BYTES || self.responses >= connections;
-        let is_complete = now >= self.began + duration && has_all && self.bytes > 0;
-        (is_complete && !self.body_time.is_zero()).then(|| Sample {
-            connections: f64::from(connections),
-            speed: self.bytes as f64 / self.body_time.as_secs_f64(),
-            latency: (self.responses >= MIN_RESPONSES).then(|| self.response_time / self.responses),
-        })
+        let has_enough_data =
+            self.bytes >= u64::from(connections) * MIN_BYTES || self.responses >= connections;
+        let is_complete = now >= self.began + duration && has_enough_data && self.bytes > 0;
+        if !is_complete || self.body_time.is_zero() {
+            return None;
+        }
+
+        let speed = self.bytes as f64 / self.body_time.as_secs_f64();
+        let latency =
+            if self.responses >= MIN_RESPONSES { Some(self.response_time / self.responses) } else { None };
+        Some(Sample { connections: f64::from(connections), speed, latency })
     }
 }
 
@@ -131,8 +135,8 @@ impl Sample {
 
     /// Ratio of the throughputs for requests of one size. `latency` applies to both, unless each has its own.
     pub(super) fn gain_over(self, other: Self, request_bytes: f64, latency: Duration) -> f64 {
-        let (own, others) = self.latency.zip(other.latency).unwrap_or((latency, latency));
-        self.throughput(request_bytes, own) / other.throughput(request_bytes, others)
+        let (own_latency, other_latency) = self.latency.zip(other.latency).unwrap_or((latency, latency));
+        self.throughput(request_bytes, own_latency) / other.throughput(request_bytes, other_latency)
     }
 }
 

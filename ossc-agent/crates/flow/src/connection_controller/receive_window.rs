@@ -36,7 +36,8 @@ impl ReceiveWindow {
         self.pause = self.pause.saturating_sub(1);
 
         let is_deep = (last.rtt * MIN_QUEUE..=last.rtt * MAX_QUEUE).contains(&last.queue);
-        if self.total.is_some() || self.pause == 0 && overflows && is_deep {
+        let starts_limit = self.pause == 0 && overflows && is_deep;
+        if self.total.is_some() || starts_limit {
             self.total = Some(capacity.max(last.rate) * last.rtt * GAIN);
         }
     }
@@ -50,8 +51,9 @@ impl ReceiveWindow {
     }
 
     /// The window of one connection in bytes, if `connections` share the limit. `None` without a limit.
-    pub(super) fn of_connection(&self, connections: u32) -> Option<u32> {
-        self.total.map(|total| count((total / f64::from(connections.max(1))).max(MIN_WINDOW)))
+    pub(super) fn per_connection(&self, connections: u32) -> Option<u32> {
+        let share = self.total? / f64::from(connections.max(1));
+        Some(count(share.max(MIN_WINDOW)))
     }
 }
 
@@ -66,13 +68,13 @@ mod tests {
         window.on_round(round(0.05), true, 8e6);
         window.on_round(round(0.2), false, 8e6);
         window.on_round(round(0.6), true, 8e6);
-        assert_eq!(window.of_connection(4), None);
+        assert_eq!(window.per_connection(4), None);
         window.on_round(round(0.2), true, 8e6);
-        assert_eq!([4, 1000].map(|count| window.of_connection(count)), [Some(375_000), Some(32_768)]);
+        assert_eq!([4, 1000].map(|count| window.per_connection(count)), [Some(375_000), Some(32_768)]);
         window.lift(true);
         let is_limited = |_: &u32| {
             window.on_round(round(0.2), true, 8e6);
-            window.of_connection(4).is_some()
+            window.per_connection(4).is_some()
         };
         assert_eq!((1..1000).find(is_limited), Some(PAUSE_ROUNDS));
     }

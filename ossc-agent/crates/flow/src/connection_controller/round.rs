@@ -42,8 +42,10 @@ impl Round {
     }
 
     pub(super) fn add(&mut self, sample: TcpSample, busy: u32) {
-        let (bytes, sums) = (sample.bytes as f64, &mut self.sums);
+        let bytes = sample.bytes as f64;
         self.bytes += bytes;
+
+        let sums = &mut self.sums;
         sums.rtt += sample.min_rtt.as_secs_f64() * bytes;
         sums.queue += sample.queueing_delay.as_secs_f64() * bytes;
         if sample.queueing_delay >= MIN_QUEUE.max(sample.min_rtt / MIN_QUEUE_DIVISOR) {
@@ -55,8 +57,13 @@ impl Round {
 
     /// The result, if the round has lasted for `duration` and has bytes.
     pub(super) fn signals(&self, duration: Duration, now: Instant) -> Option<Signals> {
-        let (elapsed, bytes, sums) = (now.saturating_duration_since(self.began), self.bytes, self.sums);
-        (elapsed >= duration && bytes > 0.0).then(|| Signals {
+        let Self { began, bytes, sums } = *self;
+        let elapsed = now.saturating_duration_since(began);
+        if elapsed < duration || bytes <= 0.0 {
+            return None;
+        }
+
+        Some(Signals {
             rate: bytes / elapsed.as_secs_f64(),
             rtt: sums.rtt / bytes,
             queue: sums.queue / bytes,
