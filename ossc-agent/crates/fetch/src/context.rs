@@ -24,7 +24,7 @@ use super::retry::{Refusals, RetryPolicy};
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
-use super::terms::TermLimiter;
+use super::term_limiter::TermLimiter;
 use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, FileId, Nic};

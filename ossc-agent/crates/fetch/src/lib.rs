@@ -31,6 +31,7 @@ mod scheduler;
 mod stall_detector;
 mod stragglers;
 mod sync;
+mod term_limiter;
 mod terms;
 mod transfer;
 mod waiters;

@@ -2,17 +2,14 @@
 //!
 //! A term has fewer bytes than its blocks, but one connection must read all of its 64 MiB in order. That saves time
 //! only on a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
-//! therefore run at a time (`limiter`), in different files if the order allows it, and a connection goes on with the
+//! therefore run at a time (`term_limiter`), in different files if the order allows it, and a connection goes on with the
 //! next term of its file. A term returns its blocks to plain requests as soon as it holds up a reader or the load.
-
-mod limiter;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-pub(super) use self::limiter::TermLimiter;
 use super::connection::{Body, Connection};
 use super::context::FetchContext;
 use super::sync::Lock;
@@ -107,7 +104,8 @@ pub(super) async fn choose(
         return Choice::Fetch(None);
     }
     let limiter = &shared.term_limiter;
-    let is_at_limit = |requests: u32| limiter.limit(shared).is_some_and(|terms| requests >= terms);
+    let is_at_limit =
+        |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
     // Half of the requests can use the link for a moment.
     let is_query_due = |since: Instant| {
         since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
@@ -142,7 +140,7 @@ pub(super) async fn choose(
 fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
     let (limiter, queue) = (&shared.term_limiter, &shared.queue);
     let (rate, size) = (limiter.bytes() as f64 / limiter.seconds(), limiter.bytes() + queue.missing_bytes());
-    limiter.limit(shared).filter(|terms| {
+    limiter.limit(&shared.connections, queue).filter(|terms| {
         saves_time(size, rate, *terms, shared.threads)
             && !limiter.is_ending.load(Ordering::Relaxed)
             && !shared.checksums.has_mismatched(file.id())

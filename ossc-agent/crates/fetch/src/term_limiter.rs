@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::context::FetchContext;
-use crate::sync::Lock;
+use super::connections::Connections;
+use super::queue::Queue;
+use super::sync::Lock;
 use ossc_base::FileId;
 
 /// Seconds for which a queue counts as a full link, and the first seconds of a load in which it does. Proof takes more
@@ -24,7 +25,7 @@ const MAX_GROWTH: f64 = 2.0;
 
 /// Measures a load, and lets only as many terms run at a time as keep the link full.
 #[derive(Default)]
-pub(crate) struct TermLimiter {
+pub(super) struct TermLimiter {
     /// About how many bytes have crossed the link, and when the first did.
     bytes: AtomicU64,
     began: OnceLock<Instant>,
@@ -93,7 +94,7 @@ impl Limit {
 
 impl TermLimiter {
     /// Counts written bytes. Those of a term were about an eighth fewer on the link.
-    pub(crate) fn on_bytes(&self, bytes: u64, is_term: bool) {
+    pub(super) fn on_bytes(&self, bytes: u64, is_term: bool) {
         self.began.get_or_init(Instant::now);
         self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);
     }
@@ -121,11 +122,11 @@ impl TermLimiter {
     }
 
     /// The number of terms that may run; `None` if the link is not full.
-    pub(super) fn limit(&self, shared: &FetchContext) -> Option<u32> {
-        let (is_link_full, queued_rate, rtt, connections) = shared.connections.with(|path| {
+    pub(super) fn limit(&self, connections: &Connections, queue: &Queue) -> Option<u32> {
+        let (is_link_full, queued_rate, rtt, max_terms) = connections.with(|path| {
             (path.is_link_full(), path.queued_rate(), path.rtt().unwrap_or_default(), path.limit())
         });
-        let (seconds, missing) = (self.seconds(), shared.queue.missing_bytes());
+        let (seconds, missing) = (self.seconds(), queue.missing_bytes());
         let sample = Sample {
             seconds,
             bytes: self.bytes(),
@@ -135,7 +136,7 @@ impl TermLimiter {
             queued_rate,
             is_link_full,
         };
-        Some(self.state.with(|limit| limit.update(sample))?.min(connections))
+        Some(self.state.with(|limit| limit.update(sample))?.min(max_terms))
     }
 }
 
