@@ -1,5 +1,7 @@
-//! Bounds the memory of all connections: only so many may collect bytes in a buffer. The others write what has arrived at
-//! once, so that they hold no buffer while they wait. `origin` has the buffers themselves.
+//! Bounds the memory of all connections by limiting how many may buffer bytes.
+//!
+//! The others write what arrives at once, so that they hold no buffer while they wait. `origin` owns the buffers
+//! themselves.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -11,11 +13,11 @@ pub(super) const MIN_CHUNK_SIZE: u64 = 128 << 10;
 /// The same for a fast connection without a large buffer.
 const CHUNK_SIZE: u64 = 256 << 10;
 
-/// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which cost less than
-/// others. In memory, the kernel would also zero the rest of a huge page that is not written at once.
+/// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which are cheaper
+/// than small ones. In memory, the kernel would also zero the rest of a huge page that is not written at once.
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
-/// Numbers of large and of small buffers: 32 and 24 MiB, of the 128 MiB that the agent may take. They are [`scaled`].
+/// Number of large buffers, before it is [`scaled`]: 32 MiB of the 128 MiB that the agent may use.
 const BUFFERS: [u32; 2] = [16, 96];
 
 /// Permits to hold a buffer.
@@ -44,6 +46,7 @@ impl Buffers {
         if is_fast && let Ok(permit) = self.large.try_acquire() {
             return Chunks { size: MAX_CHUNK_SIZE, permit: Some(permit) };
         }
+
         let size = if is_fast { CHUNK_SIZE } else { MIN_CHUNK_SIZE };
         Chunks { size, permit: self.small.try_acquire().ok() }
     }

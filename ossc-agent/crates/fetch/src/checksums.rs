@@ -1,6 +1,7 @@
-//! Tracks for which files the origin was asked for the checksum of the whole object. S3 sends it with a whole object and
-//! for a HEAD, but never with a range. `worker` sends that HEAD beside the first range, so that the end of the load does not
-//! wait for it.
+//! Tracks the requests for the checksum of each whole object.
+//!
+//! S3 sends that checksum with a whole object and for a HEAD, but never with a range. `worker` sends the HEAD alongside
+//! the first range, so that the end of the load does not wait for it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -12,13 +13,14 @@ use super::sync::Lock;
 use ossc_base::{Digest, FileId};
 use ossc_modeldir::File;
 
-/// Most requests for checksums beside those of the connections. Further files get theirs when they are full.
+/// Maximum of concurrent checksum requests besides the connections. Other files request theirs when they are full.
 const MAX_REQUESTS: usize = 32;
 
+// The states of a file's checksum. A state only ever increases.
 const UNKNOWN: u8 = 0;
 const ASKED: u8 = 1;
 const ANSWERED: u8 = 2;
-/// The file does not have a composite checksum whose parts were inferred, so the origin is to be asked for all of them.
+/// The file does not match a composite checksum whose parts were inferred, so the origin must be asked for all parts.
 const DOUBTED: u8 = 3;
 const EXACT: u8 = 4;
 
@@ -26,7 +28,7 @@ const EXACT: u8 = 4;
 pub(super) struct Checksums {
     states: Vec<AtomicU8>,
     requests: Semaphore,
-    /// What the bytes of a file added up to when they were wrong.
+    /// The digest that was found at each file's latest mismatch.
     mismatches: Lock<HashMap<FileId, Digest>>,
     /// Files with a wrong MD5, which wait until others show whether the ETags are MD5s.
     pub(super) undecided: Lock<HashSet<FileId>>,
@@ -50,12 +52,12 @@ impl Checksums {
         }
     }
 
-    /// Whether the file has its checksum, or the origin has said that it has none.
+    /// Whether the expected checksum is known, or the origin said that there is none.
     pub(super) fn is_answered(&self, file: &File) -> bool {
         !self.is_doubted(file) && (file.has_object_digest() || self.state(file) >= ANSWERED)
     }
 
-    /// Has the origin asked for all parts of the file's checksum. False if that was done before.
+    /// Marks the file, so that the origin is asked for all parts of its checksum. False if it was marked before.
     pub(super) fn doubt(&self, file: &File) -> bool {
         self.advance(file, DOUBTED) < DOUBTED
     }
@@ -80,7 +82,7 @@ impl Checksums {
         }
     }
 
-    /// True once for a file without an answer: the caller is to [`Self::ask`].
+    /// True once for a file without an answer: the caller must [`Self::ask`].
     pub(super) fn is_first_request(&self, file: &File) -> bool {
         !self.is_answered(file) && self.advance(file, ASKED) == UNKNOWN
     }
@@ -107,7 +109,7 @@ impl Checksums {
         self.mismatches.with(|mismatches| mismatches.insert(file, found.clone()))
     }
 
-    /// Whether the file has had a wrong checksum.
+    /// Whether the file's checksum ever mismatched.
     pub(super) fn has_mismatched(&self, file: FileId) -> bool {
         self.mismatches.with(|mismatches| mismatches.contains_key(&file))
     }
@@ -116,7 +118,7 @@ impl Checksums {
         self.states.get(file.id().index()).map_or(ANSWERED, |state| state.load(Ordering::Acquire))
     }
 
-    /// Returns the state before.
+    /// Raises the state to at least `to`, and returns the previous state.
     fn advance(&self, file: &File, to: u8) -> u8 {
         self.states.get(file.id().index()).map_or(ANSWERED, |state| state.fetch_max(to, Ordering::AcqRel))
     }

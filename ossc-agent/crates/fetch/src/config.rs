@@ -9,12 +9,12 @@ use ossc_sys::processors::{self, scaled};
 
 /// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Their default maximum for all threads, unless a thread would have fewer than two.
+/// Default maximum of those connections over all threads. Each thread still keeps at least two.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
-/// Most blocks that are requested from peers at a time, before they are [`scaled`]. With more, each would only arrive later.
+/// Maximum of concurrent block requests to peers, before it is [`scaled`]. More would only delay each block.
 const MAX_PEER_SLOTS: u32 = 16;
-/// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
-/// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
+/// Default maximum of connections to the object store: the 1000 that AWS's own client uses for 400 Gbit/s (`aws-c-s3`,
+/// `s3_client.c`), a quarter more that fill the link while others wait for a response, and the spare ones.
 pub(super) const MAX_CONNECTIONS: u32 = 1280;
 
 /// Default number of tries per request, up to 25 s with the backoff between them.
@@ -31,7 +31,7 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
 pub struct Config {
     /// Worker threads.
     pub threads: NonZeroU32,
-    /// Connections per thread, of which [`Self::peer_slots`] follows.
+    /// Connections per thread, from which [`Self::peer_slots`] is derived.
     pub connections_per_thread: NonZeroU32,
     /// Maximum of connections to the object store; how many are active at once depends on the path.
     pub max_connections: NonZeroU32,
@@ -49,13 +49,14 @@ pub struct Config {
     pub bandwidth_limit: Option<NonZeroU64>,
     /// Maximum of bytes per second from the object store, for this node and all its peers together.
     pub origin_max_rate: Option<NonZeroU64>,
-    /// Fetch nothing from the object store until [`Fetcher::resume`](crate::Fetcher::resume), or until a copy of the model has no more blocks
-    /// to give ([`Fetcher::fill_from`](crate::Fetcher::fill_from)). For a start from such a copy without the object store, and without peers.
+    /// Fetch nothing from the object store until [`Fetcher::resume`](crate::Fetcher::resume) is called, or until a copy
+    /// of the model runs out of blocks ([`Fetcher::fill_from`](crate::Fetcher::fill_from)). Used to start from such a
+    /// copy without the object store and without peers.
     pub is_paused: bool,
     /// [`Fetcher::fill_from`](crate::Fetcher::fill_from) may be called.
     pub has_copy: bool,
-    /// Readers begin with the load, as a pod does whose mount has started it. They get parts before the path is measured, which
-    /// takes as long as the first blocks.
+    /// Readers start together with the load, as when a pod's mount starts it. Parts are then fetched for them before
+    /// the path is measured, because measuring takes as long as the first blocks.
     pub has_early_readers: bool,
 }
 
@@ -66,14 +67,15 @@ impl Config {
         connections::controller(self.max_connections.get(), self.threads.get()).limit()
     }
 
-    /// Most blocks that are requested from peers at a time. Other connections remain for the object store, because peers wait
-    /// for the blocks that this node reads.
+    /// Maximum of concurrent block requests to peers. The other connections are left for the object store, because
+    /// peers wait for the blocks that this node reads.
     #[must_use]
     pub fn peer_slots(&self) -> u32 {
         (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, scaled(MAX_PEER_SLOTS))
     }
 
-    /// Connections that a load begins with if the store does not answer at once. `object_bytes` is the average size of an object.
+    /// Connections that a load begins with if the store's first response is late. `object_bytes` is the average size of
+    /// an object.
     #[must_use]
     pub fn distant_connections(&self, object_bytes: u64) -> u32 {
         let mut controller = connections::controller(self.max_connections.get(), self.threads.get());
@@ -86,6 +88,7 @@ impl Default for Config {
     fn default() -> Self {
         let threads = processors::threads(MAX_THREADS);
         let connections = (MAX_CONNECTIONS_WITH_PEERS / threads).clamp(2, CONNECTIONS_PER_THREAD);
+
         let positive = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
         Self {
             threads: positive(threads),

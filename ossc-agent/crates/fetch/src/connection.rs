@@ -1,5 +1,7 @@
-//! Traits for a connection to an origin and for the body of its response. Connections to stores and peers implement
-//! them. Tests run `worker` against a scripted source, and other origins can be added.
+//! Traits for a connection to an origin and for the body of its response.
+//!
+//! Connections to stores and peers implement them. Tests run `worker` against a scripted source, and other origins can
+//! be added.
 
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ pub(super) trait Connection {
     /// Sets the priority of the next GETs, and the number of the try, from 1. Only for logs.
     fn set_purpose(&mut self, _priority: Priority, _attempt: u32) {}
 
-    /// Lets the next GET, which ends with the object, take all of it if the server sends no ranges.
+    /// Lets the next GET, which ends with the object, accept the whole object if the server ignores ranges.
     fn accept_whole_object(&mut self) {}
 
     /// See [`ossc_origin::Connection::xet`].
@@ -52,7 +54,7 @@ pub(super) trait Connection {
         Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned())
     }
 
-    /// The same with the sizes of all parts, which may take a request for each.
+    /// Like [`Self::object_digest`], but with the sizes of all parts, which may take a request for each.
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         self.object_digest(object).await
     }
@@ -70,17 +72,17 @@ pub(super) trait Connection {
 
 /// Body of a response while it is received.
 pub(super) trait Body {
-    /// Checksum of the whole object, if the response has it.
+    /// Checksum of the whole object, if the response contains it.
     fn object_digest(&self) -> Option<&Digest> {
         None
     }
 
-    /// Whether the origin has no checksum if the response has none.
+    /// Whether a response without a checksum proves that the origin has none.
     fn has_checksums(&self) -> bool {
         false
     }
 
-    /// Whether the body has ended without an error. At a term of Xet, it does so before the end of the range.
+    /// Whether the body has ended without an error. With a Xet term, it may end before the end of the range.
     fn is_finished(&self) -> bool {
         false
     }
@@ -90,7 +92,7 @@ pub(super) trait Body {
         None
     }
 
-    /// Limits the receive window of the connection to so many bytes, or ends the limit.
+    /// Limits the receive window of the connection to `bytes`, or removes the limit.
     fn limit_window(&mut self, _bytes: Option<u32>) {}
 
     /// Announces that no call will ask for more bytes at once.
@@ -113,8 +115,8 @@ pub(super) trait Body {
     /// Whether the body is not encrypted, so that the kernel can write it into a file.
     fn is_plain(&self) -> bool;
 
-    /// Puts the next bytes of a plain body into `sink`: at least one and at most `max`, or none after the end of the range.
-    /// May be dropped and called again.
+    /// Puts the next bytes of a plain body into `sink`: at least one and at most `max`, or none after the end of the
+    /// range. May be dropped and called again.
     async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError>;
 
     /// The next bytes, at least one and at most `max`; `None` after the end of the range.

@@ -1,5 +1,7 @@
-//! Number of connections of a load, and the role of each. All threads report their requests here, and the controller of
-//! `flow` decides by them. `worker_threads` starts a task for each connection that has had a role.
+//! Number of connections of a load, and the role of each.
+//!
+//! All threads report their requests here, and the controller of `flow` derives the limit from these reports.
+//! `worker_threads` starts the task of a connection when it is first given a role.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -15,8 +17,8 @@ use ossc_flow::ConnectionController;
 pub(super) const MAX_THREADS: u32 = 16;
 /// Connections beyond the limit that fetch only the parts that readers wait for. Loaders read with up to 16 threads.
 const SPARE: u32 = 24;
-/// At most one in this many of the maximum is reserved for spare connections. The other spare ones exist while the limit leaves
-/// room for them.
+/// At most one connection in this many is reserved as a spare. The other spare ones exist while the limit leaves room
+/// for them.
 const SPARE_RATIO: u32 = 32;
 
 /// What a connection may do.
@@ -35,7 +37,7 @@ struct Limit {
     active: u32,
     /// Highest value of `active` so far. The connections below it may still have long requests.
     peak: u32,
-    /// The store has seemed distant, or more connections have been active than at the start.
+    /// At some point, the store seemed distant, or more connections were active than at the start.
     has_grown: bool,
     is_paused: bool,
     /// Spare connections that are not reserved.
@@ -48,7 +50,7 @@ pub(super) struct Connections {
     limit: watch::Sender<Limit>,
     initial: u32,
     max: u32,
-    /// Open connections that have a request.
+    /// Open connections with a request in flight.
     pub(super) busy: AtomicU32,
     /// Bytes that TCP has received on a far path, in order or not.
     pub(super) arrived: AtomicU64,
@@ -56,8 +58,8 @@ pub(super) struct Connections {
     pub(super) measured: Notify,
 }
 
-/// The controller for at most `max` connections, the spare ones included. Many threads do not prove a fast link, so the
-/// further ones get connections only as the throughput grows.
+/// The controller for at most `max` connections, including the spare ones. Many threads do not prove a fast link, so
+/// threads beyond `MAX_THREADS` are given connections only as the throughput grows.
 pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
     ConnectionController::new(reserved(max).start, threads.min(MAX_THREADS))
 }
@@ -99,9 +101,10 @@ impl Connections {
             let before = state(controller);
             (action(controller), state(controller) != before)
         });
+
         if is_changed {
             self.limit.send_modify(|limit| {
-                // Again, because another thread may have changed it once more.
+                // Read the state again, because another thread may have changed it in the meantime.
                 let (now, is_distant) = self.controller.with(state);
                 let before = std::mem::replace(&mut limit.active, now);
                 limit.peak = limit.peak.max(now);
@@ -114,7 +117,7 @@ impl Connections {
         result
     }
 
-    /// Reports that so many dials have no answer after a timeout, `is_repeated` if one of them was tried again.
+    /// Reports `count` dials that are unanswered after a timeout. `is_repeated` means that one of them was retried.
     pub(super) fn on_unanswered_dials(&self, count: u32, is_repeated: bool) {
         let busy = self.busy.load(Ordering::Relaxed);
         self.with(|controller| controller.on_unanswered_dials(count, is_repeated, busy, Instant::now()));
@@ -145,13 +148,13 @@ impl Connections {
         number >= self.initial && self.role(number) != Role::Active
     }
 
-    /// Waits until a connection has another role than this one.
+    /// Waits until the role of a connection differs from `role`.
     pub(super) async fn role_changed(&self, number: u32, role: Role) {
         self.wait_for(|limit| limit.role(number, self.max) != role).await;
     }
 
-    /// Waits until the number of active connections, without a pause, is not `known`. Returns it, and the number of
-    /// connections that have had a role, without the reserved ones.
+    /// Waits until the number of active connections, ignoring a pause, differs from `known`. Returns that number, and
+    /// the number of unreserved connections that were ever given a role.
     pub(super) async fn next_limit(&self, known: u32) -> (u32, u32) {
         let Limit { active, peak, unreserved, .. } = self.wait_for(|limit| limit.active != known).await;
         (active, peak.saturating_add(unreserved).min(self.reserved().start))
@@ -163,7 +166,7 @@ impl Connections {
     }
 
     async fn wait_for(&self, condition: impl Fn(&Limit) -> bool) -> Limit {
-        // No error while `self` exists, because it owns the sender.
+        // The wait cannot fail, because `self` owns the sender.
         let found = self.limit.subscribe().wait_for(condition).await.map(|limit| *limit);
         found.unwrap_or_else(|_| *self.limit.borrow())
     }

@@ -32,11 +32,11 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
-/// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
+/// Connections take at most one in this many of the free descriptors. The gate leaves that share to them.
 pub const DESCRIPTOR_RATIO: u64 = 8;
-/// The released `target` of the log lines of failed blocks and files.
+/// Log target for failed blocks and files. Earlier releases use this name, so it must not change.
 pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
-/// Most blocks from peers that are kept in memory until they are checked, each of up to 16 MiB.
+/// Maximum number of blocks from peers that are buffered until they are verified. Each is up to 16 MiB.
 const BLOCK_BUFFERS: usize = 2;
 /// After longer waits for the bandwidth limit, bytes arrive in bursts, which say nothing about their senders.
 const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ pub(super) struct FetchContext {
     min_shares: u32,
     /// Number of connections that are active for peers, besides those for the object store.
     pub(super) peer_slots: u32,
-    /// Most reads from the object store among peers, by the rate limit of the cluster.
+    /// Maximum of concurrent reads from the object store in a cluster, derived from the cluster's rate limit.
     max_origin_reads: u32,
     /// Permits to keep a whole block from a peer in memory.
     pub(super) block_buffers: Semaphore,
@@ -68,18 +68,18 @@ pub(super) struct FetchContext {
     pub(super) checksums: Checksums,
     pub(super) hashers: Hashers,
     pub(super) rate_limiter: RateLimiter,
-    /// For the bytes that all nodes together read from the object store.
+    /// Limits the bytes that all nodes together read from the object store.
     pub(super) origin_rate_limiter: RateLimiter,
     pub(super) phase: watch::Sender<ShutdownPhase>,
     events: mpsc::UnboundedSender<Event>,
-    /// Callbacks for files that have all blocks and are not finalized yet.
+    /// Callbacks for full files that are not finalized yet.
     completion_waiters: Lock<Vec<(FileId, FetchCallback)>>,
     pub(super) retry_policy: RetryPolicy,
-    /// Why the latest request failed that is sent again.
+    /// The cause of the latest failure that led to a retry.
     pub(super) last_failure: Lock<LastFailure>,
-    /// The errno of the first write that has failed.
+    /// The errno of the first write that failed.
     pub(super) write_error: OnceLock<Errno>,
-    /// A write has failed for lack of space.
+    /// Notified when a write fails for lack of space.
     pub(super) disk_full: Notify,
     pub(super) refusals: Lock<Refusals>,
     /// One permit, so that the ready files of complete files are written one by one.
@@ -88,7 +88,7 @@ pub(super) struct FetchContext {
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// No block is fetched in parts. A copy on a disk writes a block before it is checked, and a streamed file gives
+    /// No block is fetched in parts. A copy on disk writes a block before it is verified, and a streamed file serves
     /// only whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
@@ -96,7 +96,7 @@ pub(super) struct FetchContext {
 }
 
 impl FetchContext {
-    /// The state at the start of a load, with the blocks that `ModelFiles` has.
+    /// The state at the start of a load, in which the blocks that are ready in `ModelFiles` need no fetch.
     pub(super) fn new(
         config: &Config,
         model: Arc<ModelFiles>,
@@ -166,13 +166,13 @@ impl FetchContext {
         })
     }
 
-    /// Waits until the shutdown has come to this phase. Cancel safe.
+    /// Waits until the shutdown reaches this phase. Cancel safe.
     pub(super) async fn reached(&self, phase: ShutdownPhase) {
-        // No error while `self` exists, because it owns the sender.
+        // The wait cannot fail, because `self` owns the sender.
         drop(self.phase.subscribe().wait_for(|now| *now >= phase).await);
     }
 
-    /// How readers of this file get their bytes in parts. `None` if whole blocks do.
+    /// How to fetch parts for the readers of this file. `None` if whole blocks are fast enough or required.
     pub(super) fn part_policy(&self, file: &File) -> Option<PartPolicy> {
         let path = self.connections.with(|path| PathEstimate {
             is_distant: path.is_distant() || self.has_early_readers && path.may_be_distant(),
@@ -183,8 +183,8 @@ impl FetchContext {
         PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_whole_blocks)
     }
 
-    /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
-    /// because parts do not move to a faster one.
+    /// Size of the parts into which the last blocks of the load are split. `None` if they stay whole. They always do
+    /// with several NICs, because a part cannot move to a faster NIC.
     pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
         let block = file.layout().block_size();
         self.may_split().then(|| self.connections.with(|path| request_size::last_part_bytes(path, block)))?
@@ -195,18 +195,19 @@ impl FetchContext {
         !self.has_whole_blocks && self.queue.has_no_peers() && !self.nics.has_several()
     }
 
-    /// Lets the readers of a file continue whose bytes have arrived before the rest of their blocks.
+    /// Releases the readers whose bytes arrived before the rest of their blocks.
     pub(super) fn release_readers_of_parts(&self, file: &File) {
         if file.ready().has_slices() {
             self.queue.release_covered(file.id(), |range| file.ready().covers(range));
         }
     }
 
-    /// Called when `ModelFiles` has committed a block. Lets its readers continue, and the digest of the file catch up.
+    /// Called when `ModelFiles` commits a block. Releases the block's readers, and lets the file's digest catch up.
     pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
         self.arrived.with(|blocks| blocks.remove(&(file.id(), block)));
         let flow = self.queue.block_ready(file.id(), block, source);
         self.release_readers_of_parts(file);
+
         if file.needs_hashing() {
             self.hashers.follow(file, None);
         }
@@ -216,7 +217,8 @@ impl FetchContext {
     /// Calls `done` when the file is complete, or lacks only its digest.
     pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
-        // Afterwards, because the file may become complete at any moment.
+
+        // Check only after registering the callback, because the file may become complete at any moment.
         let lacks_digest =
             self.checksums.in_archives.with(|held| held.contains(&file)) || self.hashers.is_awaited(file);
         if lacks_digest || self.model.file(file).is_some_and(|file| file.is_complete()) {
@@ -237,7 +239,7 @@ impl FetchContext {
         self.stall_detector.total_progress() + counts.bytes_fetched + counts.bytes_copied
     }
 
-    /// Records why a request has failed that is sent again.
+    /// Records the cause of a failure that leads to a retry.
     pub(super) fn record_failure(&self, error: &RequestError) {
         self.last_failure.with(|last| *last = LastFailure::of(error));
     }
@@ -277,13 +279,13 @@ impl FetchContext {
         }
     }
 
-    /// The number whose role a connection has while there are peers: `peer_slots` more connections are active then.
+    /// The number that determines a connection's role while there are peers, when `peer_slots` more are active.
     pub(super) fn number_among_peers(&self, number: u32) -> u32 {
         let is_reserved = self.connections.reserved().contains(&number);
         if is_reserved { number } else { number.saturating_sub(self.peer_slots) }
     }
 
-    /// Whether a connection whose request has failed should leave its blocks to the others, because fewer may read.
+    /// Whether a connection should return its blocks after a failed request, because fewer connections may read.
     pub(super) fn is_surplus(&self, number: u32) -> bool {
         match &self.peers {
             Some(peers) if !self.queue.has_no_peers() => peers.has_surplus_reads(),
@@ -303,6 +305,7 @@ impl FetchContext {
         if let Some((peers, _)) = began.filter(|(_, began)| began.elapsed() > MAX_BANDWIDTH_WAIT) {
             peers.on_bandwidth_limited();
         }
+
         if is_from_origin {
             // `peer` calculates the share of this node from the nodes that are present.
             let share = || self.peers.as_ref().map_or(1.0, Peers::origin_share);
@@ -315,7 +318,7 @@ impl FetchContext {
         self.queue.missing_bytes() / self.peers.as_ref().map_or(1, Peers::owner_count)
     }
 
-    /// Has this node and its peers read less, because the object store throttles requests.
+    /// Makes this node and its peers slow down, because the object store throttles requests.
     pub(super) fn on_throttled(&self) {
         self.connections.with(|path| path.on_throttled(Instant::now()));
         if let Some(peers) = &self.peers {

@@ -1,11 +1,11 @@
-//! Fills files from a copy on disk while connections fetch the rest. Each block comes from whichever source is free
-//! first.
+//! Fills files from a copy on disk while connections fetch the rest.
 //!
-//! A few threads take blocks from the same queue as the connections. When the queue is empty, they also read blocks
-//! that connections are still fetching (hedging), because the disk may deliver them sooner. In the same way, idle connections
-//! get the blocks that the disk is still reading. The copy is a model directory of its own.
-//! Its recorded checksums show whether a block is still what was written; a damaged block comes from the object
-//! store.
+//! Each block comes from whichever source is free first. A few threads take blocks from the same queue as the
+//! connections. When the queue is empty, they also read blocks that connections are still fetching (hedging), because
+//! the disk may deliver them sooner. In the same way, idle connections fetch the blocks that the disk is still reading.
+//!
+//! The copy is a model directory of its own. Its recorded checksums show whether a block is still what was written; a
+//! damaged block comes from the object store.
 
 use std::collections::HashSet;
 use std::fs;
@@ -23,7 +23,7 @@ use ossc_sys::privileges;
 
 /// Concurrent reads: cloud disks need several for their full throughput.
 const THREADS: u32 = 8;
-/// Interval of looks for idle connections.
+/// How often to poll for idle connections.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A smaller file is not worth a second descriptor.
 const MIN_DIRECT_BYTES: u64 = 2 << 20;
@@ -44,7 +44,7 @@ struct ModelCopy {
     files: Vec<Option<FileCopy>>,
     /// Blocks whose read has begun.
     begun: Mutex<HashSet<(FileId, BlockIndex)>>,
-    /// Those of them that no connection gets, because a thread has taken them from the queue.
+    /// Those of them that a thread took from the queue, so that no connection fetches them.
     claimed: Mutex<Vec<Extent>>,
 }
 
@@ -56,6 +56,7 @@ impl ModelCopy {
             let open = || reopen_direct(copied.fd()).ok().filter(|_| copied.size() > MIN_DIRECT_BYTES);
             is_same.then(|| FileCopy { file: Arc::clone(copied), direct: open() })
         };
+
         Self {
             shared: Arc::clone(shared),
             files: shared.model.files().iter().map(find).collect(),
@@ -64,7 +65,7 @@ impl ModelCopy {
         }
     }
 
-    /// The copy of a file, if it has this block.
+    /// The copy of a file, if it contains this block.
     fn file_with_block(&self, file: FileId, block: BlockIndex) -> Option<&FileCopy> {
         self.files.get(file.index())?.as_ref().filter(|copy| copy.file.ready().is_ready(block))
     }
@@ -83,10 +84,12 @@ impl ModelCopy {
             return Ok(None);
         };
         let Some(expected) = copy.file.block_crc64(block) else { return Ok(None) };
+
         file.copy_digests(&copy.file);
         let copied = copy.file.open().map_err(CopyError::Read).and_then(|cached| {
             file.copy_block(copy.direct.as_ref().unwrap_or(&cached), block, Some(expected), buffer)
         });
+
         match copied {
             Ok(()) => return Ok(Some(self.shared.queue.block_copied(id, block))),
             Err(CopyError::Write(error)) => return Err(error),
@@ -101,7 +104,7 @@ impl ModelCopy {
         Ok(None)
     }
 
-    /// Copies blocks from the queue, and then those in flight. Returns each block that it cannot copy to the connections.
+    /// Copies blocks from the queue, and then those in flight. Blocks that cannot be copied go back to the connections.
     fn fill(&self) -> Result<(), ossc_modeldir::Error> {
         let (queue, mut buffer) = (&self.shared.queue, AlignedBuffer::default());
         while let Some(extent) = queue.next_from_copy(self) {
@@ -109,6 +112,7 @@ impl ModelCopy {
             lock(&self.begun).insert((extent.file, block));
             lock(&self.claimed).push(extent.clone());
             let copied = self.copy_block(extent.file, block, &mut buffer);
+
             let is_claimed = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count() > 0;
             if !is_claimed {
                 // The queue counts only a block that it has handed out, so this one may have to be claimed again.
@@ -120,6 +124,7 @@ impl ModelCopy {
                 return Ok(());
             }
         }
+
         while let Some((id, block)) = self.next_hedge(&queue.in_flight()) {
             if self.shared.model.file(id).is_some_and(|file| !file.ready().is_ready(block)) {
                 self.copy_block(id, block, &mut buffer)?;
@@ -128,7 +133,7 @@ impl ModelCopy {
         Ok(())
     }
 
-    /// The next block in flight that the copy has. Each block is returned once.
+    /// The next block in flight that the copy contains. Each block is returned once.
     fn next_hedge(&self, in_flight: &[(FileId, BlockIndex)]) -> Option<(FileId, BlockIndex)> {
         let mut begun = lock(&self.begun);
         in_flight.iter().copied().find(|at| self.file_with_block(at.0, at.1).is_some() && begun.insert(*at))
@@ -169,7 +174,7 @@ impl BlockPicker for ModelCopy {
 }
 
 impl Fetcher {
-    /// Starts threads that fill the files from this copy of the model, until no block is missing that the copy has.
+    /// Starts threads that fill the files from this copy of the model, until it contains no block that is missing.
     /// That ends a [pause](super::Config::is_paused). Called by the agent.
     ///
     /// # Errors
@@ -190,6 +195,7 @@ impl Fetcher {
             let thread = privileges::spawn(&format!("ossc-copy-{number}"), privileges::NONE, fill);
             self.threads.join_on_drain(thread.map_err(|source| StartError { number, source })?);
         }
+
         let copies = Arc::downgrade(&copies);
         privileges::spawn("ossc-copy-share", privileges::NONE, move || share_claimed_blocks(&copies))
             .map_err(|source| StartError { number: THREADS, source })?;

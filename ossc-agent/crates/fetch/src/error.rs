@@ -1,5 +1,7 @@
-//! Errors of `fetch`: why one request has ended, and why blocks have failed permanently. [`RequestError`] decides whether and how a
-//! request is retried. [`FetchError`] determines the errno that a reader's call returns, and the message in the log.
+//! Errors of `fetch`: why one request ended, and why blocks failed permanently.
+//!
+//! [`RequestError`] decides whether and how a request is retried. [`FetchError`] determines the errno that a reader's
+//! call returns, and the message in the log.
 
 use std::error::Error;
 use std::io;
@@ -19,7 +21,7 @@ pub struct StartError {
     pub(super) source: io::Error,
 }
 
-/// Why a request has ended before its last byte.
+/// Why a request ended before its last byte.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
     #[error(transparent)]
@@ -33,16 +35,16 @@ pub(super) enum RequestError {
     ShortBody { at: u64, missing: u64 },
     #[error("the file has lost bytes, because another program has shortened it")]
     LostBytes,
-    /// `silent` if its NIC receives nothing.
+    /// `silent` means that the request's NIC receives nothing.
     #[error("the request stalled: the source or its name server does not answer")]
     Stalled { silent: bool },
-    /// `of_nic` if the others are those through another NIC.
+    /// `of_nic` means that it was compared with the requests through another NIC.
     #[error("the request is far slower than the others")]
     Straggler { of_nic: bool },
     /// That NIC is faster at the end of the load, or it was down and is tried again.
     #[error("the request continues through NIC {nic}")]
     Moved { nic: usize },
-    /// Its rest is in the queue again.
+    /// The rest of the request is back in the queue.
     #[error("other connections continue the request")]
     Preempted,
     #[cfg(test)]
@@ -115,8 +117,8 @@ pub(super) enum Cause {
 }
 
 impl FetchError {
-    /// Errno of a reader's system call, whatever the cause. ENOSPC means nothing to a reader, and fanotify cannot return ESTALE
-    /// (fanotify(7), `FAN_DENY_ERRNO`).
+    /// Errno of a reader's system call, whatever the cause. ENOSPC means nothing to a reader, and fanotify cannot
+    /// return ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
     pub const ERRNO: Errno = Errno::EIO;
 
     pub(super) fn new(cause: Cause) -> Self {
@@ -169,7 +171,7 @@ pub struct LastFailure {
     pub cause: String,
     /// When it failed, if the host refused the connection.
     pub refused_at: Option<Instant>,
-    /// The error that the store has answered with, if any.
+    /// The error that the store answered with, if any.
     answer: Option<Box<ServiceError>>,
 }
 

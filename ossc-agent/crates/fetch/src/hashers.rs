@@ -1,6 +1,8 @@
-//! Threads that calculate digests while files are loaded. They follow the ready blocks of each file, whose bytes are in the
-//! page cache, and give way to connections and readers. A file gets several of them if its digest allows it. `modeldir` has the
-//! digests; a CRC-64 needs no thread.
+//! Threads that calculate digests while files are loaded.
+//!
+//! They follow the ready blocks of each file, whose bytes are in the page cache, and run at a lower priority than
+//! connections and readers. Several threads hash one file if its digest allows it. `modeldir` implements the digests; a
+//! CRC-64 needs no thread.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,7 +26,7 @@ pub(super) struct Hashers {
 
 #[derive(Default)]
 struct State {
-    /// Files that have a thread, or wait for one.
+    /// Files that are being hashed, or wait for a thread.
     jobs: Mutex<HashMap<FileId, Job>>,
     hashed_blocks: AtomicU64,
     is_stopped: AtomicBool,
@@ -36,7 +38,7 @@ struct Job {
     threads: usize,
     /// The error of one of them.
     error: Option<Error>,
-    /// A block became ready since a thread has last looked.
+    /// A block became ready since a thread last checked.
     has_new_blocks: bool,
     /// The task that finalizes the file.
     waiter: Option<oneshot::Sender<Result<(), Error>>>,
@@ -48,6 +50,7 @@ impl Hashers {
             privileges::retain_capabilities(privileges::NONE);
             process::lower_thread_priority();
         };
+
         let mut pool = Builder::new_current_thread();
         pool.max_blocking_threads(threads).thread_name("ossc-hash").on_thread_start(on_start);
         Ok(Self { pool: Some(pool.build()?), threads, state: Arc::default() })
@@ -57,6 +60,7 @@ impl Hashers {
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
         let Some(pool) = &self.pool else { return };
         let max_threads = if file.hashes_in_parallel() { self.threads } else { 1 };
+
         let mut jobs = lock(&self.state.jobs);
         let job = jobs.entry(file.id()).or_default();
         // A new block is work for one more thread, and a full file for all.
@@ -66,6 +70,7 @@ impl Hashers {
         job.threads += added;
         job.waiter = waiter.or(job.waiter.take());
         drop(jobs);
+
         for _ in 0..added {
             let (state, file) = (Arc::clone(&self.state), Arc::clone(file));
             pool.spawn_blocking(move || state.run(&file));
@@ -100,7 +105,7 @@ impl Hashers {
         receiver
     }
 
-    /// Whether nothing but the digest is missing of a file.
+    /// Whether a file lacks only its digest.
     pub(super) fn is_awaited(&self, file: FileId) -> bool {
         lock(&self.state.jobs).get(&file).is_some_and(|job| job.waiter.is_some())
     }
@@ -110,7 +115,7 @@ impl Hashers {
         self.state.hashed_blocks.load(Ordering::Relaxed)
     }
 
-    /// Ends each thread after its current block.
+    /// Stops each thread after its current block.
     pub(super) fn stop(&self) {
         self.state.is_stopped.store(true, Ordering::Relaxed);
     }
@@ -133,17 +138,20 @@ impl State {
                 self.hashed_blocks.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
+
             let mut jobs = lock(&self.jobs);
             let Some(job) = jobs.get_mut(&file.id()) else { return };
             if outcome.is_ok() && std::mem::take(&mut job.has_new_blocks) {
                 continue;
             }
+
             job.error = job.error.take().or(outcome.err());
             job.threads -= 1;
             // Without a waiter, the next block makes a thread try again.
             if job.threads == 0
                 && let Some(Job { waiter: Some(waiter), error, .. }) = jobs.remove(&file.id())
             {
+                // The receiver is gone if its task was aborted.
                 waiter.send(error.map_or(Ok(()), Err)).ok();
             }
             return;

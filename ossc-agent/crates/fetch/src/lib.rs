@@ -1,11 +1,13 @@
-//! Fetches blocks from object stores and peers into the model files, by priority. The gate requests ranges for held
-//! readers, and the agent plans the order and starts the background. Worker threads take extents from one queue and
-//! write them from the connections directly into the files. Each block is fetched once, however many readers wait for
-//! it. Where a block takes long, a reader gets its own part of it first (`parts`).
+//! Fetches blocks from object stores and peers into the model files, by priority.
 //!
-//! Failures are retried while readers wait, up to the reader timeout. A permanent failure reaches exactly the readers
-//! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, and
-//! `ModelFiles` knows which blocks are ready.
+//! The gate requests ranges for held readers, and the agent plans the order and starts the background fetch. Worker
+//! threads take extents from one queue and write them from the connections directly into the files. Each block is
+//! fetched once, however many readers wait for it. If a block is slow to fetch, the part that a reader needs is fetched
+//! first (`parts`).
+//!
+//! Failures are retried while readers wait, up to the reader timeout. A permanent failure is logged once with its
+//! cause, and returned as an errno to exactly the readers that wait for the block. The gate decides which readers are
+//! held, and `ModelFiles` knows which blocks are ready.
 
 mod buffers;
 mod checksums;
@@ -79,8 +81,8 @@ impl fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Starts the threads. Nothing is fetched until it is requested, but files that have all blocks from an earlier run
-    /// and were not finalized are finalized now. Called by the agent when `ModelFiles` has created the files.
+    /// Starts the threads. Nothing is fetched until it is requested, but files that an earlier run filled and did not
+    /// finalize are finalized at once. Called by the agent after `ModelFiles` created the files.
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.
@@ -94,6 +96,7 @@ impl Fetcher {
         let nics = config.nics.clone();
         let connect: Connector<ossc_origin::Connection> =
             Arc::new(move |nic| client.connection(nics.get(nic).cloned()));
+
         Self::start_with(config, model, &connect, RetryPolicy::new(config), peers, events)
     }
 
@@ -121,8 +124,8 @@ impl Fetcher {
         self.request(file, range, Priority::Demand, done);
     }
 
-    /// Calls `done` when a file that has all blocks has its times, and is verified unless its digest needs the bytes in
-    /// order. Never calls it if the file fails ([`Event::Failed`]). Called by the gate.
+    /// Calls `done` once a full file's timestamps are set and the file is verified. It does not wait for a digest that
+    /// needs the bytes in order. Never calls `done` if the file fails ([`Event::Failed`]). Called by the gate.
     pub fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.shared.await_completion(file, done);
     }
@@ -140,14 +143,16 @@ impl Fetcher {
         if stored.ready().covers(range) {
             return done(Ok(()));
         }
+
         if priority == Priority::Demand
             && let Some(policy) = self.shared.part_policy(stored)
         {
             self.shared.queue.request_parts(file, range, policy);
         }
         self.shared.queue.request(file, range, priority, |block| stored.ready().is_ready(block), done);
-        // Its parts may have arrived meanwhile.
+        // The parts may have arrived before the waiter was added.
         self.shared.release_readers_of_parts(stored);
+
         if priority != Priority::Demand {
             return;
         }
@@ -158,7 +163,7 @@ impl Fetcher {
         self.shared.origin_rate_limiter.recheck_priority();
     }
 
-    /// Whether `ModelFiles` has this block.
+    /// Whether this block is ready in `ModelFiles`.
     fn is_ready(&self, file: FileId, block: BlockIndex) -> bool {
         self.shared.model.file(file).is_some_and(|file| file.ready().is_ready(block))
     }
@@ -187,7 +192,7 @@ impl Fetcher {
         self.shared.queue.start_background();
     }
 
-    /// Wakes an idle connection to check which blocks peers have now. Called by the agent when peers announce blocks.
+    /// Wakes an idle connection to check which blocks peers offer. Called by the agent when peers announce blocks.
     pub fn wake(&self) {
         self.shared.queue.wake();
     }
@@ -216,7 +221,7 @@ impl Fetcher {
         (steps, self.shared.last_failure.with(|last| last.clone()))
     }
 
-    /// The error of the first write that has failed. The fetcher tries such blocks again and again.
+    /// The error of the first write that failed. The fetcher keeps retrying such blocks.
     #[must_use]
     pub fn write_error(&self) -> Option<std::io::Error> {
         self.shared.write_error.get().map(|errno| (*errno).into())

@@ -29,7 +29,7 @@ impl LoadProgress {
         self.fetched.saturating_add(self.copied).saturating_add(self.in_flight)
     }
 
-    /// Bytes of the model that this machine has.
+    /// Bytes of the model that are present on this machine.
     #[must_use]
     pub fn present(&self) -> u64 {
         self.ready.saturating_add(self.in_flight).min(self.total)
@@ -37,7 +37,7 @@ impl LoadProgress {
 }
 
 impl Fetcher {
-    /// The progress of the load, in which readers are held if they wait for this fetcher.
+    /// The progress of the load. A reader counts as held while it waits for this fetcher.
     #[must_use]
     pub fn load_progress(&self) -> LoadProgress {
         let Progress {

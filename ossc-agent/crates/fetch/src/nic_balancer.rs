@@ -1,6 +1,8 @@
-//! Distributes connections over the NICs, with a circuit breaker for each. All working NICs have about the same number
-//! of connections. A fast NIC still moves more bytes, because a connection takes its next extent when it has finished
-//! one. At the end of a load, requests through a slow NIC continue through a fast one.
+//! Distributes connections over the NICs, with a circuit breaker for each.
+//!
+//! All working NICs carry about the same number of connections. A fast NIC still moves more bytes, because a connection
+//! takes its next extent as soon as it finishes one. At the end of a load, requests through a slow NIC continue through
+//! a fast one.
 //!
 //! The breaker of a NIC opens when several requests in a row fail and the NIC receives nothing in between, or when they
 //! are far slower than others. It opens only if another NIC works. The connections then move to the other NICs, and
@@ -142,7 +144,7 @@ impl NicBalancer {
         self.nics.with(|nics| nics.iter().map(stats_of).collect())
     }
 
-    /// Chooses the NIC of a new connection, the `nth` of its thread. Each thread has connections through every NIC. All
+    /// Chooses the NIC of a new connection, the `nth` of its thread. Each thread connects through every NIC. All
     /// connections of a thread fetch the same file, so a problem with a file does not look like a problem with a NIC.
     pub(super) fn assign(&self, nth: u32, thread: u32, threads: u32) -> usize {
         self.nics.with(|nics| {
@@ -187,9 +189,11 @@ impl NicBalancer {
             }
             nic.consecutive_failures += 1;
             nic.last_failure = now;
+
             if !others_work || nic.consecutive_failures < FAILURE_THRESHOLD {
                 return false;
             }
+
             let was_up = nic.is_up();
             nic.breaker.on_failure(now);
             was_up
@@ -209,8 +213,8 @@ impl NicBalancer {
         self.nics.with(|nics| move_connection(nics, own, to));
     }
 
-    /// Moves a connection to a NIC whose open time is over, and returns that. The breaker stays open for the other connections
-    /// until this one has failed or succeeded.
+    /// Moves a connection to a NIC whose breaker is half-open, and returns that NIC. The breaker stays open for the
+    /// other connections until this one fails or succeeds.
     pub(super) fn begin_trial(&self, own: usize, now: Instant) -> Option<usize> {
         if !self.has_several() {
             return None;
@@ -222,8 +226,8 @@ impl NicBalancer {
         })
     }
 
-    /// Chooses the NIC of a connection between two requests. It moves to a NIC whose open time is over, away from a NIC
-    /// that is down, or to one with fewer connections.
+    /// Chooses the NIC of a connection between two requests. The connection moves to a NIC whose breaker is half-open,
+    /// away from a NIC that is down, or to one with fewer connections.
     pub(super) fn rebalance(&self, own: usize, now: Instant) -> usize {
         if let Some(nic) = self.begin_trial(own, now) {
             return nic;

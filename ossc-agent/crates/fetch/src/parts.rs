@@ -1,8 +1,10 @@
-//! Blocks that are fetched in parts, so that a reader gets its own bytes first. It does no I/O: `queue` calls it under its
-//! lock.
+//! Blocks that are fetched in parts, so that a reader's own bytes arrive first.
 //!
-//! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and the
-//! rest follows. Slices that are already a part of a longer request are requested a second time (hedging), within a budget.
+//! This module does no I/O: `queue` calls it under its lock.
+//!
+//! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and
+//! the rest follows. Slices that a longer request already covers are requested a second time (hedging), within a
+//! budget.
 //!
 //! The last blocks of a load are also split if they take long, so that all connections work until the end, and so is
 //! the rest of a block whose request was preempted.
@@ -18,14 +20,14 @@ const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
 const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
 /// Smallest size of the parts into which a long read is divided.
 const MIN_PART_BYTES: u64 = 512 << 10;
-/// Most bytes that may be hedged in a row. One read takes at most a quarter of what is left, so that short ones find some.
+/// Maximum of bytes hedged in a burst. One read takes at most a quarter of what is left, to leave some for short reads.
 const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
 const HEDGE_RATIO: u64 = 100;
 
-/// Failed hedges of a block, or failed parts of one of the last blocks, that are requested again.
+/// Maximum of retries per block, for failed hedges or for failed parts of one of the last blocks.
 const MAX_RETRIES: u32 = 4;
-/// Blocks that parts may fail to complete before no request is preempted.
+/// Preemption stops once parts have failed to complete this many blocks.
 const MAX_FAILURES: u32 = 8;
 
 /// Adjacent slices of a block, fetched with one request.
@@ -39,7 +41,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// Its block.
+    /// The extent that consists of the part's block.
     pub(super) fn extent(&self) -> Extent {
         Extent { file: self.file, blocks: self.block.0..self.block.0 + 1 }
     }
@@ -48,9 +50,9 @@ impl Part {
 /// How the bytes of a read are fetched before the rest of their blocks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PartPolicy {
-    /// Most bytes of a part.
+    /// Maximum size of a part.
     pub(super) part_bytes: u64,
-    /// Blocks in flight get parts, too, and not only missing ones.
+    /// Parts are also fetched of blocks in flight, and not only of missing ones.
     pub(super) may_hedge: bool,
 }
 
@@ -79,13 +81,13 @@ impl PartPolicy {
     }
 }
 
-/// A block with parts. The sets of slices have one bit for each.
+/// A block with parts. Each set of slices is a bitmap.
 #[derive(Debug)]
 struct SplitBlock {
     file: FileId,
     block: BlockIndex,
     layout: Layout,
-    /// The scheduler has handed out the block for these parts, and not to a connection.
+    /// The scheduler handed out the block for these parts, and not to a connection.
     is_claimed: bool,
     /// Slices that readers have asked for.
     asked: u128,
@@ -93,7 +95,7 @@ struct SplitBlock {
     awaited: u128,
     /// Other slices that are not handed out yet.
     rest: u128,
-    /// Most bytes of a part that a reader waits for.
+    /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
     /// It is one of the last blocks of the load, and `part_bytes` applies to all its parts.
     is_last: bool,
@@ -108,15 +110,15 @@ pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
     /// Bytes of the budget for hedging that are used.
     hedged: u64,
-    /// Blocks that their parts have not completed. No last block is split after the first of them.
+    /// Number of blocks that their parts failed to complete. After the first failure, no last block is split.
     failures: u32,
-    /// Blocks that peers are sending. Their bytes are written before they are checked, so they get no parts.
+    /// Blocks that peers are sending. Their bytes are written before they are verified, so no parts are fetched.
     from_peers: Vec<(FileId, BlockIndex)>,
 }
 
 impl Parts {
-    /// Queues the slices of a block that hold `range`. `is_claimed`: the block was missing and is to be fetched in parts.
-    /// Otherwise it is in flight.
+    /// Queues the slices of a block that contain `range`. If `is_claimed`, the block was missing and is to be fetched
+    /// in parts. Otherwise it is in flight.
     pub(super) fn request(
         &mut self,
         (file, block, layout): (FileId, BlockIndex, Layout),
@@ -127,6 +129,7 @@ impl Parts {
         if !is_claimed && self.from_peers.contains(&(file, block)) {
             return;
         }
+
         let at = self.position(file, block).unwrap_or_else(|| {
             self.blocks.push(SplitBlock::new((file, block, layout), part_bytes));
             self.blocks.len() - 1
@@ -135,6 +138,7 @@ impl Parts {
         if is_claimed {
             split.claim();
         }
+
         let mut slices = layout.slices_of(block, range) & !split.asked;
         let twice = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
         // A reader gains nothing from some of its bytes.
@@ -143,6 +147,7 @@ impl Parts {
         } else {
             slices &= split.rest;
         }
+
         split.asked |= slices;
         split.awaited |= slices;
         split.rest &= !slices;
@@ -151,7 +156,7 @@ impl Parts {
         }
     }
 
-    /// Splits an extent that was handed out into parts of `part_bytes`, if it is one of the last blocks. Returns the first part.
+    /// Splits a claimed extent into parts of `part_bytes`, if it is one of the last blocks. Returns the first part.
     pub(super) fn split_last(
         &mut self,
         scheduler: &BlockScheduler,
@@ -163,9 +168,11 @@ impl Parts {
         if !is_last || self.failures > 0 || self.position(file, block).is_some() {
             return None;
         }
+
         let mut split = SplitBlock::new((file, block, scheduler.layout(file)?), part_bytes);
         split.is_last = true;
         split.claim();
+
         let part = split.take(false, part_bytes);
         self.blocks.push(split);
         Some(part)
@@ -176,8 +183,8 @@ impl Parts {
         self.failures < MAX_FAILURES
     }
 
-    /// Queues the slices of a block in flight from the offset `from` on, in parts of `part_bytes`. Its request has ended there.
-    /// False if no part is left that could complete the block.
+    /// Queues the rest of a block in flight whose request ended at offset `from`, in parts of `part_bytes`. False if no
+    /// part is left that could complete the block.
     pub(super) fn split_rest(
         &mut self,
         block: (FileId, BlockIndex, Layout),
@@ -194,13 +201,13 @@ impl Parts {
         has_parts
     }
 
-    /// Gives a block no new parts, because a peer begins to send it. Returns whether it is free of parts.
+    /// Prevents new parts of a block, because a peer begins to send it. Returns whether it is free of parts.
     pub(super) fn begin_peer_block(&mut self, file: FileId, block: BlockIndex) -> bool {
         self.from_peers.push((file, block));
         self.position(file, block).is_none()
     }
 
-    /// Records that the peer has sent the block, or has failed.
+    /// Records that the peer sent the block, or failed.
     pub(super) fn end_peer_block(&mut self, file: FileId, block: BlockIndex) {
         if let Some(at) = self.from_peers.iter().position(|other| *other == (file, block)) {
             self.from_peers.swap_remove(at);
@@ -240,20 +247,23 @@ impl Parts {
             (false, false) => &mut split.awaited,
             (false, true) => return false,
         };
+
         *slices |= split.layout.slices_of(part.block, part.range);
         split.retries += 1;
         true
     }
 
-    /// Records the end of a part. After a failure, no more parts of its block are handed out. True if the block was claimed
-    /// and will not become ready by parts.
+    /// Records the end of a part. After a failure, no more parts of its block are handed out. True if the block was
+    /// claimed and its parts will not complete it.
     pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
         let Some(at) = self.position(part.file, part.block) else { return false };
         let Some(split) = self.blocks.get_mut(at) else { return false };
+
         split.running = split.running.saturating_sub(1);
         if !is_complete {
             (split.awaited, split.rest) = (0, 0);
         }
+
         let is_missing = split.is_idle() && self.blocks.remove(at).is_claimed;
         self.failures = self.failures.saturating_add(u32::from(is_missing));
         is_missing
@@ -281,7 +291,7 @@ impl SplitBlock {
         Self { file, block, layout, is_claimed, asked, awaited, rest, part_bytes, is_last, running, retries }
     }
 
-    /// Takes on all slices of the block.
+    /// Makes the parts responsible for all slices of the block.
     fn claim(&mut self) {
         self.is_claimed = true;
         self.rest = self.layout.slices_of(self.block, self.layout.range_of(self.block)) & !self.asked;
@@ -298,6 +308,7 @@ impl SplitBlock {
         let max = u32::try_from(max_bytes / Layout::SLICE_BYTES).unwrap_or(u32::MAX).max(1);
         let count = (*slices >> first).trailing_ones().min(max);
         let range = self.layout.range_of_slices(self.block, first..first + count);
+
         *slices &= !self.layout.slices_of(self.block, range);
         self.running += 1;
         Part { file: self.file, block: self.block, range, is_awaited }

@@ -1,5 +1,6 @@
-//! Fetches an extent from peers, or reports that the origin must be read. `worker` asks this module first for each
-//! extent. Without peers, every extent comes from the origin.
+//! Fetches an extent from peers, or reports that the origin must be read.
+//!
+//! `worker` asks this module first for each extent. Without peers, every extent comes from the origin.
 
 use super::context::ShutdownPhase;
 use super::error::RequestError;
@@ -23,6 +24,7 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
     if blocks.len() != 1 || peers.mode() != PeerMode::Sharing {
         return PeerFetch::ReadOrigin(Some(peers.register_origin_read(file.id(), blocks)));
     }
+
     let mut fetch = peers.fetch(file.id(), block, priority == Priority::Demand);
     loop {
         let source = tokio::select! {
@@ -33,9 +35,12 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
             FetchSource::Body(body) => body,
             FetchSource::Origin(lease) => return PeerFetch::ReadOrigin(Some(lease)),
         };
-        // A peer that sends slowly is given up, so no progress of small chunks has to be seen.
+
+        // A slow peer is abandoned anyway, so there is no need for small chunks that show progress.
         transfer.choose_chunk_size(true);
-        // The unchecked bytes of a peer must not replace slices that a reader has. A part writes its slices before it ends.
+
+        // A peer's unverified bytes must not overwrite slices that readers can already read, so a block with parts is
+        // buffered. A part writes its slices before it ends.
         let has_parts =
             !shared.queue.begin_peer_block(file.id(), block) || file.ready().slices(block).is_some();
         let _permit = if has_parts { shared.block_buffers.acquire().await.ok() } else { None };
@@ -45,12 +50,14 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
             held: has_parts
                 .then(|| Vec::with_capacity(transfer.remaining_range().len().try_into().unwrap_or(0))),
         });
+
         let received = tokio::select! {
             biased;
             received = transfer.receive(&mut *body, sender) => Some(received),
             () = fetch.overdue() => None,
         };
         shared.queue.end_peer_block(file.id(), block);
+
         let Some(received) = received else {
             transfer.restart_block();
             continue;
@@ -68,6 +75,7 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
             // All other errors count as a truncated body.
             Err(_) => BodyError::Transport(std::io::ErrorKind::UnexpectedEof.into()),
         };
+
         tracing::debug!(
             event = "peer_block_failed",
             trouble = ?error,

@@ -1,5 +1,7 @@
-//! What a load reports: events, counters, and the states of files, blocks and connections. `queue` counts once per block or
-//! request. The agent's event loop, the progress bar, the status and the metrics read them.
+//! What a load reports: events, counters, and the states of files, blocks and connections.
+//!
+//! `queue` counts once per block or request. The agent's event loop, the progress bar, the status and the metrics read
+//! the results.
 
 use super::error::FetchError;
 use ossc_base::{FileId, Priority};
@@ -130,7 +132,7 @@ pub struct FetchStats {
     pub bytes_from_peers: u64,
     /// Ranged GETs sent, including retries.
     pub requests: u64,
-    /// Requests that were sent again.
+    /// Requests that were retried.
     pub retries: u64,
     /// Retries after a response that asked for fewer requests (QPS or bandwidth limit); part of `retries`.
     pub throttled: u64,

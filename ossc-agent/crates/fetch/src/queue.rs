@@ -1,6 +1,7 @@
-//! Work queue of the connections: the block scheduler and the waiters behind one lock. The lock is taken once per block
-//! and once per request, never while bytes are transferred. Callbacks run after it is released. A block changes its
-//! state and its waiters are found under the same lock, so that no reader is missed.
+//! Work queue of the connections: the block scheduler and the waiters behind one lock.
+//!
+//! The lock is taken once per block and once per request, never while bytes are transferred. Callbacks run after it is
+//! released. A block changes its state and its waiters are found under the same lock, so that no reader is missed.
 //!
 //! A failed extent fails its waiters, a failed file also rejects later requests, and a closed queue rejects all.
 
@@ -17,13 +18,13 @@ use crate::parts::{Part, Parts};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority};
 use ossc_peer::{PeerMode, Peers};
 
-// With a path, because `tests/interleaving.rs` includes this file from another folder.
+// The paths are explicit, because `tests/interleaving.rs` includes this file from another folder.
 #[path = "queue/failures.rs"]
 mod failures;
 #[path = "queue/parts.rs"]
 mod parts;
 
-/// How often one idle connection, on behalf of all, checks which blocks peers have, unless peers wake it before.
+/// How often one idle connection, on behalf of all, polls for blocks that peers offer, unless peers wake it earlier.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Next task of a connection.
@@ -33,8 +34,7 @@ pub(super) enum Work {
     Part(Part),
     /// Every block is ready: verify the file and record it as complete.
     Finalize(FileId),
-    /// No work yet, but the first peer has joined or the last one has left, which may change the number of active
-    /// connections.
+    /// No work yet, but the first peer joined or the last one left, which may change the number of active connections.
     Recheck,
     /// The queue is closed.
     Shutdown,
@@ -52,7 +52,7 @@ struct State {
     scheduler: BlockScheduler,
     waiters: Waiters,
     parts: Parts,
-    /// Files that have all blocks and wait to be finalized.
+    /// Full files that wait to be finalized.
     full: VecDeque<FileId>,
     counts: FetchStats,
     /// One idle connection polls for work, and wakes the others when it finds some.
@@ -66,19 +66,19 @@ impl State {
         self.scheduler.change(file, |file| file.add_missing(is_ready)) > Some(0)
     }
 
-    /// The blocks of a range. None if there is no such file.
+    /// The blocks of a range. Empty if there is no such file.
     fn blocks_of(&self, file: FileId, range: ByteRange) -> Range<u32> {
         self.scheduler.layout(file).map_or(0..0, |layout| layout.blocks_of(range))
     }
 
-    /// Queues the ranges again that readers of this file wait for.
+    /// Requeues the ranges that readers of this file wait for.
     fn request_awaited(&mut self, file: FileId) {
         for (blocks, priority) in self.waiters.of_file(file) {
             self.scheduler.request(file, blocks, priority);
         }
     }
 
-    /// Drops the demands of a file whose readers have failed.
+    /// Drops the demands of a file's failed readers, and keeps those of the remaining ones.
     fn renew_demands(&mut self, file: FileId) {
         self.scheduler.drop_demands(file);
         self.request_awaited(file);
@@ -97,8 +97,7 @@ pub(super) struct Queue {
     signal: Signal,
     /// Wakes inactive connections when a file is full.
     full_signal: Signal,
-    /// Wakes connections that wait before they send a failed request again or receive a further block, when a new
-    /// reader waits.
+    /// Signals a new reader to connections that wait before a retry, or before they receive another block.
     reader_signal: Signal,
     /// Wakes spare connections when a reader waits for a part.
     part_signal: Signal,
@@ -108,7 +107,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// `full`: files that have all blocks from an earlier run but were not finalized.
+    /// `full`: files that an earlier run filled but did not finalize.
     pub(super) fn new(scheduler: BlockScheduler, full: VecDeque<FileId>, peers: Option<Peers>) -> Self {
         Self { state: Lock::new(State { scheduler, full, ..State::default() }), peers, ..Self::default() }
     }
@@ -125,8 +124,8 @@ impl Queue {
         result
     }
 
-    /// Calls `done` when every block of `range` is ready or one has failed. The file exists, and `priority` is Demand or Planned. `is_ready`
-    /// asks `ModelFiles` about a block.
+    /// Calls `done` when every block of `range` is ready or one fails. The file must exist, and `priority` is Demand or
+    /// Planned. `is_ready` asks `ModelFiles` about a block.
     pub(super) fn request(
         &self,
         file: FileId,
@@ -146,12 +145,14 @@ impl Queue {
             if state.closing {
                 return Some((done, Err(FetchError::new(Cause::ShuttingDown))));
             }
+
             let mut missing = state.scheduler.pending(file, blocks.clone());
             if missing == 0 {
-                // The file has wrong bytes, or the disk has lost some.
+                // `ModelFiles` invalidated the blocks: their bytes were wrong, or the disk lost them.
                 state.add_missing(file, is_ready);
                 missing = state.scheduler.pending(file, blocks.clone());
             }
+
             state.scheduler.reactivate(file);
             if priority == Priority::Demand {
                 state.scheduler.change(file, |file| file.add_reader(blocks.clone(), Instant::now()));
@@ -160,6 +161,7 @@ impl Queue {
             state.scheduler.request(file, blocks, priority);
             None
         });
+
         match immediate {
             Some((done, result)) => done(result),
             None => {
@@ -250,24 +252,25 @@ impl Queue {
         self.peers.as_ref().is_none_or(|peers| peers.mode() == PeerMode::NoPeers)
     }
 
-    /// Waits for a file that has all blocks and is to be finalized. For connections that are not to fetch. Cancel safe.
+    /// Waits for a full file to finalize. For connections that may not fetch. Cancel safe.
     pub(super) async fn next_full_file(&self) -> FileId {
         self.full_signal.wait_until(|| self.state.with(|state| state.full.pop_front()).ok_or(None)).await
     }
 
-    /// Waits for the next work of a connection that should request about `request_bytes` bytes at a time, on this
-    /// `thread`. `had_no_peers` is the result of [`Self::has_no_peers`] when the
-    /// connection became active.
+    /// Waits for the next work of a connection on `thread` that requests about `request_bytes` bytes at a time.
+    /// `had_no_peers` is the result of [`Self::has_no_peers`] when the connection became active.
     pub(super) async fn next(&self, request_bytes: u64, thread: usize, had_no_peers: bool) -> Work {
         let _idle = parts::Idle::new(self, &self.idle.active);
         let mut idle_poller = IdlePoller { queue: self, is_active: false };
         let try_next = || self.try_next(request_bytes, thread, had_no_peers, &mut idle_poller.is_active);
         let work = self.signal.wait_until(try_next).await;
+
         // Each connection that finds work wakes the next idle one, until one finds nothing.
         self.wake();
         work
     }
 
+    /// Takes the next work. If there is none, the error says when to check again without a wake-up.
     fn try_next(
         &self,
         request_bytes: u64,
@@ -277,10 +280,12 @@ impl Queue {
     ) -> Result<Work, Option<Instant>> {
         let now = Instant::now();
         let mode = self.peers.as_ref().map(|peers| (peers, peers.mode()));
+
         self.state.with(|state| {
             if std::mem::take(is_idle_poller) {
                 state.has_idle_poller = false;
             }
+
             if let Some(file) = state.full.pop_front() {
                 return Ok(Work::Finalize(file));
             }
@@ -298,6 +303,7 @@ impl Queue {
                 state.counts.requests += 1;
                 return Ok(Work::Part(part));
             }
+
             let next = match mode {
                 Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(Some(now), peers),
                 Some((_, PeerMode::Starting)) => None,
@@ -320,7 +326,7 @@ impl Queue {
         })
     }
 
-    /// Hands out the next missing block that the copy on a disk has.
+    /// Hands out the next missing block that the copy on disk contains.
     pub(super) fn next_from_copy(&self, copy: &dyn BlockPicker) -> Option<Extent> {
         self.state.with(|state| {
             let next = (!state.closing).then(|| state.scheduler.next_shared(None, copy)).flatten();
@@ -341,13 +347,13 @@ impl Queue {
         });
     }
 
-    /// Called when `ModelFiles` has committed a block from the copy on a disk. Counts a block once, although two threads may
+    /// Called when `ModelFiles` commits a block from the copy on disk. Counts the block once, although two threads may
     /// copy it: one takes it from the queue, and another hedges it.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.block_ready(file, block, BlockState::Copy)
     }
 
-    /// Called when `ModelFiles` has committed a block from this `source`.
+    /// Called when `ModelFiles` commits a block from this `source`.
     pub(super) fn block_ready(&self, file: FileId, block: BlockIndex, source: BlockState) -> AfterBlock {
         let (done, flow, is_full) = self.state.with(|state| {
             let pending = state.scheduler.block_ready(file, block, source);
@@ -355,8 +361,10 @@ impl Queue {
             if is_full {
                 state.full.push_back(file);
             }
+
             let bytes = state.scheduler.layout(file).map_or(0, |layout| layout.range_of(block).len());
             state.parts.block_ready(file, block, bytes);
+
             if source != BlockState::Copy {
                 state.counts.bytes_fetched += bytes;
             } else if pending.is_some() {
@@ -365,23 +373,27 @@ impl Queue {
             if source == BlockState::Peer {
                 state.counts.bytes_from_peers += bytes;
             }
+
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
             let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
-            // A block from the copy on a disk arrives again from the connection that was also fetching it.
+
+            // A block from the copy on disk arrives a second time, from the connection that was also fetching it.
             let done = pending.map_or_else(Vec::new, |_| state.waiters.block_ready(file, block));
             (done, flow, is_full)
         });
+
         if is_full {
             // The connection that fetched the last block may become inactive now (`connections`), and all
             // active ones may wait for a stalled file.
             self.wake();
             self.full_signal.notify_one();
         }
+
         run_callbacks(done, &Ok(()));
         flow
     }
 
-    /// Counts a request that is sent again, `is_throttled` if the object store asked for fewer requests.
+    /// Counts a retry. `is_throttled` means that the object store asked for fewer requests.
     pub(super) fn count_retry(&self, is_throttled: bool) {
         self.state.with(|state| {
             state.counts.requests += 1;
@@ -413,15 +425,16 @@ impl Queue {
             let state_of = |block| match (file.block_state(block), is_ready(block)) {
                 (BlockState::Fetching, _) => BlockState::Fetching,
                 (_, false) => BlockState::Missing,
-                // Hedges have completed a block that was not handed out.
+                // Hedges completed a block that was not handed out.
                 (BlockState::Missing, true) => BlockState::Origin,
                 (source, true) => source,
             };
+
             file.layout().blocks().map(state_of).collect()
         })
     }
 
-    /// State of each file, without those that are `Complete`, which `ModelFiles` knows.
+    /// State of each file. Never `Complete`, which only `ModelFiles` knows.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.state.with(|state| state.scheduler.file_states())
     }

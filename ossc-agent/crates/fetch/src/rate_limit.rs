@@ -1,6 +1,7 @@
-//! Rate limiters for the bytes received per second. One limit applies to all connections together, for machines that
-//! share their link. The other applies to what a whole cluster reads from the object store, and each node keeps to its
-//! part of it.
+//! Rate limiters for the bytes received per second.
+//!
+//! One limit applies to all connections together, for machines that share their link. The other applies to what a whole
+//! cluster reads from the object store, and each node keeps to its share of it.
 //!
 //! Each connection reserves a time slot for one chunk at a time, in the order of the requests. A chunk that a reader
 //! waits for is received before its slot, which then stays unused. This keeps the mean rate, but up to twice as much
@@ -27,7 +28,7 @@ pub(super) struct RateLimiter {
     bucket: Lock<TokenBucket>,
     /// For the chunks that a reader waits for.
     priority_bucket: Lock<TokenBucket>,
-    /// Notified when a reader has begun to wait.
+    /// Notified when a reader begins to wait.
     priority_changed: Signal,
 }
 
@@ -49,8 +50,8 @@ impl RateLimiter {
         }
     }
 
-    /// Waits until `bytes` may be received at a `share` of the limit, which is above 0 and at most 1. `is_awaited` returns whether a
-    /// reader waits for them now.
+    /// Waits until `bytes` may be received at a `share` of the limit, which is above 0 and at most 1. `is_awaited`
+    /// returns whether a reader currently waits for these bytes.
     pub(super) async fn acquire(
         &self,
         bytes: u64,
@@ -63,12 +64,15 @@ impl RateLimiter {
         if slot <= now {
             return;
         }
+
+        // Wait for the slot, or until a reader waits for the bytes. In that case, reserve an earlier slot.
         let check = || match Instant::now() {
             now if slot <= now => Ok(None),
             now if is_awaited() => Ok(Some(now)),
             _ => Err(Some(slot)),
         };
         let Some(now) = self.priority_changed.wait_until(check).await else { return };
+
         let priority_slot = slot.min(now + self.priority_bucket.with(|bucket| bucket.reserve(time, now)));
         if priority_slot > now {
             sleep_until(priority_slot.into()).await;
@@ -82,14 +86,15 @@ fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).map_or(MAX_DELAY, |time| time.min(MAX_DELAY))
 }
 
-/// Most requests at a time, for blocks of this size, under a limit in bytes per second. The store fills the socket of each request
-/// whatever the limit is, so all of them together hold no more than it allows in some seconds.
+/// Maximum of concurrent requests for blocks of this size, under a limit in bytes per second. The store fills the
+/// socket of each request regardless of the limit, so together they may buffer only a few seconds' worth of it.
 pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
     const SECONDS: u64 = 4;
     /// About the largest receive window by default (`tcp_rmem`, tcp(7)).
     const WINDOW_BYTES: u64 = 4 << 20;
     /// With fewer, the look-ahead is so short that some nodes leave their parts of the rate unused.
     const MIN_READS: u32 = 12;
+
     let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);
     u32::try_from(reads).unwrap_or(u32::MAX).max(MIN_READS)
 }

@@ -12,19 +12,19 @@ use super::stragglers::{Pace, TRICKLE, is_straggler};
 
 /// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
-/// Limits of the time between two samples of a connection that waits, which is a third of the round trip.
+/// Limits of the time between two samples of a waiting connection, which is otherwise a third of the round trip.
 const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(100));
 /// A connection that gets this many bytes in the time of a comparison does not trickle.
 const TRICKLE_BYTES: u64 = 256 << 10;
-/// Round trips that a comparison lasts at least.
+/// Minimum duration of a comparison, in round trips.
 const TRICKLE_RTTS: u32 = 15;
 
-/// The time in which a connection is compared with the others.
+/// The period over which a connection is compared with the others.
 #[derive(Clone, Copy, Default)]
 struct Comparison {
     /// How long the request has waited for bytes, which leaves out rate limits and writes.
     waited: Duration,
-    /// The arrived bytes of this request, and of all, at the beginning.
+    /// Bytes that had arrived at the start of the period: for this request, and for all requests.
     own_before: u64,
     all_before: u64,
 }
@@ -33,7 +33,7 @@ struct Comparison {
 pub(super) struct RequestMeter<'a> {
     connections: &'a Connections,
     is_open: bool,
-    /// Bytes that are not reported yet, and since when they have arrived.
+    /// Bytes that are not reported yet.
     unreported: Cell<(u64, Instant)>,
     /// `None` on a near path, where only the response is sampled.
     sample_interval: Option<Duration>,
@@ -44,7 +44,7 @@ pub(super) struct RequestMeter<'a> {
 }
 
 impl<'a> RequestMeter<'a> {
-    /// For a request that is sent now. That of a new connection counts only from [`Self::on_response`] on.
+    /// Starts to measure a request as it is sent. A new connection counts as busy only from [`Self::on_response`] on.
     pub(super) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
         connections.busy.fetch_add(u32::from(!is_new_connection), Ordering::Relaxed);
         let now = Instant::now();
@@ -67,6 +67,7 @@ impl<'a> RequestMeter<'a> {
         self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
         self.sample(body, now);
         self.restart_comparison();
+
         let rtt = self.connections.with(|controller| {
             controller.on_response(now - sent_at, is_new_connection);
             controller.rtt()
@@ -84,7 +85,8 @@ impl<'a> RequestMeter<'a> {
         }
     }
 
-    /// Waits up to `limit` until `receive` has taken bytes of a body, and samples TCP meanwhile. `receive` may be called again.
+    /// Waits up to `limit` until `receive` takes bytes from a body, and samples TCP meanwhile. `receive` may be
+    /// cancelled and called again.
     pub(super) async fn wait<B: Body, T>(
         &self,
         body: &mut B,
@@ -92,6 +94,7 @@ impl<'a> RequestMeter<'a> {
         limit: Duration,
     ) -> Option<T> {
         let Some(interval) = self.sample_interval else { return timeout(limit, receive(body)).await.ok() };
+
         let began = Instant::now();
         loop {
             let received = timeout(interval, receive(body)).await.ok();
@@ -99,6 +102,7 @@ impl<'a> RequestMeter<'a> {
             if now >= self.sampled_at.get() + REPORT_INTERVAL {
                 self.sample(body, now);
             }
+
             if received.is_some() || now - began >= limit {
                 self.comparison
                     .update(|it| Comparison { waited: it.waited + (now - began).min(limit), ..it });
@@ -119,15 +123,17 @@ impl<'a> RequestMeter<'a> {
         if waited < TRICKLE.min_time {
             return false;
         }
+
         let (rtt, speed, limit) =
             self.connections.with(|path| (path.loaded_rtt(), path.speed(), path.limit()));
         if waited < rtt.saturating_mul(TRICKLE_RTTS) {
             return false;
         }
         self.restart_comparison();
+
         let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
         let mean = (self.comparison.get().all_before - all_before) / u64::from(busy);
-        // At the end of a load, too few are left to compare it with.
+        // At the end of a load, too few connections are left to compare with, so the earlier speed counts, too.
         let earlier =
             speed.filter(|_| busy <= limit / 2).map_or(0, |speed| (speed * waited.as_secs_f64()) as u64);
         // Silence is for the stall detector to judge. A request that waits lacks at least one byte.
@@ -154,6 +160,7 @@ impl<'a> RequestMeter<'a> {
         let Some(sample) = body.tcp_sample() else { return };
         self.arrived.set(self.arrived.get() + sample.bytes);
         self.connections.arrived.fetch_add(sample.bytes, Ordering::Relaxed);
+
         let busy = self.connections.busy.load(Ordering::Relaxed);
         body.limit_window(self.connections.with(|controller| {
             controller.on_tcp_sample(sample, busy, now);

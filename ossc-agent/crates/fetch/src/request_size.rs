@@ -1,30 +1,32 @@
-//! Chooses the size of requests by the measured speed of their connection. Each body should take the time that the controller
-//! of the connections names. The module does no I/O and reads no clock.
+//! Chooses the size of requests by the measured speed of their connection.
+//!
+//! Each body should take the request time that the connection controller sets. The module does no I/O and reads no
+//! clock.
 
 use std::time::Duration;
 
 use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
-/// Highest speed that sizes are made for, in bytes per second: 32 MiB in 100 ms. At this size the number of requests per
-/// second costs little.
+/// Highest speed that requests are sized for, in bytes per second: 32 MiB in 100 ms. At this size, the overhead per
+/// request is small.
 const MAX_SPEED: f64 = (320 << 20) as f64;
 /// Speed from which a connection fills a large buffer within 100 ms.
 const FAST_SPEED: f64 = (20 << 20) as f64;
-/// A request is at most this many times as large as what the speed was measured on: a short body may be in the kernel's
-/// buffer before it is timed.
+/// A request is at most this many times as large as the bodies on which the speed was measured, because a short body
+/// may already be in the kernel's buffer when it is timed.
 const MAX_GROWTH: f64 = 16.0;
-/// Highest speed that a connection is taken to have before it is measured.
+/// Highest speed that is assumed for a connection before it is measured.
 const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
-/// Blocks of a first request before the random factor, after which about half of them have one block and the others two.
+/// Blocks of a first request before the random factor. About half of these requests end up with one, the rest with two.
 const MIN_FIRST_BLOCKS: f64 = 1.75;
 /// Latency from which the gaps between requests matter.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
-/// Shortest duration of a part of the last blocks, and its duration in latencies. Chosen in the simulation.
+/// Minimum duration of a part of the last blocks. Chosen in the simulation.
 const LAST_PART_TIME: (Duration, u32) = (Duration::from_millis(500), 6);
 
-/// Size of the parts of the last blocks of a load. `None` if a block takes less than two parts. Otherwise the load would end
-/// with some connections that need seconds for their blocks, while the others are idle.
+/// Size of the parts into which the last blocks of a load are split. `None` if a block is less than two parts. Without
+/// the split, a load would end with a few connections that need seconds for their blocks while the others are idle.
 pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> Option<u64> {
     let parts = block.bytes() / part_bytes(path, path.speed()?);
     // On a full link, the other connections of a small load get what an idle one leaves.
@@ -32,7 +34,7 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
         .then(|| block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
 }
 
-/// Bytes that a connection of this speed takes as a part that no reader waits for.
+/// Size of a part that no reader waits for, for a connection of this speed.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
 pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
     let time = LAST_PART_TIME.0.max(path.latency().saturating_mul(LAST_PART_TIME.1));
@@ -49,12 +51,15 @@ pub(super) struct RequestSizer {
 }
 
 impl RequestSizer {
-    /// Size of the next request in bytes; 0 stands for the smallest size, one block of `block` bytes. `random` is from 0 to 1: requests of
-    /// one size that share a link would end together, and leave it idle for a latency.
+    /// Size of the next request in bytes; 0 stands for the smallest size, one block of `block` bytes.
+    ///
+    /// `random`, from 0 to 1, adds jitter. Requests of equal size on one link would end together, and leave the link
+    /// idle for one latency.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn next_request_bytes(&self, path: &ConnectionController, block: u64, random: f64) -> u64 {
         let has_gaps = path.latency() >= MIN_LATENCY;
         let seconds = path.request_time().as_secs_f64();
+
         let bytes = match self.speed() {
             Some(speed) => (speed.min(MAX_SPEED) * seconds).min(self.bytes * MAX_GROWTH),
             None if has_gaps => {
@@ -75,8 +80,8 @@ impl RequestSizer {
         (self.seconds > 0.0).then(|| self.bytes / self.seconds)
     }
 
-    /// Records a body that took `time` for `bytes`. Earlier ones keep half their weight, so that one unusual request does
-    /// not decide.
+    /// Records a body that took `time` for `bytes`. Earlier bodies keep half their weight, so that one outlier does not
+    /// dominate.
     pub(super) fn record(&mut self, bytes: u64, time: Duration) {
         (self.bytes, self.seconds) =
             (self.bytes / 2.0 + bytes as f64, self.seconds / 2.0 + time.as_secs_f64());

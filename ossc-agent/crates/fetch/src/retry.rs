@@ -1,5 +1,6 @@
-//! Retry policy: whether and when a failed request is sent again. The caller provides the kind of failure and the
-//! randomness.
+//! Retry policy: whether and when a failed request is retried.
+//!
+//! The caller provides the kind of failure and the randomness.
 //!
 //! There are two schedules, as in the OSS clients. Ordinary failures (broken connection, 5xx, short body) wait with
 //! full jitter like the SDKs, and their number is limited. A request that has received at least one more block starts
@@ -67,8 +68,8 @@ impl Retry {
         *self = Self::new(self.policy);
     }
 
-    /// Wait before the next try. `None` after the last try, after the longest total wait of a throttled request, or if a retry
-    /// cannot help.
+    /// The backoff before the next try. `None` after the last try, after the longest total wait of a throttled request,
+    /// or if a retry cannot help.
     pub(super) fn after(&mut self, action: RetryAction, jitter: f64) -> Option<Duration> {
         match action {
             RetryAction::TryAgain => {
@@ -82,7 +83,7 @@ impl Retry {
     }
 }
 
-/// The latest series of requests that the store has refused.
+/// The latest series of requests that the store refused.
 #[derive(Debug)]
 pub(super) struct Refusals {
     timeout: Duration,

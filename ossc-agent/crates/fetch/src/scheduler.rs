@@ -1,6 +1,7 @@
-//! Priority scheduler for blocks, which decides what to fetch next. It knows which blocks are missing or in flight, and
-//! has queues for three priorities. `ModelFiles` knows which blocks are ready. The scheduler does no I/O and reads no
-//! clock: `queue` calls it under its lock and passes the time in.
+//! Priority scheduler for blocks, which decides what to fetch next.
+//!
+//! It tracks which blocks are missing or in flight, and keeps queues for three priorities. `ModelFiles` knows which
+//! blocks are ready. The scheduler does no I/O and reads no clock: `queue` calls it under its lock and passes the time.
 //!
 //! - Demand: ranges that held readers wait for, in two queues. Single ranges (a header, a tensor) go first, in order of
 //!   arrival. Whole files (mapped, or read from the start on) follow one after the other: the file that was asked for
@@ -14,9 +15,9 @@
 //! At each priority, requests spill over to the next files while the first one is saturated.
 //!
 //! A block is handed out once, however many readers request it. A failed block becomes missing again and its file backs
-//! off: until that time is over, only a reader's demand fetches from the file. For a moment after each round of tries,
-//! not even a demand does, so that a file that cannot be fetched leaves connections to the others. `waiters` keeps track
-//! of the readers that wait for a block.
+//! off: until the backoff ends, only a reader's demand fetches from the file. For a moment after each round of tries,
+//! not even a demand does, so that a file that cannot be fetched leaves connections to the others. `waiters` tracks the
+//! readers that wait for a block.
 
 mod file_blocks;
 
@@ -34,11 +35,11 @@ use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority};
 use ossc_peer::Peers;
 
-/// Maximum of demanded blocks that `BlockPicker::claim` gets. If it takes none of these, it would take no other.
+/// Maximum of demanded blocks offered to `BlockPicker::claim`. If it takes none of these, it would take no other.
 const MAX_CLAIMED: usize = 64;
-/// Most requests of a queue that the spillover looks at, and most blocks of each that a `BlockPicker` gets from it.
+/// Maximum of requests that the spillover scans in a queue, and of blocks per request that it offers a `BlockPicker`.
 const MAX_SCANNED: usize = 512;
-/// Most blocks of a request that keeps its turn in the spillover, as a header or a tokenizer does.
+/// A request of up to this many blocks, such as a header or a tokenizer, keeps its turn in the spillover.
 const MAX_SHORT_BLOCKS: usize = 16;
 /// How far the oldest stream is served ahead of its reader, in requests of each connection.
 const STREAM_AHEAD: u32 = 2;
@@ -49,7 +50,7 @@ pub(super) struct BlockScheduler {
     /// Connections that share the work, at least one.
     connections: u32,
     files: Vec<FileBlocks>,
-    /// Single ranges that readers wait for, in order of arrival. The queues hold the blocks that are not handed out yet.
+    /// Single ranges that readers wait for, in order of arrival. Each queue holds blocks that are not handed out yet.
     ranges: VecDeque<Extent>,
     /// Whole files that readers wait for, or pieces that they read one after the other, in the order of the files.
     whole_files: VecDeque<Extent>,
@@ -59,10 +60,10 @@ pub(super) struct BlockScheduler {
     planned: VecDeque<Extent>,
     /// Blocks that nobody has requested are fetched, too.
     pub(super) background: bool,
-    /// The writers of each file, on so many threads.
+    /// Counts the writers of each file.
     write_slots: Arc<WriteSlots>,
     threads: u32,
-    /// A file has had too many writers. Before that, no file has a window.
+    /// Set once any file has too many writers. Until then, no file's window is limited.
     has_contention: bool,
     /// Index of the last file that a reader asked for as a whole.
     last_whole_file: Option<usize>,
@@ -70,7 +71,7 @@ pub(super) struct BlockScheduler {
     first_missing_file: usize,
     /// Blocks of all files that can be handed out.
     missing: u64,
-    /// Bytes and blocks of all files.
+    /// Size of all files.
     size: (u64, u64),
     /// Size of the request that a connection last had room for.
     request_bytes: u64,
@@ -140,6 +141,7 @@ impl BlockScheduler {
         now: Instant,
     ) -> Option<(Extent, Priority)> {
         self.skip_complete_files();
+
         // Towards the end, extents become smaller, so that all connections finish at the same time.
         let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
         let max = |file: &FileBlocks, _| blocks_per_request(request_bytes, file.layout()).min(share);
@@ -188,15 +190,18 @@ impl BlockScheduler {
         missing_of(&self.files, request).next().is_some() && !self.is_backing_off(request.file, now, priority)
     }
 
-    /// The requests that get the link while the file of the most urgent one is saturated, the best first; otherwise none.
+    /// The requests to serve while the file of the most urgent request is saturated, the best first. Empty otherwise.
     ///
-    /// These are the next ones, one for every two threads. Short ones keep their order. Of the others, the file with the most
-    /// missing blocks goes first (longest remaining processing time), because a last file alone would leave most of the link idle.
+    /// These are the next requests, one for every two threads. Short ones keep their order. Of the others, the file
+    /// with the most missing blocks goes first (longest remaining processing time), because a last file alone would
+    /// leave most of the link idle.
     fn spillover(&self, thread: Option<usize>, now: Instant) -> Vec<(Extent, Priority)> {
         use Priority::{Background, Demand, Planned};
+
         if !self.has_contention {
             return Vec::new();
         }
+
         let queues = [(&self.whole_files, Demand), (&self.readahead, Planned), (&self.planned, Planned)];
         let background = || self.background(thread, now).map(|request| (request, Background));
         let mut requests = queues
@@ -208,8 +213,9 @@ impl BlockScheduler {
             .chain(background());
         let has_room =
             |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
+
         let count = self.threads.div_ceil(2) as usize;
-        // Peers may lack the last blocks of the first files, and a later one then gets their requests.
+        // Peers may lack the last blocks of the first files. Their requests then go to a later file.
         let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
         if requests.clone().take(watched).all(|it| has_room(&it))
             || thread.is_some() && self.ranges.iter().any(|it| self.is_available(it, now, Demand))
@@ -218,12 +224,13 @@ impl BlockScheduler {
         }
         let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
-        // Saturated files share what these leave. It would otherwise all queue for the first one.
+        // Saturated files share the remaining capacity, which would otherwise all queue for the first file.
         next.extend(background().filter(|it| thread.is_some() && !has_room(it)).take(count));
         next.sort_by_key(|it @ (request, priority)| {
             let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
             (!has_room(it), *priority as usize, long.map(|file| Reverse(file.missing())))
         });
+
         first.into_iter().chain(next).collect()
     }
 
@@ -243,9 +250,11 @@ impl BlockScheduler {
         None
     }
 
-    /// Hands out one block while blocks are shared with peers, or come from the copy on a disk: the first demanded
-    /// block that `picker` claims, else the one that it chooses among the planned and background blocks.
-    /// Files that are backing off at `now` are left out. `None` ignores backoffs, which are for failures of the origin.
+    /// Hands out one block while blocks are shared with peers or come from the copy on disk.
+    ///
+    /// This is the first demanded block that `picker` claims, or else the one that it chooses among the planned and
+    /// background blocks. Files that are backing off at `now` are skipped. `None` ignores backoffs, which only concern
+    /// failures of the origin.
     pub(super) fn next_shared(
         &mut self,
         now: Option<Instant>,
@@ -285,21 +294,23 @@ impl BlockScheduler {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
         self.skip_complete_files();
+
         let first = if self.background { self.first_missing_file } else { self.files.len() };
         let background = (0u32..).zip(&self.files).skip(first).map(|(number, file)| Extent {
             file: FileId(number),
             blocks: file.first_missing()..file.layout().block_count(),
         });
-        // `claim` has seen only the first blocks of the files that readers wait for.
+        // `choose_demanded` offered only the first blocks of the files that readers wait for.
         let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten().cloned();
         let requests = planned.chain(background).filter(|request| {
             now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Planned))
         });
+
         let mut blocks = requests.flat_map(|request| missing_of(&self.files, &request));
         picker.choose(&mut blocks)
     }
 
-    /// Moves `first_missing_file` behind the files that have no block to hand out.
+    /// Moves `first_missing_file` past the files that have no block to hand out.
     fn skip_complete_files(&mut self) {
         while self.files.get(self.first_missing_file).is_some_and(|file| file.missing() == 0) {
             self.first_missing_file += 1;
@@ -327,7 +338,7 @@ impl BlockScheduler {
         (self.missing > 0).then(first).flatten()
     }
 
-    /// Records that a block is ready that was handed out. Returns how many blocks of its file are not ready yet, or
+    /// Records that a block in flight is ready. Returns how many blocks of its file are not ready yet, or
     /// `None` if the block was not in flight.
     pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex, source: BlockState) -> Option<u32> {
         let writers = self.write_slots.writers(file);
@@ -335,15 +346,16 @@ impl BlockScheduler {
         if self.has_contention {
             self.change(file, |file| file.adapt_window(writers));
         }
+
         self.change(file, |file| file.block_ready(block, source))?
     }
 
-    /// Marks blocks as missing again that were handed out and not fetched.
+    /// Marks blocks that were handed out but not fetched as missing again.
     pub(super) fn give_back(&mut self, extent: &Extent) {
         self.change(extent.file, |file| file.give_back(extent.blocks.clone()));
     }
 
-    /// Since when the requests for any block fail.
+    /// When the requests started to fail for the block that has been failing longest.
     pub(super) fn first_failing(&self) -> Option<Instant> {
         self.files.iter().filter_map(|file| file.failing_since(0..u32::MAX)).min()
     }
@@ -360,12 +372,12 @@ impl BlockScheduler {
         }
     }
 
-    /// State of each file, without those that are `Complete`, which `ModelFiles` knows.
+    /// State of each file. Never `Complete`, which only `ModelFiles` knows.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.files.iter().map(|file| file.state().clone()).collect()
     }
 
-    /// Why a file has failed permanently, if it has.
+    /// The cause of a file's permanent failure, if any.
     pub(super) fn failure(&self, file: FileId) -> Option<&FetchError> {
         match self.file(file)?.state() {
             FileState::Failed(failure) => Some(failure),
@@ -382,6 +394,7 @@ impl BlockScheduler {
         let file = self.files.get_mut(id.index())?;
         let before = file.missing();
         let result = change(file);
+
         self.missing = self.missing - u64::from(before) + u64::from(file.missing());
         if file.missing() > before {
             self.first_missing_file = self.first_missing_file.min(id.index());
@@ -389,7 +402,7 @@ impl BlockScheduler {
         Some(result)
     }
 
-    /// Drops all demands on `file`. The caller requests those again that still have waiters.
+    /// Drops all demands on `file`. The caller queues the ranges of the remaining waiters again.
     pub(super) fn drop_demands(&mut self, file: FileId) {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             queue.retain(|request| request.file != file);
@@ -401,7 +414,7 @@ impl BlockScheduler {
         self.file(file).is_some_and(|file| file.is_in_flight(block))
     }
 
-    /// How many of these blocks are missing or in flight. An eviction may take all of them.
+    /// How many of these blocks are missing or in flight. All count during an eviction, which may remove them.
     pub(super) fn pending(&self, file: FileId, blocks: Range<u32>) -> u32 {
         self.file(file).map_or(0, |file| file.pending(blocks))
     }
@@ -426,6 +439,7 @@ impl BlockScheduler {
             }
             count
         };
+
         let demand = count_with([&self.ranges, &self.whole_files]);
         let requested = count_with([&self.readahead, &self.planned]);
         let background = if self.background { self.missing.saturating_sub(requested) } else { 0 };
@@ -464,11 +478,12 @@ impl BlockScheduler {
         self.queue_whole_file(request);
     }
 
-    /// Lets the streams whose readers wait reach ahead again, before blocks of a file go out that is needed later. Its reader, or
-    /// more connections, may have come since their last read.
+    /// Extends the demands of waiting streams again, before blocks are handed out for a file that is needed later. That
+    /// file's reader, or more connections, may have appeared since a stream's last read.
     fn renew_streams(&mut self) {
         let files = &self.files;
         self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
+
         let has_missing = |request: &&Extent| missing_of(files, request).next().is_some();
         let Some(next) = self.whole_files.iter().find(has_missing).map(|request| request.file) else {
             return;
@@ -481,8 +496,10 @@ impl BlockScheduler {
         }
     }
 
-    /// A stream asks for too little at a time to keep all connections busy. Before readers of other files, its demand
-    /// therefore reaches ahead, so that the oldest stream gets the whole link for as long as its reader keeps up.
+    /// Inserts a demand into `whole_files`, in the order in which the files are needed.
+    ///
+    /// A stream requests too little at a time to keep all connections busy. If readers of other files wait behind it,
+    /// its demand is therefore extended, so that the oldest stream uses the whole link while its reader keeps up.
     fn queue_whole_file(&mut self, mut request: Extent) {
         let file = request.file;
         let others = || (0..).map(FileId).zip(&self.files).filter(|(_, other)| other.is_awaited());
@@ -494,7 +511,8 @@ impl BlockScheduler {
                 blocks_per_request(self.request_bytes, stream.layout()).saturating_mul(self.connections);
             let end = request.blocks.end.saturating_add(in_flight.saturating_mul(STREAM_AHEAD));
             request.blocks.end = end.min(stream.layout().block_count());
-            // One entry for the stream, because extents become smaller towards the end of each.
+
+            // Keep one entry for the stream, because extents become smaller towards the end of each entry.
             let touches = |other: &&mut Extent| {
                 other.file == file
                     && other.blocks.start <= request.blocks.end
@@ -557,8 +575,8 @@ fn blocks_per_request(request_bytes: u64, layout: Layout) -> u32 {
     u32::try_from(request_bytes / layout.block_size().bytes()).unwrap_or(u32::MAX).max(1)
 }
 
-/// Hands out the next extent of a queue. Files are skipped that back off for this priority. `max` gets the number of
-/// blocks left in the request, and returns the maximum for the extent.
+/// Hands out the next extent of a queue, skipping files that are backing off for this priority. `max_blocks` takes the
+/// number of blocks left in the request, and returns the maximum length of the extent.
 fn claim_next(
     files: &mut [FileBlocks],
     queue: &mut VecDeque<Extent>,
@@ -573,6 +591,7 @@ fn claim_next(
                 at += 1;
                 continue;
             }
+
             let left = request.blocks.end.saturating_sub(request.blocks.start);
             let max = max(file, left);
             if let Some(blocks) = file.claim(request.blocks.clone(), max) {
@@ -580,6 +599,7 @@ fn claim_next(
                 return Some(Extent { file: request.file, blocks });
             }
         }
+
         queue.remove(at);
     }
     None

@@ -1,26 +1,31 @@
-//! Detects stalled requests. The remaining range of one is requested again on another connection, which hides slow
-//! replies and dead paths. Bytes that have arrived are kept, so the price is one more request. The stalled connection
-//! is closed, so no byte is written twice. `transfer` uses the detector, and `nic_balancer` chooses the path of the new
-//! connection.
+//! Detects stalled requests.
 //!
-//! Each wait has one of two timeouts. The speculative timeout is a few times the recent latency, so that the one
+//! The remaining range of a stalled request is retried on another connection, which hides slow replies and dead paths.
+//! Bytes that already arrived are kept, so the price is one more request. The stalled connection is closed, so no byte
+//! is written twice. `transfer` uses the detector, and `nic_balancer` chooses the path of the new connection.
+//!
+//! Each wait uses one of two timeouts. The speculative timeout is a few times the recent latency, so that the one
 //! response in a hundred that takes a hundred times as long costs little. It may be wrong, so a retry budget limits it
 //! to a small share of the requests. The stall timeout needs no budget. It is longer when all responses are slow,
-//! because on a narrow path that many connections share each chunk takes long, and even longer after TCP has lost a
+//! because on a narrow path that many connections share each chunk takes long, and even longer after TCP loses a
 //! packet.
 //!
 //! After its timeout, a request is stalled only if others overtake it: since it began to wait, more waits of its kind
 //! have completed than were in flight then, so a later request was served before it. When a shared limit slows all
-//! requests down, or an origin serves them one by one, no request is overtaken. There are two exceptions. If its NIC
-//! receives nothing, a request is stalled after its first timeout. If no connection receives anything, the server or
-//! this machine has probably stalled and more requests would not help, so a request is retried only after several
-//! timeouts in a row: the fewer requests are in flight, the less their silence says about the server, and the earlier
-//! they are retried. One timeout is enough for the only request in flight, if all that were in flight when it began
-//! are served: it is the last one of the load, and no later one can overtake it. The timeouts of `origin` apply in any case.
+//! requests down, or an origin serves them one by one, no request is overtaken. There are two exceptions:
+//!
+//! - If its NIC receives nothing, a request is stalled after its first timeout.
+//! - If no connection receives anything, the server or this machine has probably stalled and more requests would not
+//!   help, so a request is retried only after several timeouts in a row. The fewer requests are in flight, the less
+//!   their silence says about the server, and the earlier they are retried. One timeout is enough for the only request
+//!   in flight, if all that were in flight when it began are served: it is the last one of the load, and no later one
+//!   can overtake it.
+//!
+//! The timeouts of `origin` apply in any case.
 //!
 //! At the end of a load, too few waits are left to overtake a request by their number. After several timeouts without a
-//! byte, one later wait that was served is therefore enough. Otherwise dead connections would be replaced one at a time,
-//! because each replacement ends the silence that the others count.
+//! byte, one later wait that was served is therefore enough. Otherwise dead connections would be replaced one at a
+//! time, because each replacement ends the silence that the others count.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -81,7 +86,7 @@ struct State {
     /// Moving average of the distance from `ewma_latency`.
     deviation: Duration,
     samples: u32,
-    /// Used part of the budget for speculative retries. Each one adds `RETRY_BUDGET_RATIO`, and each response takes 1 off.
+    /// Used part of the budget for speculative retries. Each adds `RETRY_BUDGET_RATIO`, and each response subtracts 1.
     used_budget: u32,
 }
 
@@ -121,10 +126,12 @@ impl StallDetector {
         self.state.with(|state| {
             state.samples = state.samples.saturating_add(1);
             state.used_budget = state.used_budget.saturating_sub(1);
+
             if state.samples == 1 {
                 (state.ewma_latency, state.deviation) = (latency, latency / 2);
                 return;
             }
+
             // As TCP estimates round trips (RFC 6298 section 2.3).
             state.deviation = state.deviation * 3 / 4 + state.ewma_latency.abs_diff(latency) / 4;
             state.ewma_latency = state.ewma_latency * 7 / 8 + latency / 8;
@@ -186,21 +193,23 @@ pub(super) struct PendingWait<'a> {
     total_progress_before: u64,
     /// Timeouts in a row without progress on any connection.
     global_stalls: u64,
-    /// Its number among the waits of its kind, and the highest number at its last progress.
+    /// Its number among the waits of its kind.
     number: u64,
+    /// The highest number of any such wait when this one last made progress.
     begun_before: u64,
     /// Timeouts in a row without progress of its own.
     own_stalls: u64,
 }
 
 impl PendingWait<'_> {
-    /// Called after each timeout. Whether the request has stalled and should be retried. `has_progress`: it received
-    /// bytes in that time. `is_silent`: its NIC received nothing.
+    /// Called after each timeout. Returns whether the request is stalled and should be retried. `has_progress` means
+    /// that it received bytes during the timeout, and `is_silent` that its NIC received nothing.
     pub(super) fn is_stalled(&mut self, has_progress: bool, is_silent: bool) -> bool {
         let total_progress = self.detector.total_progress();
         let others_progress =
             std::mem::replace(&mut self.total_progress_before, total_progress) != total_progress;
         self.global_stalls = if has_progress || others_progress { 0 } else { self.global_stalls + 1 };
+
         let completed = self.stats.completed.load(Ordering::Relaxed);
         let in_flight = self.stats.in_flight.load(Ordering::Relaxed);
         if has_progress {
@@ -211,6 +220,7 @@ impl PendingWait<'_> {
             (self.begun_before, self.own_stalls) = (self.stats.begun.load(Ordering::Relaxed), 0);
             return false;
         }
+
         let served = completed.saturating_sub(self.completed_before);
         self.own_stalls += 1;
         let is_later_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
@@ -219,8 +229,10 @@ impl PendingWait<'_> {
         let is_alone = in_flight == 1;
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
+
         let max_global_stalls = self.detector.in_flight().saturating_add(1).min(MAX_GLOBAL_STALLS);
         let is_stalled = is_overtaken || is_left_over || is_silent || self.global_stalls >= max_global_stalls;
+
         if is_stalled && self.timeout.speculative {
             self.detector
                 .state

@@ -1,10 +1,12 @@
-//! The rule for stragglers: requests that are so slow that another connection continues them. One pure function compares a request
-//! with other connections, and each occasion has its thresholds. A limit that all connections share slows all of them down, so that
-//! no request is a straggler. A request that receives nothing is for `stall_detector` to judge.
+//! The rule for stragglers: requests so slow that another connection continues them.
+//!
+//! One pure function compares a request with other connections, and each case has its own thresholds. A limit that all
+//! connections share slows all of them down, so that no request is a straggler. `stall_detector` handles requests that
+//! receive nothing.
 
 use std::time::Duration;
 
-/// How far a request has come in the time in which it is compared.
+/// The progress of a request during a comparison.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pace {
     pub(super) time: Duration,
@@ -23,25 +25,25 @@ pub(super) struct Thresholds {
     min_time_left: Duration,
 }
 
-/// Against another NIC, at any time: a reader may wait long for a block through a NIC that is far slower than the others.
+/// Against another NIC, at any time: a reader may wait long for a block through a NIC that is far slower than the rest.
 pub(super) const SLOW_NIC: Thresholds =
     Thresholds { min_time: Duration::from_secs(1), min_speedup: 8, min_time_left: Duration::from_secs(1) };
 
-/// Against another NIC, when all missing blocks are in flight (BitTorrent's endgame, but no byte is requested twice). The rest must
-/// take longer than a new connection.
+/// Against another NIC, when all missing blocks are in flight (BitTorrent's endgame, but no byte is requested twice).
+/// The rest must take longer than opening a new connection.
 pub(super) const ENDGAME: Thresholds = Thresholds {
     min_time: Duration::from_millis(100),
     min_speedup: 2,
     min_time_left: Duration::from_millis(200),
 };
 
-/// Against the other connections of a far path. After heavy loss, BBR can take the path for a policer, and send a few segments in each
-/// round trip for many seconds.
+/// Against the other connections of a far path. After heavy loss, BBR can mistake the path for a policer, and send only
+/// a few segments per round trip for many seconds.
 pub(super) const TRICKLE: Thresholds =
     Thresholds { min_time: Duration::from_secs(3), min_speedup: 8, min_time_left: Duration::ZERO };
 
-/// Whether a request is a straggler, if another connection has received `others` bytes in the same time. With `u64::MAX`, the result
-/// says whether it is worth measuring the others.
+/// Whether a request is a straggler, if another connection received `others` bytes in the same time. With `u64::MAX`,
+/// the result says whether it is worth measuring the others.
 pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
     pace.time >= thresholds.min_time
         && pace.received < others / thresholds.min_speedup

@@ -1,6 +1,8 @@
-//! Lock and wake-up signal for state that the threads of `fetch` share. They use the `primitives` of the parent module,
-//! so that `tests/interleaving` can replace these with primitives that it controls. Neither type fails. A lock that a
-//! panic has poisoned is still used, because its state is consistent between any two statements.
+//! Lock and wake-up signal for state that the threads of `fetch` share.
+//!
+//! Both use the `primitives` of the parent module, so that `tests/interleaving` can replace these with primitives that
+//! it controls. Neither type fails. A poisoned lock is still used, because its state is consistent between any two
+//! statements.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -17,8 +19,8 @@ impl<T> Lock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Runs `update` on the state. It must not block or run callbacks. The only further lock that it may take is that of a
-    /// `BlockPicker`, whose owner never takes this one.
+    /// Runs `update` on the state. `update` must not block or run callbacks. The only other lock that it may take is
+    /// that of a `BlockPicker`, whose owner never takes this one.
     pub(super) fn with<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = ignore_poison(self.0.lock());
         update(&mut state)

@@ -1,4 +1,6 @@
-//! Limits the number of terms that run at a time.
+//! Limits the number of Xet terms that run at a time.
+//!
+//! `transfer` reports the bytes of the load, and `terms` decides which requests fetch terms.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,18 +11,18 @@ use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
 
-/// Seconds for which a queue counts as a full link, and the first seconds of a load in which it does. Proof takes more
-/// connections, whose bytes are all plain.
+/// Seconds for which a queue on the path counts as a full link. Proving that the link is full takes more connections,
+/// and all of those use plain requests.
 const QUEUE_TRUST_TIME: (f64, f64) = (1.0, 10.0);
 /// Bytes in flight for which one more term runs, so that the others can use the link while one begins.
 const BYTES_IN_FLIGHT: f64 = 0.6e6;
-/// Terms at a time on a near path: two, or one for so many missing bytes, since a long load can afford more.
+/// Minimum of concurrent terms, which is enough on a near path.
 const MIN_TERMS: (u32, u64) = (2, 512 << 20);
 /// A measurement of the rate lasts for so many bytes, within these limits in seconds.
 const WINDOW: (f64, f64, f64) = (16e6, 0.5, 5.0);
 /// More terms run at a time if the rate falls below this share of the best one. Otherwise a queue takes one away.
 const MIN_UTILIZATION: f64 = 0.85;
-/// Largest factor by which they become more. New connections take some time to reach their speed.
+/// Largest factor by which the number of terms grows at once. New connections take some time to reach their speed.
 const MAX_GROWTH: f64 = 2.0;
 
 /// Measures a load, and lets only as many terms run at a time as keep the link full.
@@ -32,7 +34,7 @@ pub(super) struct TermLimiter {
     /// The file of each running term.
     pub(super) files: Arc<Lock<Vec<FileId>>>,
     state: Lock<Limit>,
-    /// The last terms have left the link idle, so their blocks come in short requests.
+    /// The last terms left the link idle, so their blocks are fetched in short requests.
     pub(super) is_ending: AtomicBool,
     /// Waiting connections continue one by one. Together they would take the blocks of a term from each other.
     pub(super) turn: tokio::sync::Mutex<()>,
@@ -40,12 +42,12 @@ pub(super) struct TermLimiter {
 
 #[derive(Default)]
 struct Limit {
-    /// The start of the current measurement, in seconds and bytes of the load.
+    /// The start of the current measurement, in seconds and in bytes of the load.
     window: (f64, u64),
     best_rate: f64,
     /// Terms for the bytes in flight on the path.
     for_path: u32,
-    /// Terms that the link has turned out to need.
+    /// Terms that the link turned out to need.
     needed: u32,
     /// The last second of the load in which the path had a queue.
     queued_at: Option<f64>,
@@ -69,6 +71,7 @@ impl Limit {
     fn update(&mut self, sample: Sample) -> Option<u32> {
         let Sample { seconds, bytes, running, missing, rtt, queued_rate, is_link_full } = sample;
         let average = bytes as f64 / seconds;
+
         // The first measurement includes the slow start.
         let link_rate = self.best_rate.max(queued_rate.unwrap_or(average));
         self.for_path = MIN_TERMS.0.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
@@ -93,7 +96,7 @@ impl Limit {
 }
 
 impl TermLimiter {
-    /// Counts written bytes. Those of a term were about an eighth fewer on the link.
+    /// Counts written bytes. A term is about an eighth smaller on the link.
     pub(super) fn on_bytes(&self, bytes: u64, is_term: bool) {
         self.began.get_or_init(Instant::now);
         self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);

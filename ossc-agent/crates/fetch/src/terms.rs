@@ -1,9 +1,9 @@
-//! Decides when a request takes whole terms of Xet, and when it gives them up.
+//! Decides when a request fetches whole Xet terms, and when it gives them up.
 //!
-//! A term has fewer bytes than its blocks, but one connection must read all of its 64 MiB in order. That saves time
-//! only on a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
-//! therefore run at a time (`term_limiter`), in different files if the order allows it, and a connection goes on with the
-//! next term of its file. A term returns its blocks to plain requests as soon as it holds up a reader or the load.
+//! A term is smaller than its blocks, but one connection must read all of its 64 MiB in order. That saves time only on
+//! a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
+//! therefore run at a time (`term_limiter`), in different files if the order allows it, and a connection continues with
+//! the next term of its file. A term returns its blocks to plain requests as soon as it delays a reader or the load.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -21,54 +21,55 @@ use ossc_origin::Xet;
 const TERM_BYTES: u64 = 64 << 20;
 /// Share of the bytes of BF16 weights that Xet saves (docs/bench/sources.md).
 const SAVING: f64 = 0.13;
-/// Bytes per second of SHA-256 on a processor that has no instructions for it.
+/// Bytes per second of SHA-256 on a CPU without SHA instructions.
 const HASH_RATE: f64 = 400e6;
-/// Bytes per second that such a processor receives, unpacks, writes and hashes, with time to spare.
+/// Bytes per second that such a CPU receives, unpacks, writes and hashes, with time to spare.
 const MAX_RATE_PER_THREAD: f64 = 125e6;
-/// Most connections with terms, each of which holds a chunk of 128 KiB.
+/// Maximum of connections with terms, each of which holds a chunk of 128 KiB.
 const MAX_CONNECTIONS: u32 = 256;
 /// Longest wait for Xet's list of terms, during which other requests use the link.
 const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
-/// Files behind the present one whose terms are listed in advance.
+/// Number of files after the current one whose terms are listed in advance.
 const PREPARED_FILES: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds that the last terms may lose by leaving the link partly idle, beyond the time of one block.
 const MAX_LOST_TIME: f64 = 0.02;
 /// Seconds that the change from plain requests to terms may cost.
 const CHANGE_TIME: f64 = 0.5;
-/// Most bytes behind an extent that are received to keep the connection of its term, and the time for them. On a fast
-/// path they are on their way already, and a new connection would take seconds to reach the same speed.
+/// Maximum of bytes past an extent that are drained to keep the connection of its term. On a fast path they are on
+/// their way already, and a new connection would take seconds to reach the same speed.
 const MAX_DRAIN: (u64, Duration) = (2 << 20, Duration::from_millis(150));
 
 /// How to fetch an extent.
 pub(super) enum Choice {
-    /// As it is, or with a term.
+    /// Fetch the extent with a plain request, or as this term.
     Fetch(Option<TermRequest>),
     /// The extent is in the queue again, because a term may take it.
     GivenBack,
 }
 
-/// A request that has a whole term.
+/// A request for a whole term.
 pub(super) struct TermRequest {
     xet: Arc<Xet>,
     priority: Priority,
-    /// Offset at which the term ends. That is inside the block behind the extent, unless the file ends there.
+    /// Offset at which the term ends. That is inside the block after the extent, unless the file ends there.
     pub(super) end: u64,
-    /// The request does not go on with the next term.
+    /// The request does not continue with the next term.
     pub(super) is_last: bool,
-    /// When the load last filled the link, and its bytes then.
+    /// When the load last filled the link.
     on_time: (Instant, u64),
     file: FileId,
     running: Arc<Lock<Vec<FileId>>>,
 }
 
-/// Exchanges an extent of the background for a block of a file with fewer running terms. The hash of a file follows
-/// only its first term, and has to catch up with the others later.
+/// Swaps a background extent for a block of a file with fewer running terms. The hash of a file keeps up only with its
+/// first term, and has to catch up with the others later.
 pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     let running = shared.term_limiter.files.with(|files| files.clone());
     if !running.contains(&extent.file) || !shared.queue.has_no_peers() {
         return;
     }
+
     shared.queue.with_scheduler(|scheduler| {
         let rank = |rest: &Extent| match running.iter().filter(|file| **file == rest.file).count() {
             0 => (0, Reverse(0)),
@@ -83,7 +84,7 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     });
 }
 
-/// Extends `extent` to the end of its term, if that saves time. The rest of a term that has begun earlier is plain.
+/// Extends `extent` to the end of its term, if that saves time. The rest of an earlier term uses plain requests.
 pub(super) async fn choose(
     shared: &FetchContext,
     source: &impl Connection,
@@ -95,7 +96,7 @@ pub(super) async fn choose(
     let Some(xet) = source.xet(object).filter(|_| queue.has_no_peers()) else { return Choice::Fetch(None) };
     let range = layout.range_of_blocks(extent.blocks.clone());
     if xet.is_required(object) {
-        // The next extent drops what this one takes of its term, which is less than a block.
+        // The next extent discards what this one takes of its term, which is less than a block.
         let end = xet.term_end(object, (range.start() + TERM_BYTES).min(object.size - 1)).unwrap_or(0);
         queue.extend(extent, end.div_ceil(layout.block_size().bytes()), priority);
         return Choice::Fetch(None);
@@ -103,6 +104,7 @@ pub(super) async fn choose(
     if useful_terms(shared, file).is_none() {
         return Choice::Fetch(None);
     }
+
     let limiter = &shared.term_limiter;
     let is_at_limit =
         |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
@@ -114,6 +116,7 @@ pub(super) async fn choose(
         Some(_) => is_at_limit(limiter.running()),
         None => source.xet(object).is_some() && xet.prepare(object, range.start()).is_some_and(is_query_due),
     };
+
     if must_wait() {
         give_back(shared, extent, priority);
         let _turn = limiter.turn.lock().await;
@@ -125,9 +128,11 @@ pub(super) async fn choose(
         }
         return Choice::GivenBack;
     }
+
     let Some(end) = extend_to_term(shared, &xet, file, extent, range.end() - 1, priority) else {
         return Choice::Fetch(None);
     };
+
     limiter.files.with(|files| files.push(file.id()));
     let for_path = limiter.for_path();
     shared.connections.with(|path| path.keep_at_least(for_path));
@@ -198,7 +203,7 @@ fn give_back(shared: &FetchContext, extent: &Extent, priority: Priority) {
 
 impl TermRequest {
     /// Adapts the `remaining` blocks after each block: adds the next term, or returns some or all of them to the queue.
-    /// False if a reader or peers have needed all.
+    /// False if all were returned, for a reader or for peers.
     pub(super) fn adapt(&mut self, shared: &FetchContext, file: &File, remaining: &mut Extent) -> bool {
         let blocks = remaining.blocks.clone();
         if blocks.is_empty() {
@@ -223,7 +228,7 @@ impl TermRequest {
         true
     }
 
-    /// Whether the next term of the file is as urgent as any other work, and no fewer terms should run.
+    /// Whether the next term of the file is as urgent as any other work, and the running terms are within their limit.
     fn may_continue(&self, shared: &FetchContext, file: &File) -> bool {
         !self.is_last
             && shared.queue.has_no_peers()
@@ -243,7 +248,7 @@ impl TermRequest {
         is_late
     }
 
-    /// Drops a short rest of the term from `position` on, so that its connection serves the next request.
+    /// Discards a short rest of the term from `position` on, so that its connection can serve the next request.
     pub(super) async fn drain(&self, body: &mut impl Body, position: u64) {
         if self.end.saturating_sub(position) <= MAX_DRAIN.0 {
             let rest = async { while let Ok(Some(_)) = body.next(usize::MAX).await {} };

@@ -1,7 +1,8 @@
-//! The receive loop: transfers an extent, or a part of a block, into its file. Each chunk is added to the checksum and written to the file
-//! while it is in the processor's cache, without a queue in between. Each full block is committed at once. After a
-//! broken body, the next try requests the next missing byte and continues the checksum of the partial block. `worker`
-//! decides whether to retry.
+//! The receive loop: transfers an extent, or a part of a block, into its file.
+//!
+//! Each chunk is added to the checksum and written to the file while it is in the CPU cache, without a queue in
+//! between. Each full block is committed at once. After a broken body, the next try requests the next missing byte and
+//! continues the checksum of the partial block. `worker` decides whether to retry.
 
 mod slow_requests;
 
@@ -32,13 +33,13 @@ use ossc_peer::BodyError;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
 
-/// Bytes that are added to the checksum at once, while they are in the processor's cache.
+/// Bytes that are added to the checksum at once, while they are in the CPU cache.
 const CHECKSUM_BYTES: usize = 256 << 10;
 
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
-/// The timeout of a part, in stall timeouts. Nothing shows whether others overtake it.
+/// The timeout of a part, in stall timeouts. The stall detector cannot tell whether others overtake a part.
 const PART_TIMEOUTS: u32 = 2;
 
 /// The sender of a body.
@@ -47,11 +48,11 @@ pub(super) enum Sender<'a> {
     Origin(OriginRequest<'a>),
     /// The object store, for a part. Its slices become readable one by one.
     Part(PartRequest<'a>),
-    /// A peer. The body limits its time itself, and its block is compared with what it should be.
+    /// A peer. The body enforces its own timeout, and the block is verified against the expected checksum.
     Peer(PeerBlock),
 }
 
-/// A request for a part whose body is received.
+/// A request for a part, while its body is received.
 pub(super) struct PartRequest<'a> {
     part: &'a Part,
     timeout: Duration,
@@ -70,7 +71,7 @@ pub(super) struct PeerBlock {
     pub(super) held: Option<Vec<u8>>,
 }
 
-/// A request to the object store whose body is received.
+/// A request to the object store, while its body is received.
 pub(super) struct OriginRequest<'a> {
     nic: usize,
     timeout: Timeout,
@@ -81,11 +82,12 @@ pub(super) struct OriginRequest<'a> {
     meter: RequestMeter<'a>,
 }
 
+/// The state of one extent while it is fetched, across all its requests.
 pub(super) struct Transfer<'a> {
     pub(super) shared: &'a FetchContext,
     pub(super) file: &'a Arc<File>,
     layout: Layout,
-    /// Their size divides a block.
+    /// The chunk size divides the block size.
     chunks: Chunks<'a>,
     /// Blocks that are not committed yet.
     pub(super) remaining: Extent,
@@ -103,11 +105,11 @@ pub(super) struct Transfer<'a> {
     /// All stalled requests, and those since the last chunk arrived.
     stalls: u32,
     consecutive_stalls: u32,
-    /// No byte has arrived since the last request failed, which may have been that of another transfer.
+    /// No byte has arrived since the last failed request, which may have belonged to another transfer.
     is_failing: bool,
-    /// Number of the connection, if another one may continue the request. A stream would begin at its first byte again.
+    /// Number of the connection. `None` if no other one may continue the request: a stream would restart at byte 0.
     connection: Option<u32>,
-    /// Present if the extent has a whole term of Xet.
+    /// Set if the extent covers a whole Xet term.
     pub(super) term: Option<TermRequest>,
 }
 
@@ -140,8 +142,9 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Chooses the size of the next chunks. A streamed file has no page cache that would gain by large ones.
+    /// Chooses the size of the next chunks. A streamed file has no page cache that would benefit from large ones.
     pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
+        // Release the current buffer first, so that it can be acquired again.
         self.chunks = Chunks::UNBUFFERED;
         self.chunks = self.shared.buffers.acquire(is_fast && !self.file.is_streamed());
         self.chunks.size = self.chunks.size.min(self.layout.block_size().bytes());
@@ -153,14 +156,16 @@ impl<'a> Transfer<'a> {
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
-    /// Whether the first remaining block has yet to arrive. A hedge may have completed it, from the copy on a disk or in parts.
+    /// Whether the first remaining block has yet to arrive. A hedge may have completed it, from the copy on disk or in
+    /// parts.
     pub(super) fn is_in_flight(&self) -> bool {
         self.shared
             .queue
             .with_scheduler(|scheduler| scheduler.is_in_flight(self.remaining.file, self.block()))
     }
 
-    /// Moves on to the first block that has yet to arrive, so that retries keep no connection from missing blocks. False if there is none.
+    /// Skips to the first block that has yet to arrive, so that retries do not keep a connection from missing blocks.
+    /// False if there is no such block.
     pub(super) fn skip_hedged_blocks(&mut self) -> bool {
         while !self.is_in_flight() {
             self.remaining.blocks.start += 1;
@@ -183,7 +188,7 @@ impl<'a> Transfer<'a> {
         true
     }
 
-    /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`.
+    /// Fetches the remaining blocks from `source`, which uses `nic` and must connect first if `is_new_connection`.
     pub(super) async fn fetch(
         &mut self,
         source: &mut impl Connection,
@@ -203,7 +208,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Sends one request, whose body may end at a term of Xet.
+    /// Sends one request, whose body may end where a Xet term ends.
     async fn request(
         &mut self,
         source: &mut impl Connection,
@@ -215,6 +220,7 @@ impl<'a> Transfer<'a> {
         self.latency = Duration::ZERO;
         let (sent_at, rx_before) = (Instant::now(), nics.snapshot());
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
+
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
             let dials = is_new_connection.then(|| source.dial_stats(self.file.object())).flatten();
@@ -226,6 +232,7 @@ impl<'a> Transfer<'a> {
                     wait.complete();
                     break body;
                 }
+
                 let silent = nics.has_no_rx_since(nic, sent_at);
                 if let Some(dials) = dials.as_ref().filter(|_| !silent) {
                     self.check_dial(dials.overdue(), sent_at.elapsed())?;
@@ -235,12 +242,14 @@ impl<'a> Transfer<'a> {
                 }
             }
         };
+
         meter.on_response(&mut body);
         self.latency = sent_at.elapsed();
         nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {
             stall_detector.record_latency(self.latency);
         }
+
         let timeout = stall_detector.timeout(self.consecutive_stalls, true);
         let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
         let result = self.receive(&mut body, Sender::Origin(request)).await;
@@ -263,10 +272,12 @@ impl<'a> Transfer<'a> {
         let FetchContext { stall_detector, connections, .. } = self.shared;
         (self.position, self.end) = (part.range.start(), part.range.end());
         self.choose_chunk_size(false);
+
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
-        // From a near store, a part is in the kernel's buffer before it is timed.
+        // From a near store, a part is already in the kernel's buffer when it is timed.
         let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
+
         let response = timeout(limit, source.get(self.file.object(), part.range)).await;
         let mut body = response.unwrap_or(Err(RequestError::Stalled { silent: false }))?;
         if is_measured {
@@ -277,8 +288,8 @@ impl<'a> Transfer<'a> {
         self.receive(&mut body, Sender::Part(PartRequest { part, timeout: limit, meter, is_measured })).await
     }
 
-    /// Receives a body that begins at the next missing byte. Returns `Break` if the file has failed, was evicted or lost bytes, or if the
-    /// load is shutting down.
+    /// Receives a body that begins at the next missing byte. Returns `Break` if the file failed, was evicted or lost
+    /// bytes, or if the load is shutting down.
     pub(super) async fn receive(
         &mut self,
         body: &mut impl Body,
@@ -287,8 +298,10 @@ impl<'a> Transfer<'a> {
         self.shared.checksums.on_response(self.file, body);
         body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
+
         while self.position < self.end {
             self.wait_for_room().await;
+
             let start = self.position;
             let is_direct = matches!(sender, Sender::Origin(_) | Sender::Peer(PeerBlock { held: None, .. }));
             if is_direct && body.is_plain() && self.file.takes_from_sockets() {
@@ -297,6 +310,7 @@ impl<'a> Transfer<'a> {
                 self.receive_chunk(body, &mut sender).await?;
             }
             self.record_arrival(start);
+
             if let Sender::Part(_) = sender {
                 continue;
             }
@@ -306,6 +320,7 @@ impl<'a> Transfer<'a> {
             if self.position == self.block_end() && self.commit(&sender) == AfterBlock::Break {
                 return Ok(AfterBlock::Break);
             }
+
             let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
             let block = self.layout.block_size().bytes();
@@ -321,7 +336,7 @@ impl<'a> Transfer<'a> {
                 }
                 self.check_speed(request, self.position)?;
                 self.check_preemption(request)?;
-                // On a thread that is slower than the link, this task would always have bytes, and run until its request ends.
+                // If the thread is slower than the link, this task would never yield before its request ends.
                 if self.shared.queue.has_part_demand() {
                     tokio::task::yield_now().await;
                 }
@@ -363,7 +378,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Size of the next chunk, of at most `chunk_size` bytes. Chunks end at aligned offsets of the file, so that the page
+    /// Size of the next chunk, at most `chunk_size` bytes. Chunks end at aligned offsets of the file, so that the page
     /// cache can use large folios.
     fn next_chunk(&self, chunk_size: u64) -> usize {
         let missing = self.end - self.position;
@@ -376,14 +391,16 @@ impl<'a> Transfer<'a> {
         body: &mut impl Body,
         sender: &mut Sender<'_>,
     ) -> Result<(), RequestError> {
-        // After the bytes that arrived with the head, the next ones end at a page. See `ossc_sys::file::AlignedBuffer`.
+        // After the bytes that arrived with the head, realign to a page boundary. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
         let max = self.next_chunk(if is_aligned { self.chunks.size } else { ALIGNMENT as u64 });
-        // Fewer bytes may arrive than are allowed. The rest is for the next ones.
+
+        // Fewer bytes may arrive than are allowed. The unused allowance carries over to the next call.
         if self.allowed < max {
             self.acquire_bandwidth(max - self.allowed, sender).await;
             self.allowed = max;
         }
+
         let mut sink = FileSink { file: self.file, offset: self.position, error: None };
         let received = self.wait(body, async |body| body.receive_into(&mut sink, max).await, sender).await;
         if let Some(error) = sink.error {
@@ -393,16 +410,19 @@ impl<'a> Transfer<'a> {
         if count == 0 {
             return Err(self.short_body());
         }
+
         self.allowed = self.allowed.saturating_sub(count);
         self.count_bytes(sender, count);
+
         if !self.file.add_to_checksum(self.position, count, &mut self.crc64) {
             self.restart_block();
             return Err(RequestError::LostBytes);
         }
-        // After another source has completed the file, the checksum lacks bytes, and the file takes none.
+        // Once another source completes the file, it accepts no more bytes, and the checksum is incomplete.
         if !self.file.is_complete() && self.file.generation() == self.generation {
             self.check(sender, &[], count, self.crc64.value())?;
         }
+
         self.position += count as u64;
         Ok(())
     }
@@ -418,6 +438,7 @@ impl<'a> Transfer<'a> {
             self.wait(body, async |body| body.fill_some(max).await, sender).await?;
             max = body.received().len().clamp(1, max);
         }
+
         let mut crc64 = self.crc64;
         let mut checked = 0;
         loop {
@@ -425,18 +446,21 @@ impl<'a> Transfer<'a> {
             self.acquire_bandwidth(until - checked, sender).await;
             self.wait(body, async |body| body.fill(until).await, sender).await?;
             self.count_bytes(sender, until - checked);
-            // Each step is added to the checksum while it is in the processor's cache; the last one below.
+
+            // Add each step to the checksum while it is in the CPU cache. The last step is added below.
             match body.received().get(checked..until).filter(|_| until < max) {
                 Some(bytes) => crc64.update(bytes),
                 None => break,
             }
             checked = until;
         }
+
         let Some(bytes) = body.next(max).await? else { return Err(self.short_body()) };
         if let Sender::Part(request) = sender {
             return self.write_part(request, bytes);
         }
-        // Before the write, which evicts these bytes from the processor's cache.
+
+        // Update the checksum before the write, which evicts these bytes from the CPU cache.
         crc64.update(bytes.get(checked..).unwrap_or_default());
         self.check(sender, bytes, bytes.len(), crc64.value())?;
         let end = self.position + bytes.len() as u64;
@@ -457,14 +481,15 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Writes the next bytes of a part, and lets the readers of its full slices continue. The checksum of such a block is computed from
-    /// the file.
+    /// Writes the next bytes of a part, and releases the readers of its full slices. The checksum of such a block is
+    /// computed from the file.
     fn write_part(&mut self, request: &PartRequest<'_>, bytes: &[u8]) -> Result<(), RequestError> {
         let (shared, count) = (self.shared, bytes.len() as u64);
         if self.file.write_part(self.generation, request.part.range.start(), self.position, bytes)? {
             shared.block_ready(self.file, self.block(), BlockState::Origin);
         }
         self.position += count;
+
         if request.is_measured {
             request.meter.on_bytes(count, Instant::now());
             shared.stall_detector.record_progress();
@@ -473,8 +498,10 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Compares a block from a peer with what it should be, after the last of its bytes. `bytes` are the next `count` ones, if
-    /// the comparison needs them, and up to their end the block has the checksum `found`.
+    /// Verifies a block from a peer once its last byte arrives. Does nothing for other senders.
+    ///
+    /// `count` is the number of new bytes, and `bytes` contains them if the hash needs them. `found` is the block's
+    /// checksum up to their end.
     fn check(
         &self,
         sender: &mut Sender<'_>,
@@ -487,6 +514,7 @@ impl<'a> Transfer<'a> {
         if are_last && block.crc64 != found {
             return Err(BodyError::Corrupt { promised: block.crc64, found });
         }
+
         let Some((expected, hasher)) = &mut block.hash else { return Ok(()) };
         hasher.update(bytes);
         match are_last.then(|| hasher.finalize()) {
@@ -506,7 +534,8 @@ impl<'a> Transfer<'a> {
         RequestError::ShortBody { at: self.position, missing: self.end - self.position }
     }
 
-    /// Waits until `receive` has taken bytes of a body, or until the body stalls or is too slow. `receive` may be called again.
+    /// Waits until `receive` takes bytes from a body, or until the body stalls or is too slow. `receive` may be
+    /// cancelled and called again.
     async fn wait<B: Body, T>(
         &self,
         body: &mut B,
@@ -522,11 +551,13 @@ impl<'a> Transfer<'a> {
             Sender::Part(request) => (&request.meter, request.timeout, body.buffered(), None),
             Sender::Peer(_) => return receive(body).await,
         };
+
         let mut last_progress = Instant::now();
         loop {
             if (tracked.is_none() || self.may_replace_straggler()) && meter.is_trickling() {
                 return Err(RequestError::Straggler { of_nic: false });
             }
+
             let arrived = meter.arrived();
             if let Some(received) = meter.wait(body, &mut receive, limit).await {
                 if let (Ok(_), Some((_, wait))) = (&received, tracked) {
@@ -534,6 +565,7 @@ impl<'a> Transfer<'a> {
                 }
                 return received;
             }
+
             let before = std::mem::replace(&mut buffered, body.buffered());
             // Bytes behind a lost segment are progress, too: a new connection would fetch them again.
             let has_progress = buffered > before || meter.arrived() > arrived;
@@ -541,6 +573,7 @@ impl<'a> Transfer<'a> {
                 self.count_bytes(sender, 0);
                 last_progress = Instant::now();
             }
+
             if let Some((request, wait)) = &mut tracked {
                 let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
                 if wait.is_stalled(has_progress, silent) {
@@ -553,7 +586,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Commits the first remaining block, which is written, so that readers can have it.
+    /// Commits the first remaining block, which is fully written, so that readers can read it.
     fn commit(&mut self, sender: &Sender<'_>) -> AfterBlock {
         let block = self.block();
         if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
@@ -561,8 +594,10 @@ impl<'a> Transfer<'a> {
             self.give_back();
             return AfterBlock::Break;
         }
+
         self.crc64 = Crc64::new(self.file.object().polynomial);
         self.remaining.blocks.start += 1;
+
         let source = if let Sender::Peer(_) = sender { BlockState::Peer } else { BlockState::Origin };
         self.shared.block_ready(self.file, block, source)
     }
@@ -572,7 +607,7 @@ impl<'a> Transfer<'a> {
         self.shared.queue.give_back(&self.remaining);
     }
 
-    /// Fails the first remaining block. Its readers get an errno, and the log one line.
+    /// Fails the first remaining block. Its readers receive an errno, and the failure is logged once.
     pub(super) fn fail(&self, error: RequestError) {
         let (shared, key, range) = (self.shared, self.file.object().key.clone(), self.failed_range());
         let failure = FetchError::new(match error {
@@ -608,7 +643,7 @@ impl<'a> Transfer<'a> {
         self.consecutive_stalls < MAX_CONSECUTIVE_STALLS
     }
 
-    /// Records that a request has failed and is sent again.
+    /// Records that a request failed and is retried.
     pub(super) fn on_retryable_failure(&mut self, error: &RequestError) {
         self.shared.record_failure(error);
         self.set_failing(true);
@@ -632,7 +667,7 @@ impl<'a> Transfer<'a> {
         self.layout.range_of(self.block()).end()
     }
 
-    /// Whether a reader waits for that block.
+    /// Whether a reader waits for the first block that is not committed.
     pub(super) fn is_awaited(&self) -> bool {
         self.shared.queue.is_awaited(self.remaining.file, self.block())
     }
@@ -653,7 +688,7 @@ struct FileSink<'a> {
     file: &'a File,
     /// Offset of the next byte.
     offset: u64,
-    /// Why the file did not take bytes. The body then reports an error, too.
+    /// Why the write to the file failed. The body then reports an error, too.
     error: Option<FileError>,
 }
 

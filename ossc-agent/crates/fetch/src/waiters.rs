@@ -1,7 +1,8 @@
-//! Waiters for blocks: held readers, and requests of the agent. One fetch serves all waiters of a block. Each waiter
-//! counts its missing blocks, and ends when the last one arrives, the first one fails, or a held reader has waited for
-//! too long without any success. This module does no I/O: `queue` calls it under its lock, and runs the returned
-//! callbacks after releasing the lock.
+//! Waiters for blocks: held readers, and requests of the agent.
+//!
+//! One fetch serves all waiters of a block. Each waiter counts its missing blocks, and ends when the last one arrives,
+//! the first one fails, or a held reader has waited for too long without any success. This module does no I/O: `queue`
+//! calls it under its lock, and runs the returned callbacks after releasing the lock.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -44,6 +45,7 @@ impl Waiters {
         if self.by_file.len() <= file.index() {
             self.by_file.resize_with(file.index() + 1, Vec::new);
         }
+
         let since = Instant::now();
         self.by_file[file.index()].push(Waiter { range, blocks, missing, priority, since, callback });
     }
@@ -78,8 +80,8 @@ impl Waiters {
         self.remove_if(file, |_| true)
     }
 
-    /// Removes the held readers that have waited without success since `deadline` or before, and returns their callbacks by
-    /// file. `stuck_since` returns since when blocks cannot be fetched.
+    /// Removes the held readers that have waited without success since `deadline` or earlier, and returns their
+    /// callbacks by file. `stuck_since` returns since when the given blocks cannot be fetched.
     pub(super) fn expire(
         &mut self,
         deadline: Instant,
@@ -97,7 +99,7 @@ impl Waiters {
         expired.filter(|(_, callbacks)| !callbacks.is_empty()).collect()
     }
 
-    /// Whether a reader has begun to wait for a block after this time.
+    /// Whether a reader began to wait for a block after this time.
     pub(super) fn has_newer(&self, file: FileId, block: BlockIndex, than: Instant) -> bool {
         let is_newer = |waiter: &Waiter| waiter.since > than && waiter.blocks.contains(&block.0);
         self.by_file.get(file.index()).is_some_and(|waiters| waiters.iter().any(is_newer))

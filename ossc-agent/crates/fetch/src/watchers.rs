@@ -1,5 +1,7 @@
-//! Tasks that watch a whole load, beside those of its connections. They act when a time is over: the reader timeout, the wait for the
-//! first response, and the polls of the disk and of the policy for parts. All but [`first_response`] run until their thread ends.
+//! Timer tasks that watch a whole load, beside the tasks of its connections.
+//!
+//! They enforce the reader timeout, wait for the first response, and poll the disk and the policy for parts. All but
+//! [`first_response`] run until their thread ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,11 +15,11 @@ use super::error::{Cause, FetchError};
 use ossc_flow::ConnectionController;
 use ossc_origin::DialStats;
 
-/// The released `target` of the log lines of [`readers`].
+/// Log target of [`readers`]. Earlier releases use this name, so it must not change.
 const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
-/// How often the readers are checked, and the free space of a full disk.
+/// How often to poll the readers, and the free space of a full disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long requests fail before the log says so. Most faults are over sooner.
+/// How long requests must keep failing before a warning is logged. Most faults are over sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// Free space that is worth a retry, unless less is missing.
 const MIN_FREE_BYTES: u64 = 64 << 20;
@@ -26,15 +28,16 @@ const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 /// Resolution of tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
 
-/// Ends the wait of readers whose bytes do not come, and logs when requests fail for long.
+/// Times out readers whose bytes do not arrive, and logs when requests keep failing.
 ///
-/// Only time without any success counts: while bytes arrive, a reader waits for its turn, however long that takes, unless
-/// the requests for its own bytes are those that fail.
+/// Only time without any success counts. While bytes arrive, a reader waits for its turn, however long that takes,
+/// unless the requests for its own bytes are the failing ones.
 pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration) {
     let (mut progress, mut last_progress) = (0, Instant::now());
     let mut is_reported = false;
     loop {
         sleep(CHECK_INTERVAL).await;
+
         let now = Instant::now();
         if std::mem::replace(&mut progress, shared.total_progress()) != progress {
             last_progress = now;
@@ -46,6 +49,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
         if is_failing != std::mem::replace(&mut is_reported, is_failing) {
             report(&shared, is_failing, reader_timeout);
         }
+
         let Some(deadline) = now.checked_sub(reader_timeout) else { continue };
         for (file, readers) in shared.queue.expire_readers(deadline, last_progress) {
             let Some(file) = shared.model.file(file) else { continue };
@@ -84,19 +88,21 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
     }
 }
 
-/// Continues a load as soon as its full disk has space again. A retry costs bytes from the store, so a file that cannot be written
-/// pauses for long. The free space costs nothing to poll.
+/// Resumes a load as soon as its full disk has space again. A retry downloads bytes from the store, so a file that
+/// cannot be written backs off for a long time. Polling the free space costs nothing.
 pub(super) async fn full_disk(shared: Arc<FetchContext>) {
     let free_bytes = || {
         let space = statvfs(shared.model.model_dir()).ok()?;
         Some(space.blocks_available().saturating_mul(space.fragment_size()))
     };
+
     let mut pause = CHECK_INTERVAL;
     loop {
         shared.disk_full.notified().await;
         // Some file systems refuse writes while they report free space.
         sleep(pause).await;
         pause = pause.saturating_mul(2).min(shared.retry_policy.retry_pause);
+
         while free_bytes().is_some_and(|free| free < shared.queue.missing_bytes().min(MIN_FREE_BYTES)) {
             sleep(CHECK_INTERVAL).await;
         }
@@ -113,7 +119,7 @@ pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
     }
 }
 
-/// Whenever hedging begins, requests parts for the readers that already wait. They came before the path was measured.
+/// Whenever hedging begins, requests parts for the readers that began to wait before the path was measured.
 pub(super) async fn hedging(shared: Arc<FetchContext>) {
     let mut was_hedging = false;
     loop {
@@ -131,13 +137,15 @@ pub(super) async fn hedging(shared: Arc<FetchContext>) {
 /// Tells the controller when the first response of the load is due.
 pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
     let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
-    // Time in which this thread is busy or gets no processor says nothing about the store.
+
+    // Time in which this thread is busy or waits for a CPU says nothing about the store.
     let mut waited = Duration::ZERO;
     while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
         let began = Instant::now();
         sleep(TICK).await;
         waited += began.elapsed().min(2 * TICK);
     }
+
     let files = shared.model.files();
     let size = files.iter().map(|file| file.size()).sum::<u64>() / files.len().max(1) as u64;
     let rtt = dials.and_then(|dials| dials.min_rtt());

@@ -1,9 +1,11 @@
-//! Task of one connection: takes an extent from the queue, fetches it, and repeats. It receives and writes on the same
-//! thread, and shares only the queue with other connections. `worker_threads` runs these tasks.
+//! Task of one connection: takes an extent from the queue, fetches it, and repeats.
 //!
-//! A failed request is retried on a new connection as `retry` allows. After all tries, the blocks go back to the queue,
-//! and their readers keep waiting (`watchers`). If the object store refuses a block, its waiters get an error at
-//! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
+//! The task receives and writes on the same thread, and shares only the queue with other connections. `worker_threads`
+//! runs these tasks.
+//!
+//! A failed request is retried on a new connection as `retry` allows. After the last try, the blocks go back to the
+//! queue, and their readers keep waiting (`watchers`). If the object store refuses a block, its waiters fail at once,
+//! and so do those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
 mod finalize;
 mod idle;
@@ -36,7 +38,7 @@ use ossc_modeldir::File;
 use ossc_origin::Error as OriginError;
 use ossc_peer::OriginLease;
 
-/// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
+/// Maximum backoff for a request that a reader waits for, so that the end of an outage is noticed soon.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How often an inactive connection checks whether there are peers to fetch from, or whether throttling has ended.
@@ -58,14 +60,14 @@ pub(super) struct Worker<C> {
     nic: usize,
     /// Nothing was received from the source yet, so it may have to connect first.
     is_new_connection: bool,
-    /// The connection counts for its NIC.
+    /// The connection is counted in its NIC's load.
     is_active: bool,
     /// Number of this connection among all, from 0.
     number: u32,
     /// Number of its thread, from 0.
     thread: u32,
     request_sizer: RequestSizer,
-    /// Tasks that finalize full files when these are hashed.
+    /// Tasks that finalize full files once they are hashed.
     verifications: JoinSet<()>,
 }
 
@@ -100,10 +102,11 @@ impl<C: Connection + 'static> Worker<C> {
         if self.shared.connections.reserved().next() == Some(self.number) {
             Box::pin(self.open_for_readers()).await;
         }
+
         loop {
             self.share_connection();
             let idle_timeout = if self.is_new_connection { Duration::MAX } else { IDLE_TIMEOUT };
-            // Only a task with a request needs the memory of these futures.
+            // These futures are boxed, so that only a task with a request needs their memory.
             match timeout(idle_timeout, self.next_work()).await {
                 Ok(Work::Fetch(extent, priority)) => Box::pin(self.fetch(extent, priority)).await,
                 Ok(Work::Part(part)) => Box::pin(self.fetch_part(part)).await,
@@ -121,14 +124,16 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Connects as soon as the load takes more connections than it began with, as it does for a distant store. The first reader
-    /// would otherwise wait for two more round trips.
+    /// Connects as soon as the load uses more connections than it began with, as it does for a distant store. The first
+    /// reader would otherwise wait for two more round trips.
     async fn open_for_readers(&mut self) {
         let shared = &*self.shared;
         let Some(file) = shared.model.files().iter().max_by_key(|file| file.size()) else { return };
+
         // This connection counts for its NIC only while it is active.
         shared.nics.release(self.nic);
         self.is_active = false;
+
         let open = async {
             shared.connections.grown().await;
             self.source.open(file.object()).await
@@ -160,6 +165,7 @@ impl<C: Connection + 'static> Worker<C> {
                 // A NAT or the store may have room for only so many.
                 self.source = (self.connector)(self.nic);
             }
+
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
                 let block =
@@ -174,9 +180,10 @@ impl<C: Connection + 'static> Worker<C> {
                 }
                 continue;
             }
+
             let takes_parts =
                 role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));
-            // Peers may join or leave, and throttling ends.
+            // Poll, because peers may join or leave, and throttling may end.
             let polls = self.shared.peers.is_some() || role == Role::Spare && !takes_parts;
             tokio::select! {
                 biased;
@@ -190,17 +197,19 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Tells the controller of a request for the object store, and starts what goes with the first one of the load and of
-    /// a file.
+    /// Reports a request for the object store to the controller. The first request of the load also starts the timer
+    /// for the first response, and the first one of a file starts the request for its checksum.
     fn begin_request(&self, file: &Arc<File>, bytes: u64) {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
+
         if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
             spawn_local(watchers::first_response(
                 Arc::clone(&self.shared),
                 self.source.dial_stats(file.object()),
             ));
         }
+
         if bytes < file.size()
             && self.source.needs_digest_request(file.object())
             && self.shared.checksums.is_first_request(file)
@@ -211,17 +220,21 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Fetches a part, and tells the queue how that has ended. A part has one try, or a few on a lossy path, if a hedge stalls or if its
-    /// connection only trickles. After that, the whole block is fetched as any other, with all retries and reports.
+    /// Fetches a part, and reports the result to the queue.
+    ///
+    /// A part is tried once, or a few times if the path is lossy, a hedge stalls or its connection only trickles. After
+    /// that, the whole block is fetched like any other, with all retries and reports.
     async fn fetch_part(&mut self, part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
         let Some(file) = shared.model.file(part.file) else { return };
+
         self.source.set_purpose(Priority::Demand, 1);
         let transfer = Transfer::new(shared, file, part.extent(), None);
         let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection).await;
         self.is_new_connection = result.is_err();
         let Err(error) = result else { return shared.queue.end_part(&part, true) };
+
         tracing::debug!(
             event = "part_failed",
             object = file.object().key,
@@ -232,12 +245,15 @@ impl<C: Connection + 'static> Worker<C> {
         if error.action() == RetryAction::SlowDown {
             shared.on_throttled();
         }
+
         let may_retry = match error {
             RequestError::Stalled { .. } if part.is_awaited => true,
             RequestError::Straggler { .. } => true,
-            // On a lossy path, some of many connections always stall, and a whole block takes long. So it does on a congested one.
+            // On a lossy path, some of many connections always stall, and a whole block takes long. It also does on a
+            // congested path.
             _ => error.action() == RetryAction::TryAgain && shared.connections.with(|path| path.is_lossy()),
         };
+
         let is_retried = may_retry && shared.queue.retry_part(&part);
         shared.queue.end_part(&part, is_retried);
         if is_retried {
@@ -252,17 +268,21 @@ impl<C: Connection + 'static> Worker<C> {
             terms::balance_files(&shared, &mut extent);
         }
         let Some(file) = shared.model.file(extent.file) else { return };
+
         let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
         let Choice::Fetch(term) = choice else { return };
+
         let last_part =
             shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
         if let Some(part) = last_part {
             return self.fetch_part(part).await;
         }
+
         let mut transfer = Transfer::new(&shared, file, extent, Some(self.number));
         transfer.term = term;
         // Peers may wait for these blocks as long as the lease is held.
         let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
+
         let is_stream = Cell::new(false);
         let overtaken = async {
             if let Some(lease) = &lease {
@@ -278,6 +298,7 @@ impl<C: Connection + 'static> Worker<C> {
             is_done = self.try_origin(&mut transfer, priority, lease.as_ref(), &is_stream) => if is_done { return },
             () = overtaken => {}
         }
+
         tracing::debug!(
             event = "request_overtaken",
             object = file.object().key,
@@ -285,13 +306,12 @@ impl<C: Connection + 'static> Worker<C> {
             "a peer has or owns the block that this node is still reading from the store; taking it from there"
         );
         self.connect(self.nic);
-        // Before the blocks are handed out again.
+        // Release the lease before the blocks are handed out again.
         drop(lease);
         transfer.give_back();
     }
 
-    /// Reads the blocks of a transfer from the object store. False if they are left to peers, because a trial has
-    /// failed.
+    /// Reads the blocks of a transfer from the object store. With a trial lease, a single request is tried first.
     async fn try_origin(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -301,10 +321,12 @@ impl<C: Connection + 'static> Worker<C> {
     ) -> bool {
         transfer.choose_chunk_size(self.request_sizer.is_fast());
         self.begin_request(transfer.file, transfer.remaining_range().len());
+
         let nic = transfer.shared.nics.rebalance(self.nic, Instant::now());
         if nic != self.nic {
             self.connect(nic);
         }
+
         if lease.is_some_and(OriginLease::is_trial) {
             match self.request(transfer, priority, 1, false).await {
                 Ok(()) => return true,
@@ -317,12 +339,13 @@ impl<C: Connection + 'static> Worker<C> {
                 Err(_) => self.connect(self.nic),
             }
         }
+
         self.read_origin(transfer, priority, is_stream).await;
         true
     }
 
-    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no
-    /// ranges.
+    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server does not
+    /// support ranges.
     async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
         let shared = transfer.shared;
         let mut retry = Retry::new(shared.retry_policy);
@@ -343,7 +366,7 @@ impl<C: Connection + 'static> Worker<C> {
                 RequestError::Stalled { .. } | RequestError::Straggler { .. } if transfer.count_stall() => {
                     self.replace_connection(transfer, &error);
                 }
-                // Once may be the fault of one cache.
+                // The first such error is only recorded and retried, because a single cache may be at fault.
                 RequestError::Origin(OriginError::NoRanges { .. })
                     if std::mem::replace(&mut had_no_ranges, true) =>
                 {
@@ -356,6 +379,7 @@ impl<C: Connection + 'static> Worker<C> {
                     if transfer.remaining.blocks.len() < blocks {
                         retry.progressed();
                     }
+
                     match error.action() {
                         RetryAction::TryAgain if tries > moves + 1 && self.is_new_connection => {
                             shared.connections.with(|path| path.on_refused(Instant::now()));
@@ -368,6 +392,7 @@ impl<C: Connection + 'static> Worker<C> {
                         }
                         RetryAction::TryAgain | RetryAction::GiveUp => {}
                     }
+
                     if !self.prepare_retry(transfer, &mut retry, error).await {
                         return;
                     }
@@ -376,7 +401,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Sends one request for the remaining blocks, and records how fast it was. `tries` counts it.
+    /// Sends one request for the remaining blocks, and records how fast it was. `tries` includes this request.
     async fn request(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -426,6 +451,7 @@ impl<C: Connection + 'static> Worker<C> {
             trouble = ?error,
             "request stalled or is too slow; requesting the remaining range on a new connection"
         );
+
         let failure = match error {
             RequestError::Straggler { of_nic: true } => Some(NicFailure::Slow),
             RequestError::Stalled { silent: true } => Some(NicFailure::Broken),
@@ -437,13 +463,14 @@ impl<C: Connection + 'static> Worker<C> {
         self.shared.queue.count_retry(false);
     }
 
-    /// Exchanges the blocks of a transfer for the rest of its file, whose server sends no ranges. False if another request has that, and
-    /// with it these blocks.
+    /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges. False
+    /// if another request already streams the file, including these blocks.
     fn begin_stream(&self, transfer: &mut Transfer<'_>) -> bool {
         let (shared, file) = (transfer.shared, transfer.file);
         let rest =
             shared.queue.with_scheduler(|scheduler| scheduler.change(file.id(), |file| file.claim_stream()));
         let Some(blocks) = rest.flatten() else { return false };
+
         tracing::warn!(
             event = "ranges_ignored",
             object = file.object().key,
@@ -454,8 +481,8 @@ impl<C: Connection + 'static> Worker<C> {
         true
     }
 
-    /// Waits before the next try of a failed request. False if there is none: the blocks have failed or are in the queue again, or the load
-    /// is shutting down.
+    /// Waits before the next try of a failed request. False if there is no next try: the blocks failed or are back in
+    /// the queue, or the load is shutting down.
     async fn prepare_retry(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -466,6 +493,7 @@ impl<C: Connection + 'static> Worker<C> {
         if action != RetryAction::GiveUp {
             transfer.on_retryable_failure(&error);
         }
+
         let Some(wait) = retry.after(action, fastrand::f64()) else {
             give_up(transfer, error);
             return false;
@@ -478,6 +506,7 @@ impl<C: Connection + 'static> Worker<C> {
             cause = error_chain(&error),
             "request failed; retrying after this wait"
         );
+
         let is_broken = action == RetryAction::TryAgain;
         if is_broken {
             self.reconnect(Some(NicFailure::Broken), &error);
@@ -489,7 +518,8 @@ impl<C: Connection + 'static> Worker<C> {
             () = shared.reached(ShutdownPhase::Draining) => return false,
         }
         shared.queue.count_retry(action == RetryAction::SlowDown);
-        // The store may take no more connections than the others.
+
+        // The store may not accept more connections than those that remain active.
         let is_surplus = shared.is_surplus(self.number);
         if is_surplus {
             transfer.give_back();
@@ -522,8 +552,8 @@ impl<C: Connection + 'static> Worker<C> {
     }
 }
 
-/// Ends a transfer after its last try. Its blocks go back to the queue if readers keep waiting, and otherwise the first one fails.
-/// A block that a hedge has completed does not fail.
+/// Ends a transfer after its last try. If readers keep waiting, its blocks go back to the queue. Otherwise the first
+/// block fails, unless a hedge completed it.
 fn give_up(transfer: &Transfer<'_>, error: RequestError) {
     if !transfer.is_in_flight() {
         return transfer.give_back();
@@ -531,10 +561,12 @@ fn give_up(transfer: &Transfer<'_>, error: RequestError) {
     let (shared, is_refused) = (transfer.shared, error.action() == RetryAction::GiveUp);
     let readers_wait = shared.retry_policy.reader_timeout.is_some()
         && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));
+
     // A load that ends when it is complete does not wait for a server whose responses are all invalid.
     if is_refused || matches!(error, RequestError::Origin(OriginError::Protocol { .. })) {
         shared.send_event(Event::Refused(transfer.file.id(), error_chain(&error)));
     }
+
     if readers_wait {
         shared.queue.back_off(&transfer.remaining, shared.retry_policy.retry_pause);
     } else {

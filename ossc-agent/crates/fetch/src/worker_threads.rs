@@ -1,6 +1,8 @@
-//! Thread pool that runs the connections of a load. Each thread has its own single-threaded runtime and its own
-//! connections, with one task per connection (`worker`), which starts when it is first needed. This module starts and ends the threads.
-//! The reserved spare connections have one more thread, so that the bytes of a waiting reader queue behind no long request.
+//! Thread pool that runs the connections of a load.
+//!
+//! This module starts and stops the threads. Each runs its own single-threaded runtime, with one task per connection
+//! (`worker`), which starts when it is first needed. The reserved spare connections run on one more thread, so that the
+//! bytes of a waiting reader never queue behind a long request.
 //!
 //! On drain, every task ends at its next block. At the deadline, the remaining tasks are aborted, which loses only
 //! partial blocks. If a task panics, the others continue, and the panic is logged. Readers of the blocks that it was
@@ -46,13 +48,13 @@ impl WorkerThreads {
             Self { shared: Arc::clone(shared), handles: ThreadHandles { handles: Vec::new(), ended }.into() };
         for number in 0..threads + u32::from(!shared.connections.reserved().is_empty()) {
             let fail = |source| StartError { number, source };
-            // If the thread cannot start, a drop within the caller's runtime would panic.
+            // If the thread cannot start, dropping this runtime inside the caller's runtime would panic.
             let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop().map_err(fail)?);
             let (shared, connector, alive) = (Arc::clone(shared), Arc::clone(connector), alive.clone());
             let run = move || {
                 let runtime = ManuallyDrop::into_inner(runtime);
                 let tasks = LocalSet::new();
-                // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.
+                // As a separate task, the supervisor is polled when a connection ends, and not whenever bytes arrive.
                 let supervisor = tasks.spawn_local(supervise(shared, connector, number, threads, alive));
                 if let Err(error) = tasks.block_on(&runtime, supervisor) {
                     tracing::error!(
@@ -75,6 +77,7 @@ impl WorkerThreads {
         let FetchContext { queue, phase, .. } = &*self.shared;
         queue.close();
         phase.send_replace(if is_load_complete { ShutdownPhase::Halted } else { ShutdownPhase::Draining });
+
         let mut threads = lock(&self.handles);
         if threads.ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!(
@@ -84,7 +87,8 @@ impl WorkerThreads {
             );
             phase.send_replace(ShutdownPhase::Halted);
         }
-        // Before the join, because a thread that still reads from a slow disk must not delay readers.
+
+        // Fail the waiters before joining, because a thread that still reads from a slow disk must not delay readers.
         queue.fail_waiters();
         for handle in threads.handles.drain(..) {
             if handle.join().is_err() {
@@ -125,6 +129,7 @@ async fn supervise<C: Connection + 'static>(
         spawn_local(watchers::dirty_pages(Arc::clone(&shared)));
         spawn_local(watchers::full_disk(Arc::clone(&shared)));
     }
+
     let idle = SharedConnections::default();
     let worker = |number| {
         Worker::new(Arc::clone(&shared), Arc::clone(&connector), Rc::clone(&idle), number, threads).run()
@@ -133,6 +138,7 @@ async fn supervise<C: Connection + 'static>(
     if let Some(peers) = shared.peers.as_ref().filter(|_| !has_reserved) {
         peers.register_thread();
     }
+
     // The lowest numbers, which are active when few connections are, are spread over the threads.
     let (mut tasks, mut next, mut limit) = (JoinSet::new(), thread, 0);
     for number in reserved.clone().filter(|_| has_reserved) {
@@ -152,7 +158,7 @@ async fn supervise<C: Connection + 'static>(
                     next += threads;
                 }
             }
-            // A thread without a connection gets one when the limit grows.
+            // Until the shutdown, a thread without tasks keeps running, because the limit may grow.
             () = shared.reached(ShutdownPhase::Draining), if tasks.is_empty() => return,
             Some(ended) = tasks.join_next() => match ended {
                 Ok(()) => {}

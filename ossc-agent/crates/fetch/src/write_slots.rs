@@ -1,9 +1,9 @@
 //! Limits the concurrent writers per file, and counts those that wait.
 //!
 //! The kernel lets one writer at a time into a file on a disk (`inode_lock` in `ext4_buffered_write_iter`,
-//! `xfs_file_buffered_write`, `btrfs_buffered_write`), and lets the others spin. Here, the threads of all but the next writer serve
-//! their other connections instead. `transfer` acquires a slot for each chunk, and `scheduler` gives requests to other files
-//! while one has too many writers.
+//! `xfs_file_buffered_write`, `btrfs_buffered_write`), and lets the others spin. Here, the threads of all but the next
+//! writer serve their other connections instead. `transfer` acquires a slot for each chunk, and `scheduler` directs
+//! requests to other files while one has too many writers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -11,10 +11,11 @@ use super::sync::Signal;
 use ossc_base::FileId;
 
 /// Concurrent writers per file: one writes, and the next one waits in the kernel, which lets it in at once. A task that
-/// had to be woken first would be too late, and the file would be idle (docs/developers/data-path.md). More writers would only
-/// keep processors busy, because they spin in the kernel (`rwsem_optimistic_spin`).
+/// had to be woken first would be too late, and the file would be idle (docs/developers/data-path.md). More writers
+/// would only keep CPUs busy, because they spin in the kernel (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
-/// So many threads get a further slot. Among many files, a task that is woken often finds its thread in the write of another one.
+/// One more slot is added per this many threads. With many files, a woken task often finds its thread busy with a write
+/// to another file.
 const THREADS_PER_FURTHER_SLOT: u32 = 32;
 
 /// Write slots of all files.
@@ -22,7 +23,7 @@ const THREADS_PER_FURTHER_SLOT: u32 = 32;
 pub(super) struct WriteSlots {
     files: Vec<FileSlots>,
     per_file: u32,
-    /// Writers wait for the disk. More files would then only take its bandwidth from the first one.
+    /// Writers wait for the disk. Writing more files would then only take bandwidth from the first one.
     pub(super) is_throttled: AtomicBool,
 }
 
@@ -57,21 +58,24 @@ impl WriteSlots {
         Self { files: (0..files).map(|_| FileSlots::default()).collect(), per_file, ..Self::default() }
     }
 
-    /// Counts a writer of a file, and waits for a slot if it `may_wait`. One without a buffer waits in the kernel. Cancel safe.
+    /// Counts a writer of a file, and waits for a slot if `may_wait`. A writer without a buffer waits in the kernel
+    /// instead. Cancel safe.
     pub(super) async fn acquire(&self, file: FileId, may_wait: bool) -> Option<WritePermit<'_>> {
         let slots = self.files.get(file.index())?;
         slots.writers.fetch_add(1, Ordering::Relaxed);
         let mut permit = WritePermit { slots, has_slot: false };
+
         let take_one = |taken| (taken < self.per_file || !may_wait).then_some(taken + 1);
         let take = || slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, take_one).or(Err(None));
         if take().is_err() {
             slots.released.wait_until(take).await;
         }
+
         permit.has_slot = true;
         Some(permit)
     }
 
-    /// The tasks that have a chunk for this file. None count while the disk is the cause of their queue.
+    /// Number of tasks with a chunk for this file. Zero while the disk is the reason why they queue.
     pub(super) fn writers(&self, file: FileId) -> u32 {
         let slots = self.files.get(file.index()).filter(|_| !self.is_throttled.load(Ordering::Relaxed));
         slots.map_or(0, |slots| slots.writers.load(Ordering::Relaxed))

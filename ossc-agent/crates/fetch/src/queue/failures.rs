@@ -1,5 +1,7 @@
-//! Queue operations for blocks that fail, are invalidated or evicted. They schedule the blocks again, and fail the waiters or
-//! request the blocks for them. `worker` and `watchers` call them, and the agent for evictions.
+//! Queue operations for blocks that fail, are invalidated or are evicted.
+//!
+//! They reschedule the blocks, and either fail the waiters or request the blocks for them again. `worker` and
+//! `watchers` call them, and so does the agent for evictions.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +11,11 @@ use crate::progress::FileState;
 use crate::waiters::FetchCallback;
 use ossc_base::{BlockIndex, Extent, FileId, Priority};
 
-/// Pause before readers' requests for a file are sent again after a whole round of tries, which leaves the connections to
-/// readers of other files.
+/// Backoff for the demands on a file after a whole round of tries. It frees the connections for readers of other files.
 const DEMAND_PAUSE: Duration = Duration::from_secs(2);
 
 impl Queue {
-    /// Takes blocks back whose tries are used up. Their readers keep waiting, and planned and background work does not
+    /// Takes blocks back after their last try. Their readers keep waiting, and planned and background work does not
     /// fetch from the file for `retry_pause`.
     pub(crate) fn back_off(&self, remaining: &Extent, retry_pause: Duration) {
         let (now, blocks) = (Instant::now(), remaining.blocks.clone());
@@ -40,7 +41,7 @@ impl Queue {
     }
 
     /// Removes the held readers that have waited since before `deadline` while the requests for one of their blocks
-    /// failed, or while nothing arrived at all. Returns their callbacks, by file.
+    /// kept failing, or while nothing arrived at all. Returns their callbacks, by file.
     pub(crate) fn expire_readers(
         &self,
         deadline: Instant,
@@ -57,10 +58,11 @@ impl Queue {
         })
     }
 
-    /// Fails the first block of an extent for its current waiters; a later demand retries it. The other blocks go back
-    /// to the scheduler, which fetches them again for their own waiters. Planned and background work does not fetch
-    /// from the file for `retry_pause`. A block that has arrived from the copy on a disk does not fail. True if the
-    /// block failed and the file had no failed blocks before.
+    /// Fails the first block of an extent for its current waiters; a later demand retries it.
+    ///
+    /// The other blocks go back to the scheduler, which fetches them again for their own waiters. Planned and
+    /// background work does not fetch from the file for `retry_pause`. A block that arrived from the copy on disk does
+    /// not fail. Returns true if the block failed and the file had no failed blocks before.
     pub(crate) fn fail_extent(
         &self,
         remaining: &Extent,
@@ -70,6 +72,7 @@ impl Queue {
         let (file, first) = (remaining.file, remaining.blocks.start);
         let (is_first_failure, done) = self.change(|state| {
             state.counts.failed_blocks += 1;
+
             let failed = if state.scheduler.pending(file, first..first + 1) > 0 {
                 let retry_at = Instant::now() + retry_pause;
                 let is_first =
@@ -79,9 +82,11 @@ impl Queue {
                 state.scheduler.give_back(remaining);
                 (false, Vec::new())
             };
+
             state.renew_demands(file);
             failed
         });
+
         run_callbacks(done, &Err(failure.clone()));
         is_first_failure
     }
@@ -95,11 +100,12 @@ impl Queue {
             state.parts.drop_file(file);
             (is_first_failure, state.waiters.fail_file(file))
         });
+
         run_callbacks(done, &Err(failure.clone()));
         is_first_failure
     }
 
-    /// Queues a full file again that could not be finalized.
+    /// Requeues a full file that could not be finalized.
     pub(crate) fn retry_finalize(&self, file: FileId) {
         self.change(|state| state.full.push_back(file));
         self.full_signal.notify_one();
@@ -126,14 +132,17 @@ impl Queue {
         let done = self.change(|state| {
             state.scheduler.set_state(file, FileState::Loading);
             if !state.add_missing(file, is_ready) {
+                // No block was invalidated, so all waiters are removed here and succeed below.
                 return state.waiters.fail_file(file);
             }
+
             if state.waiters.of_file(file).next().is_none() {
                 state.scheduler.set_state(file, FileState::Evicted);
             }
             state.request_awaited(file);
             Vec::new()
         });
+
         run_callbacks(done, &Ok(()));
     }
 }

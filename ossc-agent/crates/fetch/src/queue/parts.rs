@@ -1,7 +1,7 @@
 //! Queue operations for blocks that are fetched in parts.
 //!
-//! A part that a reader waits for goes to an open spare connection, because its thread has no other work. Without one, an
-//! active connection that is idle takes it, and only then does a spare one connect.
+//! A part that a reader waits for goes to an open spare connection, whose thread has no other work. If there is none,
+//! an idle active connection takes the part. Only as a last resort does a spare connection connect.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use ossc_peer::PeerMode;
 
 /// How long a read counts as waiting for its parts, in milliseconds: 4 latencies of the most distant store.
 const DEMAND_MS: u64 = 1000;
-/// How long a part is left to idle connections, whose thread may be blocked in a write. After that, a spare one connects.
+/// How long a part is left to idle connections, whose thread may be blocked in a write, before a spare one connects.
 const IDLE_GRACE: Duration = Duration::from_millis(10);
 
-/// Until when readers wait for parts. It has no lock, because connections ask after each chunk.
+/// Until when readers wait for parts. Lock-free, because connections check it after each chunk.
 pub(super) struct Demand {
     start: Instant,
     until_ms: AtomicU64,
@@ -71,12 +71,15 @@ impl Drop for Idle<'_> {
 }
 
 impl Queue {
-    /// Has the bytes of a read fetched before the rest of their blocks. Called before [`Self::request`]
-    /// for the same range. Does nothing for a reader of the whole file. Among peers, the bytes are always hedged: the rest of
-    /// the block comes from its owner, so that the cluster reads it once.
+    /// Schedules the bytes of a read before the rest of their blocks. Call it before [`Self::request`] for the same
+    /// range. Does nothing for a reader of the whole file.
+    ///
+    /// Among peers, the bytes are always hedged: the rest of the block comes from its owner, so that the cluster reads
+    /// the block once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
         let now = Instant::now();
         let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);
+
         let has_parts = self.state.with(|state| {
             let Some(layout) = state.scheduler.layout(file) else { return false };
             if state.closing || !state.scheduler.is_single_read(file, range, now) {
@@ -105,6 +108,7 @@ impl Queue {
             }
             state.parts.has_awaited()
         });
+
         if has_parts {
             self.part_demand
                 .until_ms
@@ -120,8 +124,8 @@ impl Queue {
         reads.into_iter().for_each(|(file, range)| self.request_parts(file, range, policy));
     }
 
-    /// To be called before bytes of a peer are written to a block. False if parts of it are queued or in flight. It gets no new
-    /// ones until [`Self::end_peer_block`].
+    /// Must be called before a peer's bytes are written to a block. False if parts of the block are queued or in
+    /// flight. No new parts are queued for it until [`Self::end_peer_block`].
     pub(crate) fn begin_peer_block(&self, file: FileId, block: BlockIndex) -> bool {
         self.state.with(|state| state.parts.begin_peer_block(file, block))
     }
@@ -130,7 +134,7 @@ impl Queue {
         self.state.with(|state| state.parts.end_peer_block(file, block));
     }
 
-    /// Whether a reader has just asked for parts.
+    /// Whether a reader requested parts within the last `DEMAND_MS`.
     pub(crate) fn has_part_demand(&self) -> bool {
         millis(self.part_demand.start.elapsed()) < self.part_demand.until_ms.load(Ordering::Relaxed)
     }
@@ -152,7 +156,7 @@ impl Queue {
         self.state.with(|state| state.parts.may_split_rest())
     }
 
-    /// Returns an extent whose first block has its slices before `offset`. The rest of that block is fetched in parts.
+    /// Gives back an extent whose first block is written up to `offset`. The rest of that block is fetched in parts.
     pub(crate) fn give_back_from(&self, extent: &Extent, offset: u64, part_bytes: u64) {
         let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
         let has_parts = self.state.with(|state| {
@@ -166,6 +170,7 @@ impl Queue {
     pub(crate) async fn next_awaited_part(&self, is_open: bool) -> Part {
         let _idle = is_open.then(|| Idle::new(self, &self.idle.spare));
         let mut connect_at = None;
+
         let next = || {
             let now = Instant::now();
             self.state.with(|state| {
@@ -177,28 +182,31 @@ impl Queue {
                 if !is_open && self.idle.has_any() && now < at {
                     return Err(Some(at));
                 }
+
                 state.counts.requests += 1;
                 state.parts.next_awaited().ok_or(None)
             })
         };
+
         self.part_signal.wait_until(next).await
     }
 
-    /// Queues a failed hedge, or a failed part of one of the last blocks, again before [`Self::end_part`]. False if that is not allowed.
+    /// Requeues a failed hedge, or a failed part of one of the last blocks. Call it before [`Self::end_part`]. False if
+    /// the part may not be retried.
     pub(crate) fn retry_part(&self, part: &Part) -> bool {
         let is_queued = self.state.with(|state| state.parts.retry(part));
         self.part_signal.notify_all();
         is_queued
     }
 
-    /// Records the end of a part. A block that its parts have not completed is fetched as any other.
+    /// Records the end of a part. If the parts did not complete their block, it is fetched like any other.
     pub(crate) fn end_part(&self, part: &Part, is_complete: bool) {
         if self.state.with(|state| state.parts.end(part, is_complete)) {
             self.give_back(&part.extent());
         }
     }
 
-    /// Ends the wait of those whose bytes are in the file. `covers` asks `ModelFiles` about a range.
+    /// Releases the waiters whose bytes are in the file. `covers` asks `ModelFiles` about a range.
     pub(crate) fn release_covered(&self, file: FileId, covers: impl Fn(ByteRange) -> bool) {
         run_callbacks(self.state.with(|state| state.waiters.take_covered(file, covers)), &Ok(()));
     }

@@ -1,6 +1,8 @@
-//! Blocks of one file: missing, in flight, or from which source they came. It does no I/O and reads no clock. `ModelFiles` knows which blocks
-//! are ready. A block is handed out once. A block that is given back or has failed is missing again. After a failure the
-//! file also backs off: for long if no reader waits for it, briefly for readers, so that other files come in between.
+//! Tracks the blocks of one file: missing, in flight, or fetched from which source.
+//!
+//! This module does no I/O and reads no clock. `ModelFiles` knows which blocks are ready. A block is handed out once,
+//! and is missing again if it is given back or fails. After a failure the file also backs off: for a long time if no
+//! reader waits for it, and briefly for readers, so that other files are served in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,24 +11,25 @@ use std::time::{Duration, Instant};
 use crate::progress::{BlockState, FileState};
 use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
-/// Longest demand of a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a whole tensor
-/// (hundreds of MiB). They map whole files.
+/// Longest demand that counts as a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a
+/// whole tensor (hundreds of MiB). They map whole files.
 pub(crate) const SINGLE_RANGE: u64 = 32 << 20;
 /// A reader that has read more than this from the start of a file, without a gap, reads the whole file: headers are
 /// shorter.
 const MAX_HEADER: u64 = 12 << 20;
-/// Longest read that is not a piece of a stream wherever it is: programs that read a whole file take 32 KiB or more at a time.
+/// A read of up to this size never belongs to a stream: programs that read a whole file read 32 KiB or more at a time.
 const SHORT_READ: u64 = 16 << 10;
-/// Whole files that readers ask for within this time count as asked for at once. The threads of a loader start one after
+/// Whole files that are requested within this time count as requested at once. The threads of a loader start one after
 /// the other, in any order, and the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
-/// Writers that keep a file busy although chunks arrive in bursts.
+/// Number of writers that keeps a file busy although chunks arrive in bursts.
 pub(super) const MAX_WRITERS: u32 = 8;
-/// Fewest blocks that the window loses for each one that ends with more writers than that. It gains one if none is left to follow the next.
+/// Minimum by which the window shrinks, in blocks, when a block ends with more than `MAX_WRITERS` writers. The window
+/// grows by one block if no writer is queued behind the next one.
 const WINDOW_DECREASE: f64 = 0.25;
 
 impl BlockState {
-    /// Whether the block has to arrive. Otherwise it is ready, unless `ModelFiles` has invalidated it since.
+    /// Whether the block is yet to arrive. Otherwise it is ready, unless `ModelFiles` has invalidated it since.
     fn is_pending(self) -> bool {
         matches!(self, Self::Missing | Self::Fetching)
     }
@@ -40,28 +43,28 @@ pub(crate) struct FileBlocks {
     missing: u32,
     /// Blocks in state `Missing` or `Fetching`.
     pending: u32,
-    /// Blocks in flight that the file's one writer keeps up with. It follows the queue of writers, as the window of TCP Vegas
-    /// follows that of a link. The queue alone shows too late that requests are too many or too few.
+    /// How many blocks in flight the file's one writer keeps up with. The window follows the queue of writers, as that
+    /// of TCP Vegas follows the queue of a link. The queue alone shows too late that requests are too many or too few.
     window: f64,
     /// No block before this one is missing.
     first_missing: u32,
     /// End of the backoff after a failure. Before that, blocks are handed out for demands only.
     retry_at: Option<Instant>,
-    /// The same for demands.
+    /// End of the backoff for demands.
     demand_retry_at: Option<Instant>,
     /// Blocks that failed for their readers and have not arrived since.
     failed_blocks: BTreeSet<u32>,
-    /// Blocks whose requests fail and are sent again, with the time of the first failure.
+    /// Blocks whose requests fail and are retried, with the time of the first failure.
     failing_since: BTreeMap<u32, Instant>,
-    /// Readers have asked for all blocks before this one, one after the other.
+    /// Readers requested all blocks before this one sequentially.
     read_up_to: u32,
-    /// When they asked for the first of these blocks.
+    /// When readers requested the first of these blocks.
     read_since: Option<Instant>,
     /// When a reader first asked for the whole file.
     asked_at: Option<Instant>,
-    /// One request has all pending blocks, because the server sends no ranges.
+    /// One request covers all pending blocks, because the server does not support ranges.
     has_stream: bool,
-    /// Readers may get blocks ahead of their demands.
+    /// Blocks may be fetched ahead of the readers' demands.
     has_readahead: bool,
     /// Blocks are handed out only while this is `Loading`. Never `Complete`, which `ModelFiles` knows.
     state: FileState,
@@ -108,7 +111,7 @@ impl FileBlocks {
         self.has_readahead = false;
     }
 
-    /// The state of a block. One behind the end of the file has nothing to fetch.
+    /// The state of a block. A block past the end of the file needs no fetch.
     pub(crate) fn block_state(&self, block: BlockIndex) -> BlockState {
         self.states.get(block.0 as usize).copied().unwrap_or(BlockState::AtStart)
     }
@@ -139,12 +142,12 @@ impl FileBlocks {
         if self.is_paused() { 0 } else { self.missing }
     }
 
-    /// Whether a further request would bring the file no more bytes.
+    /// Whether a further request would not fill the file any faster.
     pub(super) fn is_saturated(&self) -> bool {
         f64::from(self.pending - self.missing) > self.window
     }
 
-    /// Adapts the window to the other `writers` that the file has at the end of a block.
+    /// Adapts the window at the end of a block, to the number of other `writers` of the file.
     pub(super) fn adapt_window(&mut self, writers: u32) {
         let (in_flight, most) = (f64::from(self.pending - self.missing), f64::from(MAX_WRITERS));
         let window = match writers {
@@ -153,7 +156,8 @@ impl FileBlocks {
             // The surplus writers are gone after one round of blocks.
             _ => self.window.min(in_flight) - WINDOW_DECREASE.max((f64::from(writers) - most) / in_flight),
         };
-        // A window that is not used proves nothing (RFC 7661), and would give the next awaited file all connections at once.
+
+        // An unused window proves nothing (RFC 7661), and would give the next awaited file all connections at once.
         self.window = window.clamp(most, in_flight * 2.0 + most);
     }
 
@@ -196,6 +200,7 @@ impl FileBlocks {
         let end = if self.is_paused() { 0 } else { within.end.min(self.layout.block_count()) };
         let start = within.start.max(self.first_missing);
         let states = self.states.get(start as usize..end as usize).unwrap_or_default();
+
         let missing = (start..).zip(states).filter(|(_, state)| **state == BlockState::Missing);
         missing.map(|(block, _)| BlockIndex(block))
     }
@@ -210,6 +215,7 @@ impl FileBlocks {
         if self.is_paused() {
             return None;
         }
+
         let end = within.end.min(self.layout.block_count());
         let states = self.states.get_mut(within.start as usize..end as usize)?;
         let skip = states.iter().position(|state| *state == BlockState::Missing)?;
@@ -218,6 +224,7 @@ impl FileBlocks {
             .take(max as usize)
             .take_while(|state| **state == BlockState::Missing)
             .count();
+
         states[skip..skip + run].fill(BlockState::Fetching);
         self.missing -= count(run);
         let start = within.start + count(skip);
@@ -227,8 +234,8 @@ impl FileBlocks {
         Some(start..start + count(run))
     }
 
-    /// Hands out the rest of the file from its first pending block on, also the blocks that other requests have, which must
-    /// leave them to this one. `None` if a request has it already.
+    /// Hands out the rest of the file from its first pending block on. That includes the blocks of other requests,
+    /// which must leave them to this one. `None` if another request already streams the file.
     pub(crate) fn claim_stream(&mut self) -> Option<Range<u32>> {
         let first = self.states.iter().position(|state| state.is_pending())?;
         if std::mem::replace(&mut self.has_stream, true) {
@@ -242,25 +249,27 @@ impl FileBlocks {
         Some(count(first)..self.layout.block_count())
     }
 
-    /// Records that a block is ready that was handed out. Returns how many blocks of the file are not ready yet, or
+    /// Records that a block in flight is ready. Returns how many blocks of the file are not ready yet, or
     /// `None` if the block was not in flight.
     pub(super) fn block_ready(&mut self, block: BlockIndex, source: BlockState) -> Option<u32> {
         let state = self.states.get_mut(block.0 as usize).filter(|state| **state == BlockState::Fetching)?;
         *state = source;
         self.pending -= 1;
         self.has_stream &= self.pending > 0;
+
         self.end_backoff();
         self.failed_blocks.remove(&block.0);
         self.failing_since.remove(&block.0);
         Some(self.pending)
     }
 
-    /// Marks blocks as missing again that were handed out and not fetched. While a stream runs, only its own request
-    /// can give blocks back, which is all of them.
+    /// Marks blocks that were handed out but not fetched as missing again. While one request streams the file, only
+    /// that request can give blocks back, and it gives back all of them.
     pub(super) fn give_back(&mut self, blocks: Range<u32>) {
         if self.has_stream && self.in_flight().any(|block| !blocks.contains(&block.0)) {
             return;
         }
+
         for block in blocks.map(BlockIndex) {
             if self.is_in_flight(block) {
                 self.set_missing(block);
@@ -268,7 +277,7 @@ impl FileBlocks {
         }
     }
 
-    /// Gives blocks back whose first one has failed for its readers. True if the file had no such block before.
+    /// Gives blocks back after the first one failed for its readers. True if no other block of the file is failed.
     pub(crate) fn fail(&mut self, blocks: Range<u32>, retry_at: Instant) -> bool {
         self.failing_since.remove(&blocks.start);
         let is_first_failure = self.failed_blocks.is_empty();
@@ -284,46 +293,50 @@ impl FileBlocks {
         self.give_back(blocks);
     }
 
-    /// Records that a request for a block has failed and is sent again, or that its bytes arrive (`None`).
+    /// Records that a request for a block failed at `now` and is retried, or with `None` that its bytes arrive.
     pub(crate) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
-        // After a hedge has completed the block, no arrival would end its failure.
+        // If a hedge completed the block, no later arrival would clear its failure.
         match now.filter(|_| self.block_state(BlockIndex(block)).is_pending()) {
             Some(now) => drop(self.failing_since.entry(block).or_insert(now)),
             None => drop(self.failing_since.remove(&block)),
         }
     }
 
-    /// Since when the requests for one of these blocks fail.
+    /// The earliest time since which the requests for one of these blocks have been failing.
     pub(crate) fn failing_since(&self, blocks: Range<u32>) -> Option<Instant> {
         self.failing_since.iter().filter(|(block, _)| blocks.contains(block)).map(|(_, since)| *since).min()
     }
 
-    /// Records that a new reader waits for these blocks. If one of them fails, the backoff for demands ends.
+    /// Records that a new reader waits for these blocks. If one of them is failing, the backoff for demands ends.
     pub(crate) fn add_reader(&mut self, blocks: Range<u32>, now: Instant) {
         if self.failing_since(blocks.clone()).is_some() {
             self.demand_retry_at = None;
         }
+
         if self.bytes(&blocks) <= SINGLE_RANGE && self.pending(self.read_up_to..blocks.start) == 0 {
             self.read_up_to = self.read_up_to.max(blocks.end);
             self.read_since.get_or_insert(now);
         }
+
         if !self.is_single_range(&blocks) {
             self.asked_at.get_or_insert(now);
         }
     }
 
-    /// Whether a reader that waits for these blocks needs a part of the file, such as a header or a tensor. Otherwise it
-    /// maps the file, or reads all of it.
+    /// Whether a reader of these blocks needs only a part of the file, such as a header or a tensor. Otherwise the
+    /// reader maps the file, or reads all of it.
     pub(super) fn is_single_range(&self, blocks: &Range<u32>) -> bool {
         self.bytes(blocks) <= SINGLE_RANGE && !self.is_next_piece(blocks)
     }
 
-    /// The same for a reader that [`Self::add_reader`] has not recorded yet. False unless the file is being fetched.
+    /// Like [`Self::is_single_range`], but before [`Self::add_reader`] records the reader. False unless the file is
+    /// being fetched.
     pub(super) fn is_single_read(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
         let is_next_piece =
             self.is_behind_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
         let is_single = self.bytes(&blocks) <= SINGLE_RANGE && (!is_next_piece || range.len() <= SHORT_READ);
+
         is_single && !self.is_paused() && !self.has_stream && self.failing_since(blocks).is_none()
     }
 
@@ -353,8 +366,8 @@ impl FileBlocks {
         self.is_behind_header(&(0..self.read_up_to))
     }
 
-    /// Whether readers that wait for the whole file need it before `other`, which has a higher number. Two streams go by their
-    /// first reads: it is chance which of them gets past the header first.
+    /// Whether readers of whole files need this file before `other`, whose number is higher. Two streams are ordered by
+    /// their first reads, because it is chance which of them passes the header first.
     pub(super) fn is_needed_before_next(&self, other: &Self) -> bool {
         let since =
             |file: &Self| if self.is_stream() && other.is_stream() { file.read_since } else { file.asked_at };

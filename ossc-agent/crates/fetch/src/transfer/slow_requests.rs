@@ -1,11 +1,12 @@
 //! Ends a slow request early, so that other connections continue it.
 //!
-//! A straggler (`stragglers`) continues on a new connection, or through another NIC. A long request on a far path may be preempted.
+//! A straggler (`stragglers`) continues on a new connection, or through another NIC. A long request on a far path may
+//! be preempted.
 //!
-//! A request is preempted if the controller has shed its connection from a congested link, or if other connections are idle at
-//! the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight are lost with
-//! the connection, so only requests that would last many more round trips are preempted. A shed connection that
-//! cannot connect gives up its request on any path.
+//! A request is preempted if the controller shed its connection from a congested link, or if other connections are idle
+//! at the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight
+//! are lost with the connection, so only requests that would last many more round trips are preempted. A shed
+//! connection that cannot connect gives up its request on any path.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +19,15 @@ use crate::stragglers::{ENDGAME, Pace, SLOW_NIC, is_straggler};
 use ossc_base::Layout;
 use ossc_flow::ConnectionController;
 
-/// After this many stalls of a transfer, the store is slow for its object, and not one connection.
+/// After this many stalls of a transfer, the cause is the store being slow for this object, and not one connection.
 const MAX_STALLS_OF_STRAGGLER: u32 = 3;
-/// Shortest rest of a request that is preempted, and the same in round trips.
+/// A request is preempted only if its rest would take at least this long, and at least this many round trips.
 const MIN_TIME_LEFT: (Duration, u32) = (Duration::from_secs(1), 15);
 /// Duration of a request for the rest of a shed connection, and the same in round trips. Other connections use the link in between.
 const SHED_PART_TIME: (Duration, u32) = (Duration::from_secs(2), 20);
 /// Round trips that a load must still take for its initial connections to be shed at once, which costs about one.
 const MIN_LOAD_LEFT: u32 = 50;
-/// Time by which a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
+/// Time by which a lost SYN is retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
 
 impl Transfer<'_> {
@@ -43,18 +44,21 @@ impl Transfer<'_> {
         if !is_straggler(pace, u64::MAX, &ENDGAME) {
             return Ok(());
         }
-        // No new request may begin for many seconds.
+
+        // Start a due NIC trial here, because the next new request may be many seconds away.
         if is_straggler(pace, u64::MAX, &SLOW_NIC)
             && let Some(nic) = nics.begin_trial(request.nic, Instant::now())
         {
             return Err(RequestError::Moved { nic });
         }
+
         let Some((fastest, others)) = nics.fastest_other(request.nic, &request.rx_before) else {
             return Ok(());
         };
         if is_straggler(pace, others, &SLOW_NIC) {
             return Err(RequestError::Straggler { of_nic: true });
         }
+
         // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.
         if is_straggler(pace, others, &ENDGAME)
             && nics.is_faster(fastest, request.nic, &request.rx_before)
@@ -66,11 +70,12 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Reports a new connection that has no response after a timeout, while so many dials have no answer. Fails if the controller
-    /// has shed it, and its extent was returned to the queue.
+    /// Reports that a new connection timed out without a response, while `pending` dials are unanswered. If the
+    /// controller shed this connection, returns its extent to the queue and fails.
     pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), RequestError> {
         let connections = &self.shared.connections;
         connections.on_unanswered_dials(pending, self.consecutive_stalls > 0 || waited >= SYN_RETRIED);
+
         if pending == 0 || !self.connection.is_some_and(|number| self.shared.is_surplus(number)) {
             return Ok(());
         }
@@ -78,10 +83,11 @@ impl Transfer<'_> {
         Err(RequestError::Preempted)
     }
 
-    /// Fails if the rest of the request was returned to the queue.
+    /// If the request should be preempted, returns its rest to the queue and fails.
     pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), RequestError> {
         let (shared, file, block) = (self.shared, self.file, self.block());
         let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
+
         if self.position == self.layout.range_of(block).start() {
             self.give_back();
         } else {
@@ -91,6 +97,7 @@ impl Transfer<'_> {
             shared.queue.give_back_from(&self.remaining, self.position, part_bytes);
             shared.release_readers_of_parts(file);
         }
+
         tracing::debug!(
             event = "request_preempted",
             object = file.object().key,

@@ -1,4 +1,6 @@
-//! Finalizes a full file: gets the checksum of its object, and compares. A file with wrong bytes is fetched again.
+//! Finalizes a full file by comparing its checksum with that of its object.
+//!
+//! A file with wrong bytes is fetched again.
 
 mod archives;
 mod md5_etags;
@@ -23,8 +25,8 @@ use ossc_modeldir::{File, FinalizeOutcome};
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl<C: Connection + 'static> Worker<C> {
-    /// Asks the origin for the checksum of the whole object, if no response had it. S3 never sends it with a range, and
-    /// peers are not trusted for it. False if the file has failed or will be finalized later.
+    /// Asks the origin for the checksum of the whole object, if no response contained it. S3 never sends it with a
+    /// range, and peers are not trusted for it. False if the file failed or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.size() > 0 {
@@ -38,6 +40,7 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source.object_digest(object).await.map(|digest| checksums.answer(file, digest.as_ref()))
             };
             let Err(error) = answered else { continue };
+
             self.shared.record_failure(&error);
             let action = error.action();
             if action == RetryAction::GiveUpFile {
@@ -48,6 +51,7 @@ impl<C: Connection + 'static> Worker<C> {
             if action == RetryAction::GiveUp && self.source.needs_digest_request(object) {
                 return true;
             }
+
             let Some(wait) = retry.after(action, fastrand::f64()) else {
                 let cause = error_chain(&error);
                 tracing::warn!(
@@ -63,6 +67,7 @@ impl<C: Connection + 'static> Worker<C> {
                 });
                 return false;
             };
+
             self.reconnect(Some(NicFailure::Broken), &error);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -84,7 +89,8 @@ impl<C: Connection + 'static> Worker<C> {
         if is_asked_for && !self.fetch_digest(&file).await {
             return;
         }
-        // This connection is free for other readers during the following tasks.
+
+        // Reap finished tasks. Verifications run as tasks, so that this connection is free for other readers.
         while self.verifications.try_join_next().is_some() {}
         if let Some(archive) = self.source.archive_of(file.object()) {
             self.verifications.spawn_local(archives::finalize(Arc::clone(&self.shared), file, archive));
@@ -100,6 +106,7 @@ async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
         let (waiter, hashed) = oneshot::channel();
         shared.hashers.follow(&file, Some(waiter));
         shared.notify_completion(file.id());
+
         let Ok(hashed) = hashed.await else { return };
         if let Err(error) = hashed {
             return fail_to_finalize(&shared, &file, error.into());
@@ -110,8 +117,8 @@ async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     }
 }
 
-/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails. False if
-/// the file has to be hashed first.
+/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
+/// False if the file must be hashed first.
 async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
     let (id, full_file) = (file.id(), Arc::clone(file));
     match spawn_blocking(move || full_file.finalize()).await {
@@ -124,7 +131,7 @@ async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
-            // In a task of its own, because a virus scanner may delay the write. Readers and this connection continue.
+            // A virus scanner may delay the write, so a separate task does it while readers and this worker continue.
             tokio::task::spawn_local(write_ready_file(Arc::clone(shared), Arc::clone(file)));
         }
         Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
@@ -141,14 +148,15 @@ fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxError) {
     shared.fail_file(file.id(), Cause::Finalize { key: file.object().key.clone(), source });
 }
 
-/// Fetches a file with a wrong checksum again, or fails it, unless the checksum may be at fault. False if it is, and the file can
-/// be finalized.
+/// Fetches a file with a wrong checksum again, or fails it, unless the expected checksum may be at fault. False if it
+/// is at fault, and the file can be finalized.
 async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
     let id = file.id();
     if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
         shared.queue.retry_finalize(id);
         return true;
     }
+
     let suspects = match &shared.peers {
         Some(peers) => peers.suspect_blocks(id).await,
         None => Vec::new(),
@@ -160,6 +168,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         refetch(shared, file);
         return true;
     }
+
     let earlier = shared.checksums.record_mismatch(id, &found);
     let (is_first, is_repeated) = (earlier.is_none(), earlier.as_ref() == Some(&found));
     if expected.certainty() == Certainty::Guessed {
@@ -168,7 +177,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
             return false;
         }
     } else if found.algorithm() == Algorithm::Md5
-        // The MD5 of Azure is a property of its own. Its ETags have fewer than the 32 digits of one.
+        // Azure reports the MD5 in a separate property. Its ETags are shorter than the 32 digits of an MD5.
         && file.object().etag.as_str().len() > 32
         && (is_repeated || is_first && md5_etags::is_undecided(shared, file))
     {
@@ -182,6 +191,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         });
         return true;
     }
+
     refetch_or_fail(shared, file, expected, found, is_first);
     true
 }
@@ -190,9 +200,11 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
 fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: Digest, is_first: bool) {
     let (id, key) = (file.id(), file.object().key.clone());
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
+
     let has_failed = !is_first && shared.queue.fail_file(id, &failure);
     file.invalidate();
     refetch(shared, file);
+
     if has_failed {
         shared.report_failed_file(id, failure);
     } else {
@@ -200,7 +212,7 @@ fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: 
     }
 }
 
-/// Fetches the blocks of a file again that were invalidated.
+/// Fetches the invalidated blocks of a file again.
 fn refetch(shared: &FetchContext, file: &File) {
     shared.queue.refetch(file.id(), |block| file.ready().is_ready(block));
 }
@@ -223,7 +235,8 @@ fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<u
 async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
     shared.unrecorded.with(|files| files.push(file));
     let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
-    // As a batch: small objects become complete faster than a busy thread can hand them over one by one.
+
+    // Write them as a batch: small objects complete faster than a busy thread can hand them over one by one.
     let files = shared.unrecorded.with(std::mem::take);
     if !files.is_empty() {
         drop(spawn_blocking(move || files.iter().for_each(|file| record_completion(file))).await);

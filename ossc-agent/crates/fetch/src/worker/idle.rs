@@ -1,7 +1,8 @@
-//! Idle connections to the store, which the workers of one thread share among peers.
+//! Idle connections to the store, which the workers of one thread share in a cluster.
 //!
-//! Among peers, most workers fetch from other nodes, and they take turns at the store. If each kept its own connection, a node with
-//! three reads would hold dozens, take the places of other nodes in a NAT, and begin each block with TCP's slow start.
+//! Among peers, most workers fetch from other nodes, and they take turns at the store. If each kept its own connection,
+//! a node with three reads would hold dozens, use up NAT entries that other nodes need, and begin each block with TCP's
+//! slow start.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,14 +14,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, Worker};
 use crate::connection::Connection;
 
-/// After this time, only the latest connection stays.
+/// After this time, all idle connections but the latest are closed.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The connections with their NICs and the ends of their last requests, the latest last.
+/// The idle connections of a thread, the most recently used last.
 pub(crate) type SharedConnections<C> = Rc<RefCell<Vec<(C, usize, Instant)>>>;
 
 impl<C: Connection + 'static> Worker<C> {
-    /// Takes the latest idle connection through this worker's NIC, unless it has one.
+    /// Takes the latest idle connection through this worker's NIC, unless the worker's own connection is open.
     pub(super) fn take_idle_connection(&mut self) {
         let mut idle = self.idle.borrow_mut();
         if self.is_new_connection

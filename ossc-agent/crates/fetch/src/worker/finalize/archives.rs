@@ -1,6 +1,6 @@
-//! Verifies files that have only the digest of their tar archive in common.
+//! Verifies files whose only digest is that of the tar archive that contains them.
 //!
-//! A full file stays incomplete until the others of its archive are full, too. The last one hashes all of them.
+//! A full file stays incomplete until the other files of its archive are full, too. The last one hashes all of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use ossc_origin::Archive;
 /// Interval at which a full file checks whether the others can still be fetched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finalizes a full file. It is not verified if patterns have left out a file of its archive, or one cannot be fetched.
+/// Finalizes a full file. It is not verified if another file of its archive is filtered out or cannot be fetched.
 pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive: Arc<Archive>) {
     let (held, source) = (&shared.checksums.in_archives, file.object().source);
     let find = |key: &String| {
@@ -33,9 +33,11 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
     if !is_last {
         return wait_for_others(&shared, &file, &members).await;
     }
+
     let Ok(hashed) = shared.hashers.hash_archive(Arc::clone(&archive), members.clone()).await else { return };
     let members: Vec<_> = held.with(|held| members.into_iter().filter(|it| held.remove(&it.id())).collect());
     let is_first = !members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
+
     for member in &members {
         match &hashed {
             Ok(found) if *found == archive.digest => {
@@ -64,6 +66,7 @@ async fn wait_for_others(shared: &Arc<FetchContext>, file: &Arc<File>, members: 
         if members.iter().any(is_lost) && checksums.in_archives.with(|held| held.remove(&file.id())) {
             try_finalize(shared, file).await;
         }
+
         if tokio::time::timeout(POLL_INTERVAL, shared.reached(ShutdownPhase::Draining)).await.is_ok() {
             return;
         }

@@ -1,8 +1,8 @@
-//! Decides whether a file with another MD5 than its ETag is wrong.
+//! Decides whether a file whose MD5 differs from its ETag is wrong.
 //!
-//! Nothing in S3 says that an ETag of 32 digits is an MD5. If a file comes twice with the same bytes and another MD5, either the
-//! path or the disk of the store changes it each time, or the store has other ETags. The other files of the source tell: one that
-//! has its ETag as its MD5 proves the former.
+//! Nothing in S3 says that an ETag of 32 digits is an MD5. If a file arrives twice with the same bytes and the MD5
+//! still differs, either the path or the store's disk corrupts it each time, or the store's ETags are not MD5s. The
+//! other files of the source decide: one whose MD5 matches its ETag proves the former.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::progress::FileState;
 use ossc_base::Certainty;
 use ossc_modeldir::File;
 
-/// If so many of the smallest other files have a wrong MD5 as well, the ETags are none.
+/// If this many of the smallest other files mismatch as well, the ETags are not MD5s.
 const SAMPLE_FILES: usize = 3;
 /// Interval at which these files are checked while they load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,18 +32,20 @@ pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
     })
 }
 
-/// Waits until other files show whether the ETag of `file` is an MD5. If it is none, no such ETag is compared any more.
+/// Waits until other files show whether the ETag of `file` is an MD5. If not, no such ETag is compared again.
 pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     let mut others: Vec<_> =
         alike(shared, file).filter(|other| other.id() != file.id() && other.size() > 0).collect();
     others.sort_by_key(|other| other.size());
     shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
+
     let mut planned = Vec::new();
     let is_md5 = loop {
         let states = shared.queue.file_states();
         let sample = others.iter().filter(|other| can_tell(shared, other, &states)).take(SAMPLE_FILES);
         let loading: Vec<_> = sample.filter(|other| !shared.checksums.has_mismatched(other.id())).collect();
-        // Afterwards, because a file that has just matched is not in the sample.
+
+        // Check this after sampling, because a file that just matched is not in the sample.
         if others.iter().any(|other| other.has_matched_md5()) {
             break true;
         }
@@ -51,6 +53,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
             ignore_all(shared, file);
             break false;
         }
+
         for other in loading {
             if !planned.contains(&other.id()) {
                 planned.push(other.id());
@@ -59,11 +62,12 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     shared.checksums.undecided.with(|undecided| undecided.remove(&file.id()));
     is_md5
 }
 
-/// Whether a file is being loaded, and has or may get an MD5 to be compared with.
+/// Whether a file is being loaded, and has or may yet receive an MD5 to compare with.
 fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
     let may_have_md5 = file.md5().map_or_else(
         || !shared.checksums.is_answered(file),
@@ -75,6 +79,7 @@ fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
         && !shared.checksums.unavailable.with(|files| files.contains(&file.id()))
 }
 
+/// Stops comparing the ETags of `file` and of all files like it.
 fn ignore_all(shared: &FetchContext, file: &File) {
     if alike(shared, file).map(|file| file.ignore_md5()).reduce(|is_first, _| is_first) == Some(true) {
         tracing::warn!(
@@ -86,7 +91,7 @@ fn ignore_all(shared: &FetchContext, file: &File) {
     }
 }
 
-/// Gives up the MD5 of a file whose part size was guessed.
+/// Ignores the MD5 of a file whose part size was guessed.
 pub(super) fn ignore_guess(file: &File) {
     file.ignore_md5();
     tracing::warn!(
