@@ -18,7 +18,10 @@ const CHUNK_SIZE: u64 = 256 << 10;
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
 /// Number of large buffers, before it is [`scaled`]: 32 MiB of the 128 MiB that the agent may use.
-const BUFFERS: [u32; 2] = [16, 96];
+const LARGE_BUFFERS: u32 = 16;
+
+/// Number of small buffers, before it is [`scaled`]: another 24 MiB.
+const SMALL_BUFFERS: u32 = 96;
 
 /// Permits to hold a buffer.
 pub(super) struct Buffers {
@@ -35,8 +38,10 @@ pub(super) struct Chunks<'a> {
 
 impl Default for Buffers {
     fn default() -> Self {
-        let [large, small] = BUFFERS.map(|count| Semaphore::new(scaled(count) as usize));
-        Self { large, small }
+        Self {
+            large: Semaphore::new(scaled(LARGE_BUFFERS) as usize),
+            small: Semaphore::new(scaled(SMALL_BUFFERS) as usize),
+        }
     }
 }
 

@@ -41,14 +41,13 @@ pub(super) struct Checksums {
 impl Checksums {
     pub(super) fn new(files: usize) -> Self {
         let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
-        let (mismatches, undecided, unavailable, in_archives) = Default::default();
         Self {
             states,
             requests: Semaphore::new(MAX_REQUESTS),
-            mismatches,
-            undecided,
-            unavailable,
-            in_archives,
+            mismatches: Lock::default(),
+            undecided: Lock::default(),
+            unavailable: Lock::default(),
+            in_archives: Lock::default(),
         }
     }
 

@@ -81,15 +81,15 @@ impl Connections {
             is_paused,
             unreserved,
         });
-        let (busy, measured) = (AtomicU32::new(0), Notify::new());
+
         Self {
             controller: Lock::new(controller),
             limit,
             initial,
             max,
-            busy,
+            busy: AtomicU32::new(0),
             arrived: AtomicU64::new(0),
-            measured,
+            measured: Notify::new(),
         }
     }
 
@@ -99,7 +99,8 @@ impl Connections {
             |controller: &mut ConnectionController| (controller.limit(), controller.is_presumed_distant());
         let (result, is_changed) = self.controller.with(|controller| {
             let before = state(controller);
-            (action(controller), state(controller) != before)
+            let result = action(controller);
+            (result, state(controller) != before)
         });
 
         if is_changed {
@@ -131,7 +132,8 @@ impl Connections {
     /// The number of active connections and its maximum.
     pub(super) fn active_and_max(&self) -> (u32, u32) {
         let limit = *self.limit.borrow();
-        (if limit.is_paused { 0 } else { limit.active }, self.max)
+        let active = if limit.is_paused { 0 } else { limit.active };
+        (active, self.max)
     }
 
     /// The connections that are always spare.

@@ -105,30 +105,21 @@ impl FetchContext {
         events: mpsc::UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
         let connections = config.threads.saturating_mul(config.connections_per_thread).get();
-        let (threads, now) = (config.threads.get(), Instant::now());
+        let threads = config.threads.get();
+        let now = Instant::now();
         let write_slots = Arc::new(WriteSlots::new(model.files().len(), threads));
-        let mut scheduler =
-            BlockScheduler::new(connections).with_spillover(Arc::clone(&write_slots), threads);
-        let mut full = VecDeque::new();
-        for file in model.files() {
-            scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
-            if file.is_streamed() {
-                scheduler.change(file.id(), |blocks| blocks.forbid_readahead());
-            }
-            if file.ready().is_full() && !file.is_complete() {
-                full.push_back(file.id());
-            }
-        }
-        let queue = Queue::new(scheduler, full, peers.clone());
-        // Their readers wait for the comparison, and nothing is fetched.
-        model.files().iter().filter(|file| file.is_unproven()).for_each(|file| queue.suspend_file(file.id()));
-        let limit = process::raise_nofile_limit().unwrap_or(0);
-        let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
-        let by_descriptors = u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
-        let block = model.files().iter().map(|file| file.layout().block_size().bytes()).max();
-        let by_rate =
-            config.origin_max_rate.zip(block).map_or(u32::MAX, |(rate, block)| max_reads(rate, block));
-        let max = config.max_connections.get().min(by_descriptors.max(connections));
+
+        let scheduler = BlockScheduler::new(connections).with_spillover(Arc::clone(&write_slots), threads);
+        let queue = initial_queue(&model, scheduler, peers.as_ref());
+
+        let max_by_descriptors = max_connections_by_descriptors();
+        let largest_block = model.files().iter().map(|file| file.layout().block_size().bytes()).max();
+        let max_origin_reads = match (config.origin_max_rate, largest_block) {
+            (Some(rate), Some(block_bytes)) => max_reads(rate, block_bytes),
+            _ => u32::MAX,
+        };
+        let max_connections = config.max_connections.get().min(max_by_descriptors.max(connections));
+
         Ok(Self {
             checksums: Checksums::new(model.files().len()),
             write_slots,
@@ -140,10 +131,10 @@ impl FetchContext {
             nics: NicBalancer::new(config.nics.len(), now),
             sources: config.nics.clone(),
             stall_detector: StallDetector::new(retry.stall_timeout),
-            connections: Connections::new(max, threads, config.is_paused),
+            connections: Connections::new(max_connections, threads, config.is_paused),
             min_shares: connections,
             peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
-            max_origin_reads: by_rate,
+            max_origin_reads,
             block_buffers: Semaphore::new(BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
             arrived: Lock::default(),
@@ -169,25 +160,33 @@ impl FetchContext {
     /// Waits until the shutdown reaches this phase. Cancel safe.
     pub(super) async fn reached(&self, phase: ShutdownPhase) {
         // The wait cannot fail, because `self` owns the sender.
-        drop(self.phase.subscribe().wait_for(|now| *now >= phase).await);
+        drop(self.phase.subscribe().wait_for(|current| *current >= phase).await);
     }
 
     /// How to fetch parts for the readers of this file. `None` if whole blocks are fast enough or required.
     pub(super) fn part_policy(&self, file: &File) -> Option<PartPolicy> {
         let path = self.connections.with(|path| PathEstimate {
-            is_distant: path.is_distant() || self.has_early_readers && path.may_be_distant(),
+            is_distant: path.is_distant() || (self.has_early_readers && path.may_be_distant()),
             latency: path.latency(),
             speed: path.speed(),
             is_presumed_distant: path.is_presumed_distant(),
         });
-        PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_whole_blocks)
+
+        if self.has_whole_blocks {
+            return None;
+        }
+        PartPolicy::new(file.layout().block_size(), path)
     }
 
     /// Size of the parts into which the last blocks of the load are split. `None` if they stay whole. They always do
     /// with several NICs, because a part cannot move to a faster NIC.
     pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
-        let block = file.layout().block_size();
-        self.may_split().then(|| self.connections.with(|path| request_size::last_part_bytes(path, block)))?
+        if !self.may_split() {
+            return None;
+        }
+
+        let block_size = file.layout().block_size();
+        self.connections.with(|path| request_size::last_part_bytes(path, block_size))
     }
 
     /// Whether blocks may be fetched in parts that no reader waits for.
@@ -228,9 +227,11 @@ impl FetchContext {
 
     /// Runs the callbacks of [`Self::await_completion`].
     pub(super) fn notify_completion(&self, file: FileId) {
-        let done: Vec<_> =
+        let completed: Vec<_> =
             self.completion_waiters.with(|waiters| waiters.extract_if(.., |(id, _)| *id == file).collect());
-        done.into_iter().for_each(|(_, done)| done(Ok(())));
+        for (_, done) in completed {
+            done(Ok(()));
+        }
     }
 
     /// A number that grows while bytes arrive from any source.
@@ -254,12 +255,12 @@ impl FetchContext {
 
     pub(super) fn report_failed_file(&self, file: FileId, failure: FetchError) {
         tracing::error!(
-                    target: FAILURE_TARGET,
-        event = "file_failed",
-                    errno = %FetchError::ERRNO,
-                    cause = failure.error_chain(),
-                    "file failed permanently; all its readers get an error"
-                );
+            target: FAILURE_TARGET,
+            event = "file_failed",
+            errno = %FetchError::ERRNO,
+            cause = failure.error_chain(),
+            "file failed permanently; all its readers get an error"
+        );
         self.send_event(Event::Failed(file, failure));
     }
 
@@ -300,9 +301,11 @@ impl FetchContext {
         is_from_origin: bool,
         is_awaited: impl Fn() -> bool,
     ) {
-        let began = self.peers.as_ref().map(|peers| (peers, Instant::now()));
+        let wait_start = self.peers.as_ref().map(|peers| (peers, Instant::now()));
         self.rate_limiter.acquire(bytes, || 1.0, &is_awaited).await;
-        if let Some((peers, _)) = began.filter(|(_, began)| began.elapsed() > MAX_BANDWIDTH_WAIT) {
+        if let Some((peers, began)) = wait_start
+            && began.elapsed() > MAX_BANDWIDTH_WAIT
+        {
             peers.on_bandwidth_limited();
         }
 
@@ -325,6 +328,36 @@ impl FetchContext {
             peers.on_throttled();
         }
     }
+}
+
+/// Adds the model's files to `scheduler`, and builds the queue around it.
+fn initial_queue(model: &ModelFiles, mut scheduler: BlockScheduler, peers: Option<&Peers>) -> Queue {
+    let mut full = VecDeque::new();
+    for file in model.files() {
+        scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
+        if file.is_streamed() {
+            scheduler.change(file.id(), |blocks| blocks.forbid_readahead());
+        }
+        if file.ready().is_full() && !file.is_complete() {
+            full.push_back(file.id());
+        }
+    }
+
+    let queue = Queue::new(scheduler, full, peers.cloned());
+    for file in model.files() {
+        // Nothing of an unproven file is fetched, and its readers wait until it is compared.
+        if file.is_unproven() {
+            queue.suspend_file(file.id());
+        }
+    }
+    queue
+}
+
+/// Raises the limit on open files, and returns how many connections fit into their share of the free descriptors.
+fn max_connections_by_descriptors() -> u32 {
+    let limit = process::raise_nofile_limit().unwrap_or(0);
+    let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
+    u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX)
 }
 
 /// Progress of the shutdown of all threads.

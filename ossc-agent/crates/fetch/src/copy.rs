@@ -53,8 +53,16 @@ impl ModelCopy {
         let find = |file: &Arc<File>| {
             let copied = copy.find(file.name())?;
             let is_same = copied.object().etag == file.object().etag && copied.layout() == file.layout();
-            let open = || reopen_direct(copied.fd()).ok().filter(|_| copied.size() > MIN_DIRECT_BYTES);
-            is_same.then(|| FileCopy { file: Arc::clone(copied), direct: open() })
+            if !is_same {
+                return None;
+            }
+
+            let direct = match reopen_direct(copied.fd()) {
+                Ok(direct) if copied.size() > MIN_DIRECT_BYTES => Some(direct),
+                // Without direct I/O, the copy is read through the page cache.
+                _ => None,
+            };
+            Some(FileCopy { file: Arc::clone(copied), direct })
         };
 
         Self {
@@ -80,9 +88,8 @@ impl ModelCopy {
         block: BlockIndex,
         buffer: &mut AlignedBuffer,
     ) -> Result<Option<AfterBlock>, ossc_modeldir::Error> {
-        let (Some(file), Some(copy)) = (self.shared.model.file(id), self.file_with_block(id, block)) else {
-            return Ok(None);
-        };
+        let Some(file) = self.shared.model.file(id) else { return Ok(None) };
+        let Some(copy) = self.file_with_block(id, block) else { return Ok(None) };
         let Some(expected) = copy.file.block_crc64(block) else { return Ok(None) };
 
         file.copy_digests(&copy.file);
@@ -106,7 +113,9 @@ impl ModelCopy {
 
     /// Copies blocks from the queue, and then those in flight. Blocks that cannot be copied go back to the connections.
     fn fill(&self) -> Result<(), ossc_modeldir::Error> {
-        let (queue, mut buffer) = (&self.shared.queue, AlignedBuffer::default());
+        let queue = &self.shared.queue;
+        let mut buffer = AlignedBuffer::default();
+
         while let Some(extent) = queue.next_from_copy(self) {
             let block = BlockIndex(extent.blocks.start);
             lock(&self.begun).insert((extent.file, block));
@@ -136,19 +145,25 @@ impl ModelCopy {
     /// The next block in flight that the copy contains. Each block is returned once.
     fn next_hedge(&self, in_flight: &[(FileId, BlockIndex)]) -> Option<(FileId, BlockIndex)> {
         let mut begun = lock(&self.begun);
-        in_flight.iter().copied().find(|at| self.file_with_block(at.0, at.1).is_some() && begun.insert(*at))
+        in_flight
+            .iter()
+            .copied()
+            .find(|&(file, block)| self.file_with_block(file, block).is_some() && begun.insert((file, block)))
     }
 }
 
 /// Gives the claimed blocks to connections that have nothing else to do, for as long as threads use the copy.
 fn share_claimed_blocks(copy: &Weak<ModelCopy>) {
-    let share = |copy: Arc<ModelCopy>| {
+    while let Some(copy) = copy.upgrade() {
         if copy.shared.queue.has_idle_connections() {
             let claimed = std::mem::take(&mut *lock(&copy.claimed));
-            claimed.iter().for_each(|extent| copy.shared.queue.give_back(extent));
+            for extent in &claimed {
+                copy.shared.queue.give_back(extent);
+            }
         }
-    };
-    while copy.upgrade().map(share).is_some() {
+
+        // Do not keep the copy alive while sleeping: dropping its last reference resumes the connections.
+        drop(copy);
         std::thread::sleep(IDLE_POLL_INTERVAL);
     }
 }
@@ -163,9 +178,12 @@ impl Drop for ModelCopy {
 impl BlockPicker for ModelCopy {
     fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
         let begun = lock(&self.begun);
-        Iterator::find(&mut &mut *blocks, |at| {
-            self.file_with_block(at.0, at.1).is_some() && !begun.contains(at)
-        })
+        for (file, block) in blocks {
+            if self.file_with_block(file, block).is_some() && !begun.contains(&(file, block)) {
+                return Some((file, block));
+            }
+        }
+        None
     }
 
     fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {

@@ -141,7 +141,9 @@ impl FetchError {
     /// its status and code.
     #[must_use]
     pub fn to_origin_error(&self, target: &str) -> OriginError {
-        let (target, reason) = (target.to_owned(), self.error_chain());
+        let target = target.to_owned();
+        let reason = self.error_chain();
+
         match &*self.0 {
             Cause::Changed(RequestError::Origin(OriginError::Service(answer)))
             | Cause::Origin { source: RequestError::Origin(OriginError::Service(answer)), .. }
@@ -179,7 +181,8 @@ impl LastFailure {
     pub(super) fn of(error: &RequestError) -> Self {
         let is_refused = matches!(
             error,
-            RequestError::Origin(ossc_origin::Error::Transport { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused
+            RequestError::Origin(OriginError::Transport { source, .. })
+                if source.kind() == io::ErrorKind::ConnectionRefused
         );
         let answer = match error {
             RequestError::Origin(OriginError::Service(answer)) => Some(answer.clone()),

@@ -64,15 +64,18 @@ impl Hashers {
         let mut jobs = lock(&self.state.jobs);
         let job = jobs.entry(file.id()).or_default();
         // A new block is work for one more thread, and a full file for all.
-        let added =
-            max_threads.saturating_sub(job.threads).min(if waiter.is_some() { usize::MAX } else { 1 });
+        let available = max_threads.saturating_sub(job.threads);
+        let added = if waiter.is_some() { available } else { available.min(1) };
         job.has_new_blocks = job.threads > 0;
         job.threads += added;
-        job.waiter = waiter.or(job.waiter.take());
+        if waiter.is_some() {
+            job.waiter = waiter;
+        }
         drop(jobs);
 
         for _ in 0..added {
-            let (state, file) = (Arc::clone(&self.state), Arc::clone(file));
+            let state = Arc::clone(&self.state);
+            let file = Arc::clone(file);
             pool.spawn_blocking(move || state.run(&file));
         }
     }
@@ -83,24 +86,16 @@ impl Hashers {
         archive: Arc<Archive>,
         files: Vec<Arc<File>>,
     ) -> oneshot::Receiver<Result<Digest, Error>> {
-        let ((sender, receiver), state) = (oneshot::channel(), Arc::clone(&self.state));
-        let hash = move || {
-            let mut hasher = Hasher::new(&archive.digest, archive.size);
-            for ((before, _), file) in archive.parts.iter().zip(files) {
-                hasher.update(before);
-                for block in file.layout().blocks() {
-                    if state.is_stopped.load(Ordering::Relaxed) {
-                        return Ok(None);
-                    }
-                    file.hash_range(file.layout().range_of(block), &mut hasher)?;
-                    state.hashed_blocks.fetch_add(1, Ordering::Relaxed);
-                }
-            }
-            hasher.update(&archive.tail);
-            Ok(Some(hasher.finish()))
-        };
+        let (sender, receiver) = oneshot::channel();
+        let state = Arc::clone(&self.state);
+
         if let Some(pool) = &self.pool {
-            pool.spawn_blocking(move || hash().transpose().map(|hashed| sender.send(hashed)));
+            pool.spawn_blocking(move || {
+                if let Some(hashed) = state.hash_archive(&archive, files).transpose() {
+                    // The receiver is gone if its task was aborted.
+                    sender.send(hashed).ok();
+                }
+            });
         }
         receiver
     }
@@ -131,6 +126,26 @@ impl Drop for Hashers {
 }
 
 impl State {
+    /// Hashes the headers and the files of an archive, in order. `None` if the hashers are stopped.
+    fn hash_archive(&self, archive: &Archive, files: Vec<Arc<File>>) -> Result<Option<Digest>, Error> {
+        let mut hasher = Hasher::new(&archive.digest, archive.size);
+
+        for ((before, _), file) in archive.parts.iter().zip(files) {
+            hasher.update(before);
+            for block in file.layout().blocks() {
+                if self.is_stopped.load(Ordering::Relaxed) {
+                    return Ok(None);
+                }
+                file.hash_range(file.layout().range_of(block), &mut hasher)?;
+                self.hashed_blocks.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+
+        hasher.update(&archive.tail);
+        Ok(Some(hasher.finish()))
+    }
+
+    /// Hashes the ready blocks of a file until none is left. The last thread to finish notifies the waiter.
     fn run(&self, file: &File) {
         while !self.is_stopped.load(Ordering::Relaxed) {
             let outcome = file.hash_next_block();

@@ -204,14 +204,19 @@ impl Fetcher {
         Progress {
             bytes_total: files.iter().map(|file| file.size()).sum(),
             bytes_ready: files.iter().map(|file| file.ready().bytes()).sum(),
-            bytes_in_flight: self.shared.arrived.with(|blocks| {
-                // A request may go on after its hedge has completed the block.
-                blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
-                blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
-            }),
+            bytes_in_flight: self.bytes_in_flight(),
             counts: self.shared.queue.counts(),
             waiting_readers: self.shared.queue.waiting_readers(),
         }
+    }
+
+    /// Written bytes of the blocks that are not ready yet.
+    fn bytes_in_flight(&self) -> u64 {
+        self.shared.arrived.with(|blocks| {
+            // A request may continue after its hedge completed the block.
+            blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
+            blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
+        })
     }
 
     /// A number that grows while bytes arrive or are hashed, and why the latest request failed.

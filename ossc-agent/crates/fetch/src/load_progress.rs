@@ -1,7 +1,7 @@
 //! The progress of a load as its users see it.
 
 use crate::Fetcher;
-use crate::progress::{FileCounts, Progress};
+use crate::progress::FileCounts;
 
 /// Progress of a load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,23 +40,15 @@ impl Fetcher {
     /// The progress of the load. A reader counts as held while it waits for this fetcher.
     #[must_use]
     pub fn load_progress(&self) -> LoadProgress {
-        let Progress {
-            bytes_ready: ready,
-            bytes_total: total,
-            bytes_in_flight: in_flight,
-            counts,
-            waiting_readers,
-            ..
-        } = self.progress();
-        let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
+        let progress = self.progress();
         LoadProgress {
-            ready,
-            total,
-            fetched,
-            copied,
-            in_flight,
+            ready: progress.bytes_ready,
+            total: progress.bytes_total,
+            fetched: progress.counts.bytes_fetched,
+            copied: progress.counts.bytes_copied,
+            in_flight: progress.bytes_in_flight,
             files: self.file_counts(),
-            held: waiting_readers as u64,
+            held: progress.waiting_readers as u64,
         }
     }
 }

@@ -91,20 +91,28 @@ impl NicBalancer {
 
     /// Counts received bytes of a body, or a response head with 0 bytes.
     pub(super) fn on_bytes(&self, nic: usize, bytes: u64, now: Instant) {
-        let Some(counter) = self.rx.get(nic).filter(|_| self.has_several()) else { return };
+        if !self.has_several() {
+            return;
+        }
+
+        let Some(counter) = self.rx.get(nic) else { return };
         counter.bytes.fetch_add(bytes, Ordering::Relaxed);
         counter.last.store(self.nanos(now), Ordering::Relaxed);
     }
 
     /// Current counters, for `fastest_other`.
     pub(super) fn snapshot(&self) -> RxSnapshot {
-        let counters = self.rx.iter().filter(|_| self.has_several());
-        RxSnapshot(counters.map(|counter| counter.bytes.load(Ordering::Relaxed)).collect())
+        if !self.has_several() {
+            return RxSnapshot(Vec::new());
+        }
+        RxSnapshot(self.rx.iter().map(|counter| counter.bytes.load(Ordering::Relaxed)).collect())
     }
 
     /// Bytes that a NIC has received since the snapshot.
     fn received(&self, nic: usize, since: &RxSnapshot) -> Option<u64> {
-        Some(self.rx.get(nic)?.bytes.load(Ordering::Relaxed).saturating_sub(*since.0.get(nic)?))
+        let total = self.rx.get(nic)?.bytes.load(Ordering::Relaxed);
+        let before = *since.0.get(nic)?;
+        Some(total.saturating_sub(before))
     }
 
     /// The other NIC with the most bytes per connection since the snapshot, and that number of bytes.
@@ -120,17 +128,19 @@ impl NicBalancer {
 
     /// Whether the NIC `other` has received at least a quarter more than `own` since the snapshot.
     pub(super) fn is_faster(&self, other: usize, own: usize, since: &RxSnapshot) -> bool {
-        let [other, own] = [other, own].map(|nic| self.received(nic, since).unwrap_or(0));
-        other - other / 5 > own
+        let other_bytes = self.received(other, since).unwrap_or(0);
+        let own_bytes = self.received(own, since).unwrap_or(0);
+        other_bytes - other_bytes / 5 > own_bytes
     }
 
     /// Whether a NIC has received nothing since then, while another one has.
     pub(super) fn has_no_rx_since(&self, own: usize, since: Instant) -> bool {
         let since = self.nanos(since);
-        self.last(own) <= since && (0..self.rx.len()).any(|at| at != own && self.last(at) > since)
+        self.last_rx(own) <= since && (0..self.rx.len()).any(|at| at != own && self.last_rx(at) > since)
     }
 
-    fn last(&self, nic: usize) -> u64 {
+    /// When a NIC last received a byte, in nanoseconds since the epoch.
+    fn last_rx(&self, nic: usize) -> u64 {
         self.rx.get(nic).map_or(0, |counter| counter.last.load(Ordering::Relaxed))
     }
 
@@ -178,11 +188,12 @@ impl NicBalancer {
 
     /// Records a failed request. True if this opens the breaker.
     pub(super) fn on_failure(&self, own: usize, failure: NicFailure, now: Instant) -> bool {
-        let last = self.last(own);
+        let last = self.last_rx(own);
         self.nics.with(|nics| {
             // If no other NIC has received anything since this one has, the fault is probably not in this NIC.
             let others_work =
-                others_up(nics, own).any(|(at, _)| failure == NicFailure::Slow || self.last(at) > last);
+                others_up(nics, own).any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > last);
+
             let Some(nic) = nics.get_mut(own) else { return false };
             if failure == NicFailure::Broken && last > self.nanos(nic.last_failure) {
                 nic.consecutive_failures = 0;
@@ -204,7 +215,10 @@ impl NicBalancer {
     pub(super) fn fail_over(&self, own: usize) -> usize {
         self.nics.with(|nics| {
             let target = others_up(nics, own).min_by_key(|(_, nic)| nic.connections);
-            target.map(|(at, _)| at).map_or(own, |to| move_connection(nics, own, to))
+            match target {
+                Some((to, _)) => move_connection(nics, own, to),
+                None => own,
+            }
         })
     }
 

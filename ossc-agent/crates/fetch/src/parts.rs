@@ -74,8 +74,9 @@ impl PartPolicy {
         let bytes_in = |time: Duration| path.speed.map(|speed| (speed * time.as_secs_f64()) as u64);
         let is_slow = bytes_in(MAX_BLOCK_TIME).is_none_or(|bytes| bytes < block.bytes());
         let is_very_slow = bytes_in(MAX_SMALL_BLOCK_TIME).is_some_and(|bytes| bytes < block.bytes());
-        let may_hedge = path.is_distant || is_very_slow || is_slow && block > BlockSize::MIN_AUTOMATIC;
-        let has_parts = may_hedge || is_slow && path.is_presumed_distant;
+
+        let may_hedge = path.is_distant || is_very_slow || (is_slow && block > BlockSize::MIN_AUTOMATIC);
+        let has_parts = may_hedge || (is_slow && path.is_presumed_distant);
         let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
         has_parts.then_some(Self { part_bytes, may_hedge })
     }
@@ -140,10 +141,10 @@ impl Parts {
         }
 
         let mut slices = layout.slices_of(block, range) & !split.asked;
-        let twice = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
-        // A reader gains nothing from some of its bytes.
-        if twice.max(range.len()) <= (HEDGE_BURST - self.hedged) / 4 {
-            self.hedged += twice;
+        let hedged_bytes = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
+        // The whole read must fit the budget, because a reader gains nothing from only some of its bytes.
+        if hedged_bytes.max(range.len()) <= (HEDGE_BURST - self.hedged) / 4 {
+            self.hedged += hedged_bytes;
         } else {
             slices &= split.rest;
         }
@@ -163,7 +164,8 @@ impl Parts {
         extent: &Extent,
         part_bytes: u64,
     ) -> Option<Part> {
-        let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
+        let file = extent.file;
+        let block = BlockIndex(extent.blocks.start);
         let is_last = extent.blocks.len() == 1 && scheduler.is_last_round();
         if !is_last || self.failures > 0 || self.position(file, block).is_some() {
             return None;
@@ -187,18 +189,25 @@ impl Parts {
     /// part is left that could complete the block.
     pub(super) fn split_rest(
         &mut self,
-        block: (FileId, BlockIndex, Layout),
+        (file, block, layout): (FileId, BlockIndex, Layout),
         from: u64,
         part_bytes: u64,
     ) -> bool {
-        let known = self.position(block.0, block.1).map(|at| self.blocks.remove(at));
-        let mut split = known.unwrap_or_else(|| SplitBlock::new(block, part_bytes));
+        let mut split = match self.position(file, block) {
+            Some(at) => self.blocks.remove(at),
+            None => SplitBlock::new((file, block, layout), part_bytes),
+        };
+
         split.claim();
         split.rest &= split.layout.slices_of(split.block, ByteRange::new(from, split.layout.size()));
-        (split.is_last, split.part_bytes) = (true, part_bytes);
-        let has_parts = !split.is_idle();
-        self.blocks.extend(has_parts.then_some(split));
-        has_parts
+        split.is_last = true;
+        split.part_bytes = part_bytes;
+        if split.is_idle() {
+            return false;
+        }
+
+        self.blocks.push(split);
+        true
     }
 
     /// Prevents new parts of a block, because a peer begins to send it. Returns whether it is free of parts.
@@ -239,8 +248,12 @@ impl Parts {
 
     /// Queues a failed part again, before its [`Self::end`]. False if its block has no retries left.
     pub(super) fn retry(&mut self, part: &Part) -> bool {
-        let split = self.position(part.file, part.block).and_then(|at| self.blocks.get_mut(at));
-        let Some(split) = split.filter(|split| split.retries < MAX_RETRIES) else { return false };
+        let Some(at) = self.position(part.file, part.block) else { return false };
+        let Some(split) = self.blocks.get_mut(at) else { return false };
+        if split.retries >= MAX_RETRIES {
+            return false;
+        }
+
         let slices = match (split.is_last, split.is_claimed) {
             (true, _) => &mut split.rest,
             // The part is a hedge, and its reader would have to wait for the whole block.
@@ -261,7 +274,8 @@ impl Parts {
 
         split.running = split.running.saturating_sub(1);
         if !is_complete {
-            (split.awaited, split.rest) = (0, 0);
+            split.awaited = 0;
+            split.rest = 0;
         }
 
         let is_missing = split.is_idle() && self.blocks.remove(at).is_claimed;
@@ -287,8 +301,19 @@ impl Parts {
 
 impl SplitBlock {
     fn new((file, block, layout): (FileId, BlockIndex, Layout), part_bytes: u64) -> Self {
-        let (is_claimed, is_last, asked, awaited, rest, running, retries) = Default::default();
-        Self { file, block, layout, is_claimed, asked, awaited, rest, part_bytes, is_last, running, retries }
+        Self {
+            file,
+            block,
+            layout,
+            is_claimed: false,
+            asked: 0,
+            awaited: 0,
+            rest: 0,
+            part_bytes,
+            is_last: false,
+            running: 0,
+            retries: 0,
+        }
     }
 
     /// Makes the parts responsible for all slices of the block.

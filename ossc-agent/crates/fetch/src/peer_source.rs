@@ -18,7 +18,10 @@ pub(super) enum PeerFetch {
 
 /// Fetches an extent from peers, if it is a single block and they have it.
 pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Priority) -> PeerFetch {
-    let (shared, file, block) = (transfer.shared, transfer.file, transfer.block());
+    let shared = transfer.shared;
+    let file = transfer.file;
+    let block = transfer.block();
+
     let Some(peers) = &shared.peers else { return PeerFetch::ReadOrigin(None) };
     let blocks = transfer.remaining.blocks.clone();
     if blocks.len() != 1 || peers.mode() != PeerMode::Sharing {

@@ -63,7 +63,7 @@ struct State {
 impl State {
     /// Schedules the blocks of a file that `ModelFiles` has invalidated. False if there are none.
     fn add_missing(&mut self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) -> bool {
-        self.scheduler.change(file, |file| file.add_missing(is_ready)) > Some(0)
+        self.scheduler.change(file, |file| file.add_missing(is_ready)).is_some_and(|added| added > 0)
     }
 
     /// The blocks of a range. Empty if there is no such file.
@@ -174,7 +174,9 @@ impl Queue {
     /// Adds the missing blocks that follow an extent to it, up to block `end`. False if there are none.
     pub(super) fn extend(&self, extent: &mut Extent, end: u64, priority: Priority) -> bool {
         self.state.with(|State { scheduler, counts, .. }| {
-            let (Extent { file, blocks }, before) = (extent, counts.started[priority as usize]);
+            let Extent { file, blocks } = extent;
+            let old_end = blocks.end;
+
             while scheduler.background
                 && u64::from(blocks.end) < end
                 && scheduler.claim_block(*file, BlockIndex(blocks.end))
@@ -182,7 +184,7 @@ impl Queue {
                 blocks.end += 1;
                 counts.started[priority as usize] += 1;
             }
-            counts.started[priority as usize] > before
+            blocks.end > old_end
         })
     }
 
@@ -295,9 +297,12 @@ impl Queue {
             if mode.is_some_and(|(_, mode)| (mode == PeerMode::NoPeers) != had_no_peers) {
                 return Ok(Work::Recheck);
             }
-            let part = match self.idle.has_spare() {
-                true => state.parts.next_rest(request_bytes),
-                false => state.parts.next(request_bytes),
+
+            // An idle spare connection takes the parts that readers wait for.
+            let part = if self.idle.has_spare() {
+                state.parts.next_rest(request_bytes)
+            } else {
+                state.parts.next(request_bytes)
             };
             if let Some(part) = part {
                 state.counts.requests += 1;
@@ -316,12 +321,13 @@ impl Queue {
                     state.counts.requests += 1;
                     Ok(Work::Fetch(extent, priority))
                 }
-                None if mode.is_some() => {
-                    *is_idle_poller =
-                        state.scheduler.has_missing() && !std::mem::replace(&mut state.has_idle_poller, true);
-                    Err(is_idle_poller.then(|| now + IDLE_POLL_INTERVAL))
+                None if mode.is_none() => Err(state.scheduler.next_retry_at(now)),
+                None if state.scheduler.has_missing() && !state.has_idle_poller => {
+                    state.has_idle_poller = true;
+                    *is_idle_poller = true;
+                    Err(Some(now + IDLE_POLL_INTERVAL))
                 }
-                None => Err(state.scheduler.next_retry_at(now)),
+                None => Err(None),
             }
         })
     }
@@ -329,8 +335,10 @@ impl Queue {
     /// Hands out the next missing block that the copy on disk contains.
     pub(super) fn next_from_copy(&self, copy: &dyn BlockPicker) -> Option<Extent> {
         self.state.with(|state| {
-            let next = (!state.closing).then(|| state.scheduler.next_shared(None, copy)).flatten();
-            next.map(|(extent, _)| extent)
+            if state.closing {
+                return None;
+            }
+            state.scheduler.next_shared(None, copy).map(|(extent, _)| extent)
         })
     }
 
@@ -378,7 +386,7 @@ impl Queue {
             let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
 
             // A block from the copy on disk arrives a second time, from the connection that was also fetching it.
-            let done = pending.map_or_else(Vec::new, |_| state.waiters.block_ready(file, block));
+            let done = if pending.is_some() { state.waiters.block_ready(file, block) } else { Vec::new() };
             (done, flow, is_full)
         });
 

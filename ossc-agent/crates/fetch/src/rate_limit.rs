@@ -59,7 +59,9 @@ impl RateLimiter {
         is_awaited: impl Fn() -> bool,
     ) {
         let Some(rate) = self.bytes_per_second else { return };
-        let (now, time) = (Instant::now(), shared_transfer_time(bytes, rate, share()));
+
+        let now = Instant::now();
+        let time = shared_transfer_time(bytes, rate, share());
         let slot = now + self.bucket.with(|bucket| bucket.reserve(time, now));
         if slot <= now {
             return;

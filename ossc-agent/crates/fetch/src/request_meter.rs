@@ -13,8 +13,9 @@ use super::stragglers::{Pace, TRICKLE, is_straggler};
 /// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// Limits of the time between two samples of a waiting connection, which is otherwise a third of the round trip.
-const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(100));
-/// A connection that gets this many bytes in the time of a comparison does not trickle.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// A connection that receives this many bytes during a comparison does not trickle.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// Minimum duration of a comparison, in round trips.
 const TRICKLE_RTTS: u32 = 15;
@@ -34,7 +35,9 @@ pub(super) struct RequestMeter<'a> {
     connections: &'a Connections,
     is_open: bool,
     /// Bytes that are not reported yet.
-    unreported: Cell<(u64, Instant)>,
+    unreported_bytes: Cell<u64>,
+    /// Since when these bytes are counted. Before the response, when the request was sent.
+    unreported_since: Cell<Instant>,
     /// `None` on a near path, where only the response is sampled.
     sample_interval: Option<Duration>,
     sampled_at: Cell<Instant>,
@@ -51,7 +54,8 @@ impl<'a> RequestMeter<'a> {
         Self {
             connections,
             is_open: !is_new_connection,
-            unreported: Cell::new((0, now)),
+            unreported_bytes: Cell::new(0),
+            unreported_since: Cell::new(now),
             sample_interval: None,
             sampled_at: Cell::new(now),
             arrived: Cell::new(0),
@@ -62,8 +66,11 @@ impl<'a> RequestMeter<'a> {
     /// Records that the head of the response has arrived.
     pub(super) fn on_response(&mut self, body: &mut impl Body) {
         let now = Instant::now();
-        let (_, sent_at) = self.unreported.replace((0, now));
-        let is_new_connection = !std::mem::replace(&mut self.is_open, true);
+        let sent_at = self.unreported_since.replace(now);
+        self.unreported_bytes.set(0);
+
+        let is_new_connection = !self.is_open;
+        self.is_open = true;
         self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
         self.sample(body, now);
         self.restart_comparison();
@@ -72,15 +79,14 @@ impl<'a> RequestMeter<'a> {
             controller.on_response(now - sent_at, is_new_connection);
             controller.rtt()
         });
-        self.sample_interval = rtt.map(|rtt| (rtt / 3).clamp(SAMPLE_INTERVAL.0, SAMPLE_INTERVAL.1));
+        self.sample_interval = rtt.map(|rtt| (rtt / 3).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL));
         self.connections.measured.notify_one();
     }
 
     /// Records bytes of the body.
     pub(super) fn on_bytes(&self, bytes: u64, now: Instant) {
-        let (before, since) = self.unreported.get();
-        self.unreported.set((before + bytes, since));
-        if now >= since + REPORT_INTERVAL {
+        self.unreported_bytes.set(self.unreported_bytes.get() + bytes);
+        if now >= self.unreported_since.get() + REPORT_INTERVAL {
             self.report(now);
         }
     }
@@ -134,8 +140,11 @@ impl<'a> RequestMeter<'a> {
         let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
         let mean = (self.comparison.get().all_before - all_before) / u64::from(busy);
         // At the end of a load, too few connections are left to compare with, so the earlier speed counts, too.
-        let earlier =
-            speed.filter(|_| busy <= limit / 2).map_or(0, |speed| (speed * waited.as_secs_f64()) as u64);
+        let earlier = match speed {
+            Some(speed) if busy <= limit / 2 => (speed * waited.as_secs_f64()) as u64,
+            _ => 0,
+        };
+
         // Silence is for the stall detector to judge. A request that waits lacks at least one byte.
         own > 0 && is_straggler(Pace { time: waited, received: own, left: 1 }, mean.max(earlier), &TRICKLE)
     }
@@ -162,20 +171,23 @@ impl<'a> RequestMeter<'a> {
         self.connections.arrived.fetch_add(sample.bytes, Ordering::Relaxed);
 
         let busy = self.connections.busy.load(Ordering::Relaxed);
-        body.limit_window(self.connections.with(|controller| {
+        let window = self.connections.with(|controller| {
             controller.on_tcp_sample(sample, busy, now);
             controller.receive_window(busy)
-        }));
+        });
+        body.limit_window(window);
     }
 
     fn report(&self, now: Instant) {
-        let (bytes, since) = self.unreported.get();
-        if bytes > 0 {
-            self.unreported.set((0, now));
-            let busy = self.connections.busy.load(Ordering::Relaxed);
-            self.connections.with(|controller| controller.on_bytes(bytes, now - since, since, busy, now));
-            self.connections.measured.notify_one();
+        let bytes = self.unreported_bytes.take();
+        if bytes == 0 {
+            return;
         }
+
+        let since = self.unreported_since.replace(now);
+        let busy = self.connections.busy.load(Ordering::Relaxed);
+        self.connections.with(|controller| controller.on_bytes(bytes, now - since, since, busy, now));
+        self.connections.measured.notify_one();
     }
 }
 

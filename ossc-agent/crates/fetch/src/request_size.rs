@@ -23,21 +23,30 @@ const MIN_FIRST_BLOCKS: f64 = 1.75;
 /// Latency from which the gaps between requests matter.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
 /// Minimum duration of a part of the last blocks. Chosen in the simulation.
-const LAST_PART_TIME: (Duration, u32) = (Duration::from_millis(500), 6);
+const MIN_LAST_PART_TIME: Duration = Duration::from_millis(500);
+/// Duration of such a part in latencies. Chosen in the simulation.
+const LAST_PART_LATENCIES: u32 = 6;
 
 /// Size of the parts into which the last blocks of a load are split. `None` if a block is less than two parts. Without
 /// the split, a load would end with a few connections that need seconds for their blocks while the others are idle.
 pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> Option<u64> {
     let parts = block.bytes() / part_bytes(path, path.speed()?);
-    // On a full link, the other connections of a small load get what an idle one leaves.
-    (parts >= 2 && (block > BlockSize::MIN_AUTOMATIC || path.is_lossy()))
-        .then(|| block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
+    if parts < 2 {
+        return None;
+    }
+
+    // On a full link, the other connections of a small load take over the bandwidth of an idle one.
+    if block <= BlockSize::MIN_AUTOMATIC && !path.is_lossy() {
+        return None;
+    }
+
+    Some(block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
 }
 
 /// Size of a part that no reader waits for, for a connection of this speed.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
 pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
-    let time = LAST_PART_TIME.0.max(path.latency().saturating_mul(LAST_PART_TIME.1));
+    let time = MIN_LAST_PART_TIME.max(path.latency().saturating_mul(LAST_PART_LATENCIES));
     // With loss, the speed of a connection falls for seconds after its slow start.
     let time = if path.is_lossy() { time / 2 } else { time };
     ((speed * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES)
@@ -68,7 +77,9 @@ impl RequestSizer {
             }
             None => 0.0,
         };
-        (if has_gaps { bytes * (0.6 + random) } else { bytes }) as u64
+
+        let jittered = if has_gaps { bytes * (0.6 + random) } else { bytes };
+        jittered as u64
     }
 
     /// Whether the connection fills a large buffer soon.
@@ -83,8 +94,8 @@ impl RequestSizer {
     /// Records a body that took `time` for `bytes`. Earlier bodies keep half their weight, so that one outlier does not
     /// dominate.
     pub(super) fn record(&mut self, bytes: u64, time: Duration) {
-        (self.bytes, self.seconds) =
-            (self.bytes / 2.0 + bytes as f64, self.seconds / 2.0 + time.as_secs_f64());
+        self.bytes = self.bytes / 2.0 + bytes as f64;
+        self.seconds = self.seconds / 2.0 + time.as_secs_f64();
     }
 }
 

@@ -74,8 +74,10 @@ impl Retry {
         match action {
             RetryAction::TryAgain => {
                 self.failures += 1;
-                (self.failures < self.policy.tries)
-                    .then(|| self.policy.backoff.delay(self.failures - 1, jitter))
+                if self.failures >= self.policy.tries {
+                    return None;
+                }
+                Some(self.policy.backoff.delay(self.failures - 1, jitter))
             }
             RetryAction::SlowDown => self.throttle_backoff.next_delay(jitter),
             RetryAction::GiveUp | RetryAction::GiveUpFile => None,
@@ -99,8 +101,10 @@ impl Refusals {
 
     /// Records a refusal, and returns whether its readers keep waiting.
     pub(super) fn add(&mut self, now: Instant) -> bool {
-        let first =
-            self.series.filter(|(_, last)| now - *last < self.timeout).map_or(now, |(first, _)| first);
+        let first = match self.series {
+            Some((first, last)) if now - last < self.timeout => first,
+            _ => now,
+        };
         self.series = Some((first, now));
         now - first < self.timeout
     }

@@ -72,7 +72,8 @@ pub(super) struct BlockScheduler {
     /// Blocks of all files that can be handed out.
     missing: u64,
     /// Size of all files.
-    size: (u64, u64),
+    total_bytes: u64,
+    total_blocks: u64,
     /// Size of the request that a connection last had room for.
     request_bytes: u64,
 }
@@ -90,8 +91,8 @@ impl BlockScheduler {
     pub(super) fn add_file(&mut self, layout: Layout, is_ready: impl Fn(BlockIndex) -> bool) {
         let file = FileBlocks::new(layout, is_ready);
         self.missing += u64::from(file.missing());
-        self.size =
-            (self.size.0.saturating_add(layout.size()), self.size.1 + u64::from(layout.block_count()));
+        self.total_bytes = self.total_bytes.saturating_add(layout.size());
+        self.total_blocks += u64::from(layout.block_count());
         self.files.push(file);
     }
 
@@ -101,7 +102,7 @@ impl BlockScheduler {
 
     /// About how many bytes can be handed out.
     pub(super) fn missing_bytes(&self) -> u64 {
-        self.missing.saturating_mul(self.size.0 / self.size.1.max(1))
+        self.missing.saturating_mul(self.total_bytes / self.total_blocks.max(1))
     }
 
     /// Queues blocks for a held reader (Demand), or after the ranges that are already planned (Planned). Background
@@ -144,46 +145,74 @@ impl BlockScheduler {
 
         // Towards the end, extents become smaller, so that all connections finish at the same time.
         let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
-        let max = |file: &FileBlocks, _| blocks_per_request(request_bytes, file.layout()).min(share);
+        let max_blocks = |file: &FileBlocks| blocks_per_request(request_bytes, file.layout()).min(share);
+
         let (Extent { file, blocks }, priority) = match self.spillover(Some(thread), now).into_iter().next() {
             Some(request) => request,
             None if let Some(demand) = self.next_demand(request_bytes, now) => return Some(demand),
             None => {
-                for queue in [&mut self.readahead, &mut self.planned] {
-                    if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Planned, max) {
-                        self.missing -= extent.blocks.len() as u64;
-                        return Some((extent, Priority::Planned));
-                    }
+                if let Some(extent) = self.next_planned(now, max_blocks) {
+                    return Some((extent, Priority::Planned));
                 }
                 (self.background(Some(thread), now).next()?, Priority::Background)
             }
         };
-        let blocks = self.change(file, |file| file.claim(blocks, max(file, 0)))??;
+
+        let blocks = self.change(file, |file| file.claim(blocks, max_blocks(file)))??;
         Some((Extent { file, blocks }, priority))
     }
 
-    /// The missing blocks of each file, in the order of the background. A reader that maps whole files maps the next one soon.
-    /// Without such a reader, each thread begins with a file of its own, or else with the longest, so that files are written and
-    /// hashed side by side. Without a `thread`, the files are in their own order, which all peers follow.
+    /// Hands out the next planned extent. `max_blocks` returns the maximum length of an extent in a file.
+    fn next_planned(&mut self, now: Instant, max_blocks: impl Fn(&FileBlocks) -> u32) -> Option<Extent> {
+        for queue in [&mut self.readahead, &mut self.planned] {
+            let claimed =
+                claim_next(&mut self.files, queue, now, Priority::Planned, |file, _| max_blocks(file));
+            if let Some(extent) = claimed {
+                self.missing -= extent.blocks.len() as u64;
+                return Some(extent);
+            }
+        }
+        None
+    }
+
+    /// The missing blocks of each file, in the order in which the background fetches them.
+    ///
+    /// A reader that maps whole files will soon map the next one, so the order starts at its last file. Without such a
+    /// reader, each thread starts with a file of its own, or else with the longest, so that files are written and
+    /// hashed in parallel. Without a `thread`, the files keep their own order, which all peers follow.
     pub(super) fn background(
         &self,
         thread: Option<usize>,
         now: Instant,
     ) -> impl Iterator<Item = Extent> + Clone {
-        let (first, end) = (self.first_missing_file, self.files.len());
-        let next = thread.and(self.last_whole_file).map_or(first, |last| last.max(first));
-        let files = (next..end).chain(first..next).take_while(|_| self.background).filter_map(move |at| {
-            let (id, file) = (FileId(u32::try_from(at).ok()?), self.files.get(at)?);
+        let first = self.first_missing_file;
+        let start = match (thread, self.last_whole_file) {
+            (Some(_), Some(last)) => last.max(first),
+            _ => first,
+        };
+
+        let indices = (start..self.files.len()).chain(first..start);
+        let files = indices.take_while(|_| self.background).filter_map(move |index| {
+            let id = FileId(u32::try_from(index).ok()?);
+            let file = self.files.get(index)?;
             let rest = Extent { file: id, blocks: file.first_missing()..file.layout().block_count() };
             self.is_available(&rest, now, Priority::Background).then_some(rest)
         });
+
+        let preferred = match (thread, self.last_whole_file) {
+            (Some(thread), None) => self.preferred_file(files.clone(), thread),
+            _ => None,
+        };
+        preferred.into_iter().chain(files)
+    }
+
+    /// Picks among the first `files`, one per thread: the file that belongs to `thread`, or else the longest.
+    fn preferred_file(&self, files: impl Iterator<Item = Extent>, thread: usize) -> Option<Extent> {
         let threads = self.threads as usize;
-        let own = thread.filter(|_| self.last_whole_file.is_none()).and_then(|thread| {
-            let first = Vec::from_iter(files.clone().take(threads));
-            let own = first.iter().find(|it| it.file.index() % threads == thread);
-            own.or_else(|| first.iter().max_by_key(|it| it.blocks.len())).cloned()
-        });
-        own.into_iter().chain(files)
+        let candidates: Vec<_> = files.take(threads).collect();
+
+        let own = candidates.iter().find(|rest| rest.file.index() % threads == thread);
+        own.or_else(|| candidates.iter().max_by_key(|rest| rest.blocks.len())).cloned()
     }
 
     fn is_available(&self, request: &Extent, now: Instant, priority: Priority) -> bool {
@@ -207,7 +236,7 @@ impl BlockScheduler {
         let mut requests = queues
             .into_iter()
             .flat_map(|(queue, priority)| {
-                queue.iter().take(MAX_SCANNED).map(move |it| (it.clone(), priority))
+                queue.iter().take(MAX_SCANNED).map(move |request| (request.clone(), priority))
             })
             .filter(|(request, priority)| self.is_available(request, now, *priority))
             .chain(background());
@@ -217,18 +246,23 @@ impl BlockScheduler {
         let count = self.threads.div_ceil(2) as usize;
         // Peers may lack the last blocks of the first files. Their requests then go to a later file.
         let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
-        if requests.clone().take(watched).all(|it| has_room(&it))
-            || thread.is_some() && self.ranges.iter().any(|it| self.is_available(it, now, Demand))
-        {
+        if requests.clone().take(watched).all(|it| has_room(&it)) {
             return Vec::new();
         }
+        if thread.is_some() && self.ranges.iter().any(|range| self.is_available(range, now, Demand)) {
+            return Vec::new();
+        }
+
         let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
         // Saturated files share the remaining capacity, which would otherwise all queue for the first file.
         next.extend(background().filter(|it| thread.is_some() && !has_room(it)).take(count));
-        next.sort_by_key(|it @ (request, priority)| {
-            let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
-            (!has_room(it), *priority as usize, long.map(|file| Reverse(file.missing())))
+        next.sort_by_key(|entry @ (request, priority)| {
+            let missing_if_long = match self.file(request.file) {
+                Some(file) if request.blocks.len() > MAX_SHORT_BLOCKS => Some(Reverse(file.missing())),
+                _ => None,
+            };
+            (!has_room(entry), *priority as usize, missing_if_long)
         });
 
         first.into_iter().chain(next).collect()
@@ -238,11 +272,13 @@ impl BlockScheduler {
     pub(super) fn next_demand(&mut self, request_bytes: u64, now: Instant) -> Option<(Extent, Priority)> {
         self.request_bytes = request_bytes;
         self.renew_streams();
+
+        // A reader waits for the last byte of its range, so every connection takes a share of the range.
+        let max_blocks = |file: &FileBlocks, left: u32| {
+            blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections))
+        };
         for queue in [&mut self.ranges, &mut self.whole_files] {
-            // A reader waits for the last byte of its range, so every connection takes a share of it.
-            if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, |file, left| {
-                blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections))
-            }) {
+            if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, max_blocks) {
                 self.missing -= u64::from(extent.blocks.end - extent.blocks.start);
                 return Some((extent, Priority::Demand));
             }
@@ -264,27 +300,46 @@ impl BlockScheduler {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
-        let spillover = now.map(|now| self.spillover(None, now)).unwrap_or_default();
-        let choose = |(request, _): &(Extent, _)| {
-            picker.choose(&mut missing_of(&self.files, request).take(MAX_SCANNED))
+
+        let spillover = match now {
+            Some(now) => self.spillover(None, now),
+            None => Vec::new(),
         };
-        let claimed = || {
-            let demanded = self.ranges.iter().chain(self.whole_files.iter().filter(|_| spillover.is_empty()));
-            let demanded = demanded.filter(|request| {
-                now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
-            });
-            let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
-            picker.claim(&mut blocks)
-        };
-        let ((file, block), priority) = match claimed() {
-            Some(at) => (at, Priority::Demand),
+        let ((file, block), priority) = match self.choose_demanded(now, picker, spillover.is_empty()) {
+            Some(demanded) => (demanded, Priority::Demand),
             None if spillover.is_empty() => (self.choose_planned(now, picker)?, Priority::Planned),
-            // A saturated file gets nothing, because its blocks would keep the few slots for peers while they queue.
-            None => (spillover.iter().find_map(choose)?, Priority::Planned),
+            // Saturated files are skipped: their blocks would occupy the few slots for peers while they queue.
+            None => {
+                let chosen = spillover.iter().find_map(|(request, _)| {
+                    picker.choose(&mut missing_of(&self.files, request).take(MAX_SCANNED))
+                })?;
+                (chosen, Priority::Planned)
+            }
         };
-        self.claim_block(file, block).then_some((Extent { file, blocks: block.0..block.0 + 1 }, priority))
+
+        if !self.claim_block(file, block) {
+            return None;
+        }
+        Some((Extent { file, blocks: block.0..block.0 + 1 }, priority))
     }
 
+    /// Offers `picker` the first blocks that readers wait for.
+    fn choose_demanded(
+        &self,
+        now: Option<Instant>,
+        picker: &dyn BlockPicker,
+        include_whole_files: bool,
+    ) -> Option<(FileId, BlockIndex)> {
+        let whole_files = self.whole_files.iter().filter(|_| include_whole_files);
+        let requests = self.ranges.iter().chain(whole_files).filter(|request| {
+            now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
+        });
+
+        let mut blocks = requests.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
+        picker.claim(&mut blocks)
+    }
+
+    /// Offers `picker` all planned and background blocks.
     fn choose_planned(
         &mut self,
         now: Option<Instant>,
@@ -333,9 +388,12 @@ impl BlockScheduler {
 
     /// When the next backoff of a file with missing blocks ends.
     pub(super) fn next_retry_at(&self, now: Instant) -> Option<Instant> {
+        if self.missing == 0 {
+            return None;
+        }
+
         let files = self.files.iter().filter(|file| file.missing() > 0);
-        let first = || files.flat_map(|file| file.retries_after(now)).min();
-        (self.missing > 0).then(first).flatten()
+        files.flat_map(|file| file.retries_after(now)).min()
     }
 
     /// Records that a block in flight is ready. Returns how many blocks of its file are not ready yet, or
@@ -433,9 +491,13 @@ impl BlockScheduler {
             let requests = queues.into_iter().flatten();
             for (file, block) in requests.flat_map(|request| missing_of(&self.files, request)) {
                 // `missing_of` returns only blocks of known files.
-                let (seen, at) = (&mut seen[file.index()], block.0 as usize);
-                seen.resize(seen.len().max(at + 1), false);
-                count += u64::from(!std::mem::replace(&mut seen[at], true));
+                let seen = &mut seen[file.index()];
+                let index = block.0 as usize;
+                seen.resize(seen.len().max(index + 1), false);
+                if !seen[index] {
+                    seen[index] = true;
+                    count += 1;
+                }
             }
             count
         };
@@ -485,13 +547,17 @@ impl BlockScheduler {
         self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
 
         let has_missing = |request: &&Extent| missing_of(files, request).next().is_some();
-        let Some(next) = self.whole_files.iter().find(has_missing).map(|request| request.file) else {
+        let Some(next_file) = self.whole_files.iter().find(has_missing).map(|request| request.file) else {
             return;
         };
-        let earlier = self.streams.iter().filter(|file| self.is_needed_before(**file, next));
-        let waiting = earlier
-            .filter_map(|&file| Some(Extent { file, blocks: files.get(file.index())?.awaited_piece()? }));
-        for request in waiting.collect::<Vec<_>>() {
+
+        let awaited_pieces: Vec<_> = self
+            .streams
+            .iter()
+            .filter(|file| self.is_needed_before(**file, next_file))
+            .filter_map(|&file| Some(Extent { file, blocks: files.get(file.index())?.awaited_piece()? }))
+            .collect();
+        for request in awaited_pieces {
             self.queue_whole_file(request);
         }
     }
@@ -502,10 +568,10 @@ impl BlockScheduler {
     /// its demand is therefore extended, so that the oldest stream uses the whole link while its reader keeps up.
     fn queue_whole_file(&mut self, mut request: Extent) {
         let file = request.file;
-        let others = || (0..).map(FileId).zip(&self.files).filter(|(_, other)| other.is_awaited());
-        let has_others = || others().any(|(other, _)| self.is_needed_before(file, other));
-        if let Some(stream) = self.files.get(file.index()).filter(|file| file.is_next_piece(&request.blocks))
-            && has_others()
+
+        if let Some(stream) = self.files.get(file.index())
+            && stream.is_next_piece(&request.blocks)
+            && self.precedes_awaited_file(file)
         {
             let in_flight =
                 blocks_per_request(self.request_bytes, stream.layout()).saturating_mul(self.connections);
@@ -519,14 +585,21 @@ impl BlockScheduler {
                     && request.blocks.start <= other.blocks.end
             };
             if let Some(Extent { blocks, .. }) = self.whole_files.iter_mut().find(touches) {
-                let missing =
+                let first_missing =
                     stream.missing_in(request.blocks.clone()).next().map_or(u32::MAX, |block| block.0);
-                *blocks = blocks.start.min(missing)..blocks.end.max(request.blocks.end);
+                *blocks = blocks.start.min(first_missing)..blocks.end.max(request.blocks.end);
                 return;
             }
         }
-        let at = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
-        self.whole_files.insert(at.map_or(0, |at| at + 1), request);
+
+        let predecessor = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
+        self.whole_files.insert(predecessor.map_or(0, |index| index + 1), request);
+    }
+
+    /// Whether readers wait for a whole file that is needed after `file`.
+    fn precedes_awaited_file(&self, file: FileId) -> bool {
+        let mut files = (0..).map(FileId).zip(&self.files);
+        files.any(|(id, other)| other.is_awaited() && self.is_needed_before(file, id))
     }
 
     /// Whether readers that wait for whole files need `file` before `other`.
@@ -582,7 +655,7 @@ fn claim_next(
     queue: &mut VecDeque<Extent>,
     now: Instant,
     priority: Priority,
-    max: impl Fn(&FileBlocks, u32) -> u32,
+    max_blocks: impl Fn(&FileBlocks, u32) -> u32,
 ) -> Option<Extent> {
     let mut at = 0;
     while let Some(request) = queue.get_mut(at) {
@@ -593,7 +666,7 @@ fn claim_next(
             }
 
             let left = request.blocks.end.saturating_sub(request.blocks.start);
-            let max = max(file, left);
+            let max = max_blocks(file, left);
             if let Some(blocks) = file.claim(request.blocks.clone(), max) {
                 request.blocks.start = blocks.end;
                 return Some(Extent { file: request.file, blocks });

@@ -105,9 +105,11 @@ impl StallDetector {
     /// Timeout for the next wait of a request that has stalled `consecutive_stalls` times. With `is_new_connection`,
     /// the wait includes the time to connect, so there is no speculative timeout.
     pub(super) fn timeout(&self, consecutive_stalls: u32, is_new_connection: bool) -> Timeout {
-        let slow = self.responses.ewma().saturating_mul(STALL_TIMEOUT_LATENCY_FACTOR).max(self.chunks.ewma());
-        let doubled = 1_u32.checked_shl(consecutive_stalls).unwrap_or(u32::MAX);
-        let stall_timeout = self.stall_timeout.max(slow).saturating_mul(doubled);
+        let slow_path_timeout =
+            self.responses.ewma().saturating_mul(STALL_TIMEOUT_LATENCY_FACTOR).max(self.chunks.ewma());
+        let backoff_factor = 1_u32.checked_shl(consecutive_stalls).unwrap_or(u32::MAX);
+        let stall_timeout = self.stall_timeout.max(slow_path_timeout).saturating_mul(backoff_factor);
+
         let speculative_timeout = self.state.with(|state| {
             let is_allowed = consecutive_stalls == 0
                 && !is_new_connection
@@ -115,9 +117,10 @@ impl StallDetector {
                 && state.used_budget + RETRY_BUDGET_RATIO <= RETRY_BUDGET;
             is_allowed.then(|| (state.ewma_latency + state.deviation) * SPECULATIVE_TIMEOUT_FACTOR)
         });
-        match speculative_timeout.filter(|timeout| *timeout < stall_timeout) {
-            Some(duration) => Timeout { duration, speculative: true },
-            None => Timeout { duration: stall_timeout, speculative: false },
+
+        match speculative_timeout {
+            Some(duration) if duration < stall_timeout => Timeout { duration, speculative: true },
+            _ => Timeout { duration: stall_timeout, speculative: false },
         }
     }
 
@@ -128,7 +131,8 @@ impl StallDetector {
             state.used_budget = state.used_budget.saturating_sub(1);
 
             if state.samples == 1 {
-                (state.ewma_latency, state.deviation) = (latency, latency / 2);
+                state.ewma_latency = latency;
+                state.deviation = latency / 2;
                 return;
             }
 
@@ -167,13 +171,14 @@ impl StallDetector {
 
     /// Waits of both kinds, of all connections.
     fn in_flight(&self) -> u64 {
-        [&self.responses, &self.chunks].map(|stats| stats.in_flight.load(Ordering::Relaxed)).iter().sum()
+        self.responses.in_flight.load(Ordering::Relaxed) + self.chunks.in_flight.load(Ordering::Relaxed)
     }
 
     /// A number that grows with every response and with all received bytes.
     pub(super) fn total_progress(&self) -> u64 {
-        let counters = [&self.responses.completed, &self.chunks.completed, &self.partial_progress];
-        counters.map(|counter| counter.load(Ordering::Relaxed)).iter().sum()
+        self.responses.completed.load(Ordering::Relaxed)
+            + self.chunks.completed.load(Ordering::Relaxed)
+            + self.partial_progress.load(Ordering::Relaxed)
     }
 }
 
@@ -206,8 +211,8 @@ impl PendingWait<'_> {
     /// that it received bytes during the timeout, and `is_silent` that its NIC received nothing.
     pub(super) fn is_stalled(&mut self, has_progress: bool, is_silent: bool) -> bool {
         let total_progress = self.detector.total_progress();
-        let others_progress =
-            std::mem::replace(&mut self.total_progress_before, total_progress) != total_progress;
+        let others_progress = total_progress != self.total_progress_before;
+        self.total_progress_before = total_progress;
         self.global_stalls = if has_progress || others_progress { 0 } else { self.global_stalls + 1 };
 
         let completed = self.stats.completed.load(Ordering::Relaxed);
@@ -216,8 +221,10 @@ impl PendingWait<'_> {
             self.detector.record_progress();
             // Next time, its own progress must not count as progress of another request.
             self.total_progress_before += 1;
-            (self.in_flight_before, self.completed_before) = (in_flight.saturating_sub(1), completed);
-            (self.begun_before, self.own_stalls) = (self.stats.begun.load(Ordering::Relaxed), 0);
+            self.in_flight_before = in_flight.saturating_sub(1);
+            self.completed_before = completed;
+            self.begun_before = self.stats.begun.load(Ordering::Relaxed);
+            self.own_stalls = 0;
             return false;
         }
 
@@ -225,7 +232,8 @@ impl PendingWait<'_> {
         self.own_stalls += 1;
         let is_later_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
         let is_overtaken =
-            served > self.in_flight_before || is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS;
+            served > self.in_flight_before || (is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS);
+
         let is_alone = in_flight == 1;
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
@@ -251,8 +259,9 @@ impl PendingWait<'_> {
 impl WaitStats {
     fn record(&self, duration: Duration) {
         self.completed.fetch_add(1, Ordering::Relaxed);
-        let (nanos, average) =
-            (u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), self.ewma_nanos.load(Ordering::Relaxed));
+
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let average = self.ewma_nanos.load(Ordering::Relaxed);
         self.ewma_nanos.store(average - average / 8 + nanos / 8, Ordering::Relaxed);
     }
 

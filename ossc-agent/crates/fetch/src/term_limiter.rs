@@ -13,14 +13,20 @@ use ossc_base::FileId;
 
 /// Seconds for which a queue on the path counts as a full link. Proving that the link is full takes more connections,
 /// and all of those use plain requests.
-const QUEUE_TRUST_TIME: (f64, f64) = (1.0, 10.0);
-/// Bytes in flight for which one more term runs, so that the others can use the link while one begins.
+const QUEUE_TRUST_SECONDS: f64 = 1.0;
+/// A queue is trusted in this way only during the first seconds of a load.
+const QUEUE_TRUST_UNTIL_SECOND: f64 = 10.0;
+/// One more term runs per this many bytes in flight, so that the others can use the link while one begins.
 const BYTES_IN_FLIGHT: f64 = 0.6e6;
 /// Minimum of concurrent terms, which is enough on a near path.
-const MIN_TERMS: (u32, u64) = (2, 512 << 20);
-/// A measurement of the rate lasts for so many bytes, within these limits in seconds.
-const WINDOW: (f64, f64, f64) = (16e6, 0.5, 5.0);
-/// More terms run at a time if the rate falls below this share of the best one. Otherwise a queue takes one away.
+const MIN_TERMS: u32 = 2;
+/// At least one term runs per this many missing bytes, since a long load can afford more.
+const MISSING_BYTES_PER_TERM: u64 = 512 << 20;
+/// A measurement of the rate lasts for this many bytes, within the following limits.
+const WINDOW_BYTES: f64 = 16e6;
+const MIN_WINDOW_SECONDS: f64 = 0.5;
+const MAX_WINDOW_SECONDS: f64 = 5.0;
+/// More terms run if the rate falls below this share of the best rate. Otherwise a queue on the path removes one.
 const MIN_UTILIZATION: f64 = 0.85;
 /// Largest factor by which the number of terms grows at once. New connections take some time to reach their speed.
 const MAX_GROWTH: f64 = 2.0;
@@ -43,7 +49,8 @@ pub(super) struct TermLimiter {
 #[derive(Default)]
 struct Limit {
     /// The start of the current measurement, in seconds and in bytes of the load.
-    window: (f64, u64),
+    window_start_seconds: f64,
+    window_start_bytes: u64,
     best_rate: f64,
     /// Terms for the bytes in flight on the path.
     for_path: u32,
@@ -74,23 +81,32 @@ impl Limit {
 
         // The first measurement includes the slow start.
         let link_rate = self.best_rate.max(queued_rate.unwrap_or(average));
-        self.for_path = MIN_TERMS.0.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
-        let for_load = u32::try_from(missing / MIN_TERMS.1).unwrap_or(u32::MAX);
+        self.for_path = MIN_TERMS.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
+        let for_load = u32::try_from(missing / MISSING_BYTES_PER_TERM).unwrap_or(u32::MAX);
         let least = self.for_path.max(for_load);
-        let elapsed = seconds - self.window.0;
-        if elapsed >= (WINDOW.0 / average).clamp(WINDOW.1, WINDOW.2) {
-            let rate = bytes.saturating_sub(self.window.1) as f64 / elapsed;
-            (self.window, self.best_rate) = ((seconds, bytes), self.best_rate.max(rate));
+
+        let elapsed = seconds - self.window_start_seconds;
+        if elapsed >= (WINDOW_BYTES / average).clamp(MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS) {
+            let rate = bytes.saturating_sub(self.window_start_bytes) as f64 / elapsed;
+            self.window_start_seconds = seconds;
+            self.window_start_bytes = bytes;
+            self.best_rate = self.best_rate.max(rate);
+
             if rate >= MIN_UTILIZATION * self.best_rate {
-                self.needed =
-                    self.needed.saturating_sub((queued_rate.is_some() && running <= self.needed).into());
+                if queued_rate.is_some() && running <= self.needed {
+                    self.needed = self.needed.saturating_sub(1);
+                }
             } else if running >= self.needed.max(least) {
                 self.needed = (f64::from(running) * (self.best_rate / rate).min(MAX_GROWTH)).ceil() as u32;
             }
         }
-        self.queued_at = queued_rate.and(Some(seconds)).or(self.queued_at);
-        let trusts_queue =
-            self.queued_at.is_some_and(|at| seconds < (at + QUEUE_TRUST_TIME.0).min(QUEUE_TRUST_TIME.1));
+
+        if queued_rate.is_some() {
+            self.queued_at = Some(seconds);
+        }
+        let trusts_queue = self
+            .queued_at
+            .is_some_and(|at| seconds < (at + QUEUE_TRUST_SECONDS).min(QUEUE_TRUST_UNTIL_SECOND));
         (is_link_full || trusts_queue).then_some(self.needed.max(least))
     }
 }
@@ -129,7 +145,8 @@ impl TermLimiter {
         let (is_link_full, queued_rate, rtt, max_terms) = connections.with(|path| {
             (path.is_link_full(), path.queued_rate(), path.rtt().unwrap_or_default(), path.limit())
         });
-        let (seconds, missing) = (self.seconds(), queue.missing_bytes());
+        let seconds = self.seconds();
+        let missing = queue.missing_bytes();
         let sample = Sample {
             seconds,
             bytes: self.bytes(),
@@ -139,7 +156,9 @@ impl TermLimiter {
             queued_rate,
             is_link_full,
         };
-        Some(self.state.with(|limit| limit.update(sample))?.min(max_terms))
+
+        let terms = self.state.with(|limit| limit.update(sample))?;
+        Some(terms.min(max_terms))
     }
 }
 

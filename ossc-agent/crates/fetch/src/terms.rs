@@ -38,7 +38,9 @@ const MAX_LOST_TIME: f64 = 0.02;
 const CHANGE_TIME: f64 = 0.5;
 /// Maximum of bytes past an extent that are drained to keep the connection of its term. On a fast path they are on
 /// their way already, and a new connection would take seconds to reach the same speed.
-const MAX_DRAIN: (u64, Duration) = (2 << 20, Duration::from_millis(150));
+const MAX_DRAIN_BYTES: u64 = 2 << 20;
+/// Timeout for draining these bytes.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How to fetch an extent.
 pub(super) enum Choice {
@@ -57,7 +59,9 @@ pub(super) struct TermRequest {
     /// The request does not continue with the next term.
     pub(super) is_last: bool,
     /// When the load last filled the link.
-    on_time: (Instant, u64),
+    on_time_at: Instant,
+    /// Bytes of the load at that time.
+    on_time_bytes: u64,
     file: FileId,
     running: Arc<Lock<Vec<FileId>>>,
 }
@@ -76,7 +80,9 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
             terms => (terms, Reverse(rest.blocks.len())),
         };
         let best = scheduler.background(None, Instant::now()).take(running.len() + 1).min_by_key(rank);
-        if let Some(Extent { file, blocks }) = best.filter(|best| best.file != extent.file)
+
+        if let Some(Extent { file, blocks }) = best
+            && file != extent.file
             && let Some(blocks) = scheduler.change(file, |file| file.claim(blocks, 1)).flatten()
         {
             scheduler.give_back(&std::mem::replace(extent, Extent { file, blocks }));
@@ -92,8 +98,15 @@ pub(super) async fn choose(
     extent: &mut Extent,
     priority: Priority,
 ) -> Choice {
-    let (object, layout, queue) = (file.object(), file.layout(), &shared.queue);
-    let Some(xet) = source.xet(object).filter(|_| queue.has_no_peers()) else { return Choice::Fetch(None) };
+    let object = file.object();
+    let layout = file.layout();
+    let queue = &shared.queue;
+
+    let Some(xet) = source.xet(object) else { return Choice::Fetch(None) };
+    if !queue.has_no_peers() {
+        return Choice::Fetch(None);
+    }
+
     let range = layout.range_of_blocks(extent.blocks.clone());
     if xet.is_required(object) {
         // The next extent discards what this one takes of its term, which is less than a block.
@@ -137,20 +150,33 @@ pub(super) async fn choose(
     let for_path = limiter.for_path();
     shared.connections.with(|path| path.keep_at_least(for_path));
     prepare_next_files(shared, source, file);
-    let (on_time, running) = ((Instant::now(), limiter.bytes()), Arc::clone(&limiter.files));
-    Choice::Fetch(Some(TermRequest { xet, priority, end, is_last: false, on_time, file: file.id(), running }))
+
+    Choice::Fetch(Some(TermRequest {
+        xet,
+        priority,
+        end,
+        is_last: false,
+        on_time_at: Instant::now(),
+        on_time_bytes: limiter.bytes(),
+        file: file.id(),
+        running: Arc::clone(&limiter.files),
+    }))
 }
 
 /// The number of terms that may run; `None` if plain requests are better for this file.
 fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
-    let (limiter, queue) = (&shared.term_limiter, &shared.queue);
-    let (rate, size) = (limiter.bytes() as f64 / limiter.seconds(), limiter.bytes() + queue.missing_bytes());
-    limiter.limit(&shared.connections, queue).filter(|terms| {
-        saves_time(size, rate, *terms, shared.threads)
-            && !limiter.is_ending.load(Ordering::Relaxed)
-            && !shared.checksums.has_mismatched(file.id())
-            && !queue.has_short_read()
-    })
+    let limiter = &shared.term_limiter;
+    let queue = &shared.queue;
+
+    let rate = limiter.bytes() as f64 / limiter.seconds();
+    let size = limiter.bytes() + queue.missing_bytes();
+    let terms = limiter.limit(&shared.connections, queue)?;
+
+    let is_useful = saves_time(size, rate, terms, shared.threads)
+        && !limiter.is_ending.load(Ordering::Relaxed)
+        && !shared.checksums.has_mismatched(file.id())
+        && !queue.has_short_read();
+    is_useful.then_some(terms)
 }
 
 /// Adds the missing blocks of the compressed term at `offset` to an extent. Returns the term's end, if there were any.
@@ -162,15 +188,17 @@ fn extend_to_term(
     offset: u64,
     priority: Priority,
 ) -> Option<u64> {
-    let (end, block) =
-        (xet.compressed_term_at(file.object(), offset)?.end(), file.layout().block_size().bytes());
+    let end = xet.compressed_term_at(file.object(), offset)?.end();
+    let block_bytes = file.layout().block_size().bytes();
+
     // The block in which the term ends belongs to the next extent.
-    let end_block = if end == file.size() { u64::MAX } else { end / block };
-    // Another request may have some of the blocks.
-    shared
-        .queue
-        .extend(extent, end_block, priority)
-        .then(|| end.min((u64::from(extent.blocks.end) + 1) * block))
+    let end_block = if end == file.size() { u64::MAX } else { end / block_bytes };
+    if !shared.queue.extend(extent, end_block, priority) {
+        return None;
+    }
+
+    // The extent may end before the term, because another request may have claimed some of the blocks.
+    Some(end.min((u64::from(extent.blocks.end) + 1) * block_bytes))
 }
 
 /// Asks for the terms of the files that follow, so that no connection idles and loses its speed during their queries.
@@ -179,7 +207,9 @@ fn prepare_next_files(shared: &FetchContext, source: &impl Connection, file: &Fi
         let first_missing = shared.queue.with_scheduler(|scheduler| {
             scheduler.file(next.id())?.missing_in(0..next.layout().block_count()).next()
         });
-        if let Some((xet, block)) = source.xet(next.object()).zip(first_missing) {
+        if let Some(xet) = source.xet(next.object())
+            && let Some(block) = first_missing
+        {
             xet.prepare(next.object(), next.layout().range_of(block).start());
         }
     }
@@ -219,11 +249,8 @@ impl TermRequest {
             // Idle connections take the second half (work stealing).
             shared.term_limiter.is_ending.store(true, Ordering::Relaxed);
             remaining.blocks.end = blocks.start.midpoint(blocks.end);
-            give_back(
-                shared,
-                &Extent { file: self.file, blocks: remaining.blocks.end..blocks.end },
-                self.priority,
-            );
+            let second_half = Extent { file: self.file, blocks: remaining.blocks.end..blocks.end };
+            give_back(shared, &second_half, self.priority);
         }
         true
     }
@@ -238,29 +265,37 @@ impl TermRequest {
 
     /// Whether the last terms of the load leave the link partly idle.
     fn is_late(&mut self, shared: &FetchContext, block_bytes: u64) -> bool {
-        let (bytes, rate) = (shared.term_limiter.bytes(), shared.term_limiter.full_rate());
-        let lost = self.on_time.0.elapsed().as_secs_f64() - (bytes - self.on_time.1) as f64 / rate;
-        let is_behind = lost > 0.0 && shared.queue.has_idle_connections();
-        let is_late = is_behind && lost > MAX_LOST_TIME + block_bytes as f64 / rate;
+        let bytes = shared.term_limiter.bytes();
+        let rate = shared.term_limiter.full_rate();
+        let lost_seconds =
+            self.on_time_at.elapsed().as_secs_f64() - (bytes - self.on_time_bytes) as f64 / rate;
+
+        let is_behind = lost_seconds > 0.0 && shared.queue.has_idle_connections();
+        let is_late = is_behind && lost_seconds > MAX_LOST_TIME + block_bytes as f64 / rate;
         if !is_behind || is_late {
-            self.on_time = (Instant::now(), bytes);
+            self.on_time_at = Instant::now();
+            self.on_time_bytes = bytes;
         }
         is_late
     }
 
     /// Discards a short rest of the term from `position` on, so that its connection can serve the next request.
     pub(super) async fn drain(&self, body: &mut impl Body, position: u64) {
-        if self.end.saturating_sub(position) <= MAX_DRAIN.0 {
+        if self.end.saturating_sub(position) <= MAX_DRAIN_BYTES {
             let rest = async { while let Ok(Some(_)) = body.next(usize::MAX).await {} };
-            tokio::time::timeout(MAX_DRAIN.1, rest).await.ok();
+            // A timeout only costs the connection: the next request opens a new one.
+            tokio::time::timeout(DRAIN_TIMEOUT, rest).await.ok();
         }
     }
 }
 
 impl Drop for TermRequest {
     fn drop(&mut self) {
-        self.running
-            .with(|files| files.iter().position(|file| *file == self.file).map(|at| files.swap_remove(at)));
+        self.running.with(|files| {
+            if let Some(index) = files.iter().position(|file| *file == self.file) {
+                files.swap_remove(index);
+            }
+        });
     }
 }
 

@@ -183,7 +183,9 @@ impl<'a> Transfer<'a> {
         if rest.is_empty() {
             return false;
         }
-        (self.remaining.blocks.end, self.end) = (rest.start, self.block_end());
+
+        self.remaining.blocks.end = rest.start;
+        self.end = self.block_end();
         self.shared.queue.give_back(&Extent { file: self.remaining.file, blocks: rest });
         true
     }
@@ -199,9 +201,16 @@ impl<'a> Transfer<'a> {
             if self.term.is_some() {
                 source.accept_term();
             }
-            let after = self.request(source, nic, is_new_connection || self.term.is_some()).await;
-            // A retried transfer ends with its term, because the retries of many terms would add up to a pause of Xet.
-            let after = after.inspect_err(|_| self.term.iter_mut().for_each(|term| term.is_last = true))?;
+
+            let result = self.request(source, nic, is_new_connection || self.term.is_some()).await;
+            // A retried transfer ends with its term, because the retries of many terms would add up and pause Xet.
+            if result.is_err()
+                && let Some(term) = &mut self.term
+            {
+                term.is_last = true;
+            }
+
+            let after = result?;
             if after == AfterBlock::Break || self.position == self.end {
                 return Ok(after);
             }
@@ -218,13 +227,18 @@ impl<'a> Transfer<'a> {
         let FetchContext { stall_detector, nics, connections, .. } = self.shared;
         let mut meter = RequestMeter::start(connections, is_new_connection);
         self.latency = Duration::ZERO;
-        let (sent_at, rx_before) = (Instant::now(), nics.snapshot());
+        let sent_at = Instant::now();
+        let rx_before = nics.snapshot();
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
 
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
-            let dials = is_new_connection.then(|| source.dial_stats(self.file.object())).flatten();
-            let end = self.term.as_ref().filter(|term| !term.is_last).map_or(self.end, |term| term.end);
+            let dials = if is_new_connection { source.dial_stats(self.file.object()) } else { None };
+            let end = match &self.term {
+                Some(term) if !term.is_last => term.end,
+                _ => self.end,
+            };
+
             let mut response = pin!(source.get(self.file.object(), ByteRange::new(self.position, end)));
             loop {
                 if let Ok(response) = timeout(response_timeout.duration, &mut response).await {
@@ -234,7 +248,7 @@ impl<'a> Transfer<'a> {
                 }
 
                 let silent = nics.has_no_rx_since(nic, sent_at);
-                if let Some(dials) = dials.as_ref().filter(|_| !silent) {
+                if !silent && let Some(dials) = &dials {
                     self.check_dial(dials.overdue(), sent_at.elapsed())?;
                 }
                 if wait.is_stalled(false, silent) {
@@ -270,7 +284,8 @@ impl<'a> Transfer<'a> {
         is_new_connection: bool,
     ) -> Result<AfterBlock, RequestError> {
         let FetchContext { stall_detector, connections, .. } = self.shared;
-        (self.position, self.end) = (part.range.start(), part.range.end());
+        self.position = part.range.start();
+        self.end = part.range.end();
         self.choose_chunk_size(false);
 
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
@@ -285,7 +300,9 @@ impl<'a> Transfer<'a> {
         } else {
             body.limit_window(None);
         }
-        self.receive(&mut body, Sender::Part(PartRequest { part, timeout: limit, meter, is_measured })).await
+
+        let request = PartRequest { part, timeout: limit, meter, is_measured };
+        self.receive(&mut body, Sender::Part(request)).await
     }
 
     /// Receives a body that begins at the next missing byte. Returns `Break` if the file failed, was evicted or lost
@@ -323,13 +340,8 @@ impl<'a> Transfer<'a> {
 
             let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
-            let block = self.layout.block_size().bytes();
-            if let Some(term) = self.term.as_mut().filter(|_| self.position.is_multiple_of(block)) {
-                if !term.adapt(self.shared, self.file, &mut self.remaining) {
-                    return Err(RequestError::Preempted);
-                }
-                self.end = (u64::from(self.remaining.blocks.end) * block).min(self.file.size());
-            }
+            self.adapt_term()?;
+
             if self.position < self.end {
                 if body.is_finished() {
                     break;
@@ -345,10 +357,26 @@ impl<'a> Transfer<'a> {
         Ok(AfterBlock::Continue)
     }
 
-    /// Keeps a server without ranges from sending more of a streamed file than its reader has requested, which would
-    /// fill the memory.
+    /// At a block boundary, lets a Xet term extend or shorten the remaining blocks. Fails if it gave all of them back.
+    fn adapt_term(&mut self) -> Result<(), RequestError> {
+        let block_bytes = self.layout.block_size().bytes();
+        if let Some(term) = &mut self.term
+            && self.position.is_multiple_of(block_bytes)
+        {
+            if !term.adapt(self.shared, self.file, &mut self.remaining) {
+                return Err(RequestError::Preempted);
+            }
+            self.end = (u64::from(self.remaining.blocks.end) * block_bytes).min(self.file.size());
+        }
+        Ok(())
+    }
+
+    /// Keeps a server without ranges from sending more of a streamed file than its reader requested, which would fill
+    /// the memory.
     async fn wait_for_room(&self) {
-        let (file, block) = (self.file, self.block());
+        let file = self.file;
+        let block = self.block();
+
         if self.connection.is_none() && file.is_streamed() {
             // The bytes of a ready block are discarded, and a transfer of an earlier generation ends with this block.
             let is_needless = || file.ready().is_ready(block) || file.generation() != self.generation;
@@ -359,7 +387,9 @@ impl<'a> Transfer<'a> {
     /// Records the slices that the bytes from `start` on have filled.
     fn record_arrival(&self, start: u64) {
         self.shared.term_limiter.on_bytes(self.position - start, self.term.is_some());
-        let filled = ByteRange::new(start, start.max(self.position - self.position % Layout::SLICE_BYTES));
+
+        let last_boundary = self.position - self.position % Layout::SLICE_BYTES;
+        let filled = ByteRange::new(start, start.max(last_boundary));
         let slices = self.layout.slices_of(self.block(), filled);
         self.shared
             .arrived
@@ -420,7 +450,7 @@ impl<'a> Transfer<'a> {
         }
         // Once another source completes the file, it accepts no more bytes, and the checksum is incomplete.
         if !self.file.is_complete() && self.file.generation() == self.generation {
-            self.check(sender, &[], count, self.crc64.value())?;
+            self.verify_peer_bytes(sender, &[], count, self.crc64.value())?;
         }
 
         self.position += count as u64;
@@ -448,9 +478,9 @@ impl<'a> Transfer<'a> {
             self.count_bytes(sender, until - checked);
 
             // Add each step to the checksum while it is in the CPU cache. The last step is added below.
-            match body.received().get(checked..until).filter(|_| until < max) {
-                Some(bytes) => crc64.update(bytes),
-                None => break,
+            match body.received().get(checked..until) {
+                Some(bytes) if until < max => crc64.update(bytes),
+                _ => break,
             }
             checked = until;
         }
@@ -462,7 +492,8 @@ impl<'a> Transfer<'a> {
 
         // Update the checksum before the write, which evicts these bytes from the CPU cache.
         crc64.update(bytes.get(checked..).unwrap_or_default());
-        self.check(sender, bytes, bytes.len(), crc64.value())?;
+        self.verify_peer_bytes(sender, bytes, bytes.len(), crc64.value())?;
+
         let end = self.position + bytes.len() as u64;
         if let Sender::Peer(PeerBlock { held: Some(held), .. }) = sender {
             held.extend_from_slice(bytes);
@@ -477,14 +508,18 @@ impl<'a> Transfer<'a> {
             };
             self.file.write_at(self.position, bytes)?;
         }
-        (self.position, self.crc64) = (end, crc64);
+
+        self.position = end;
+        self.crc64 = crc64;
         Ok(())
     }
 
     /// Writes the next bytes of a part, and releases the readers of its full slices. The checksum of such a block is
     /// computed from the file.
     fn write_part(&mut self, request: &PartRequest<'_>, bytes: &[u8]) -> Result<(), RequestError> {
-        let (shared, count) = (self.shared, bytes.len() as u64);
+        let shared = self.shared;
+        let count = bytes.len() as u64;
+
         if self.file.write_part(self.generation, request.part.range.start(), self.position, bytes)? {
             shared.block_ready(self.file, self.block(), BlockState::Origin);
         }
@@ -502,7 +537,7 @@ impl<'a> Transfer<'a> {
     ///
     /// `count` is the number of new bytes, and `bytes` contains them if the hash needs them. `found` is the block's
     /// checksum up to their end.
-    fn check(
+    fn verify_peer_bytes(
         &self,
         sender: &mut Sender<'_>,
         bytes: &[u8],
@@ -510,23 +545,30 @@ impl<'a> Transfer<'a> {
         found: u64,
     ) -> Result<(), BodyError> {
         let Sender::Peer(block) = sender else { return Ok(()) };
-        let are_last = self.position + count as u64 == self.block_end();
-        if are_last && block.crc64 != found {
+
+        let ends_block = self.position + count as u64 == self.block_end();
+        if ends_block && block.crc64 != found {
             return Err(BodyError::Corrupt { promised: block.crc64, found });
         }
 
         let Some((expected, hasher)) = &mut block.hash else { return Ok(()) };
         hasher.update(bytes);
-        match are_last.then(|| hasher.finalize()) {
-            Some(found) if found != *expected => Err(BodyError::Forged { expected: *expected, found }),
-            _ => Ok(()),
+        if ends_block {
+            let found = hasher.finalize();
+            if found != *expected {
+                return Err(BodyError::Forged { expected: *expected, found });
+            }
         }
+        Ok(())
     }
 
     async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender<'_>) {
-        let is_awaited =
-            || if let Sender::Part(request) = sender { request.part.is_awaited } else { self.is_awaited() };
-        self.shared.acquire_bandwidth(bytes as u64, !matches!(sender, Sender::Peer(_)), is_awaited).await;
+        let is_from_origin = !matches!(sender, Sender::Peer(_));
+        let is_awaited = || match sender {
+            Sender::Part(request) => request.part.is_awaited,
+            Sender::Origin(_) | Sender::Peer(_) => self.is_awaited(),
+        };
+        self.shared.acquire_bandwidth(bytes as u64, is_from_origin, is_awaited).await;
     }
 
     /// The body ended although the response promised the whole range.
@@ -560,7 +602,9 @@ impl<'a> Transfer<'a> {
 
             let arrived = meter.arrived();
             if let Some(received) = meter.wait(body, &mut receive, limit).await {
-                if let (Ok(_), Some((_, wait))) = (&received, tracked) {
+                if received.is_ok()
+                    && let Some((_, wait)) = tracked
+                {
                     wait.complete();
                 }
                 return received;
@@ -609,30 +653,53 @@ impl<'a> Transfer<'a> {
 
     /// Fails the first remaining block. Its readers receive an errno, and the failure is logged once.
     pub(super) fn fail(&self, error: RequestError) {
-        let (shared, key, range) = (self.shared, self.file.object().key.clone(), self.failed_range());
+        let shared = self.shared;
+        let key = self.file.object().key.clone();
+        let range = self.failed_range();
+
         let failure = FetchError::new(match error {
             RequestError::Write(source) => {
-                let errno = match &source {
-                    FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
-                    _ => None,
-                };
-                let errno = errno.map_or(Errno::EIO, Errno::from_raw);
-                shared.write_error.get_or_init(|| errno);
-                shared.arrived.with(|blocks| blocks.remove(&(self.file.id(), self.block())));
-                if errno == Errno::ENOSPC {
-                    shared.disk_full.notify_one();
-                }
+                self.record_write_error(&source);
                 Cause::Write { key, range, source }
             }
             source => Cause::Origin { key, range, source },
         });
         shared.checksums.unavailable.with(|files| files.insert(self.file.id()));
-        let (errno, cause) = (FetchError::ERRNO, failure.error_chain());
+
+        let errno = FetchError::ERRNO;
+        let cause = failure.error_chain();
         // Each new demand retries the block, and only its first failure is logged as an error.
         if shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause) {
-            tracing::error!(target: FAILURE_TARGET, event = "block_failed", %errno, cause, "block failed; the readers that wait for it get an error");
+            tracing::error!(
+                target: FAILURE_TARGET,
+                event = "block_failed",
+                %errno,
+                cause,
+                "block failed; the readers that wait for it get an error"
+            );
         } else {
-            tracing::debug!(target: FAILURE_TARGET, event = "block_failed", %errno, cause, "block failed; the readers that wait for it get an error");
+            tracing::debug!(
+                target: FAILURE_TARGET,
+                event = "block_failed",
+                %errno,
+                cause,
+                "block failed; the readers that wait for it get an error"
+            );
+        }
+    }
+
+    /// Records that the first remaining block could not be written, and reports a full disk to its watcher.
+    fn record_write_error(&self, error: &FileError) {
+        let os_error = match error {
+            FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
+            _ => None,
+        };
+        let errno = os_error.map_or(Errno::EIO, Errno::from_raw);
+
+        self.shared.write_error.get_or_init(|| errno);
+        self.shared.arrived.with(|blocks| blocks.remove(&(self.file.id(), self.block())));
+        if errno == Errno::ENOSPC {
+            self.shared.disk_full.notify_one();
         }
     }
 
@@ -651,8 +718,10 @@ impl<'a> Transfer<'a> {
 
     fn set_failing(&mut self, is_failing: bool) {
         self.is_failing = is_failing;
-        let (file, block, since) =
-            (self.remaining.file, self.remaining.blocks.start, is_failing.then(Instant::now));
+
+        let file = self.remaining.file;
+        let block = self.remaining.blocks.start;
+        let since = is_failing.then(Instant::now);
         self.shared
             .queue
             .with_scheduler(|scheduler| scheduler.change(file, |file| file.set_failing(block, since)));

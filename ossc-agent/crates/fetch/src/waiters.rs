@@ -87,16 +87,18 @@ impl Waiters {
         deadline: Instant,
         stuck_since: impl Fn(FileId, Range<u32>) -> Instant,
     ) -> Vec<(FileId, Vec<FetchCallback>)> {
-        let files = (0..).map(FileId).take(self.by_file.len());
-        let expired = files.map(|file| {
-            let is_expired = |waiter: &mut Waiter| {
+        let mut expired = Vec::new();
+        for file in (0..).map(FileId).take(self.by_file.len()) {
+            let callbacks = self.remove_if(file, |waiter| {
                 waiter.priority == Priority::Demand
                     && waiter.since <= deadline
                     && stuck_since(file, waiter.blocks.clone()) <= deadline
-            };
-            (file, self.remove_if(file, is_expired))
-        });
-        expired.filter(|(_, callbacks)| !callbacks.is_empty()).collect()
+            });
+            if !callbacks.is_empty() {
+                expired.push((file, callbacks));
+            }
+        }
+        expired
     }
 
     /// Whether a reader began to wait for a block after this time.

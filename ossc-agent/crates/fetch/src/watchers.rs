@@ -33,20 +33,24 @@ const TICK: Duration = Duration::from_millis(1);
 /// Only time without any success counts. While bytes arrive, a reader waits for its turn, however long that takes,
 /// unless the requests for its own bytes are the failing ones.
 pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration) {
-    let (mut progress, mut last_progress) = (0, Instant::now());
-    let mut is_reported = false;
+    let mut known_progress = 0;
+    let mut last_progress = Instant::now();
+    let mut was_failing = false;
+
     loop {
         sleep(CHECK_INTERVAL).await;
 
         let now = Instant::now();
-        if std::mem::replace(&mut progress, shared.total_progress()) != progress {
+        let progress = shared.total_progress();
+        if progress != known_progress {
+            known_progress = progress;
             last_progress = now;
         }
-        let is_failing = shared
-            .queue
-            .with_scheduler(|scheduler| scheduler.first_failing())
-            .is_some_and(|since| now - since >= REPORT_AFTER);
-        if is_failing != std::mem::replace(&mut is_reported, is_failing) {
+
+        let failing_since = shared.queue.with_scheduler(|scheduler| scheduler.first_failing());
+        let is_failing = failing_since.is_some_and(|since| now - since >= REPORT_AFTER);
+        if is_failing != was_failing {
+            was_failing = is_failing;
             report(&shared, is_failing, reader_timeout);
         }
 
@@ -66,7 +70,10 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
                 readers = readers.len(),
                 "readers have waited too long for bytes that do not arrive, and get an error"
             );
-            readers.into_iter().for_each(|reader| reader(Err(failure.clone())));
+
+            for reader in readers {
+                reader(Err(failure.clone()));
+            }
         }
     }
 }
@@ -126,9 +133,11 @@ pub(super) async fn hedging(shared: Arc<FetchContext>) {
         // A complete file may have the block size of an earlier load.
         let file = shared.model.files().iter().find(|file| !file.is_complete());
         let hedging = file.and_then(|file| shared.part_policy(file)).filter(|policy| policy.may_hedge);
-        if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
+        if !was_hedging && let Some(policy) = hedging {
             shared.queue.request_parts_of_readers(policy);
         }
+        was_hedging = hedging.is_some();
+
         sleep(POLICY_INTERVAL).await;
         shared.connections.measured.notified().await;
     }
@@ -147,7 +156,7 @@ pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<Dial
     }
 
     let files = shared.model.files();
-    let size = files.iter().map(|file| file.size()).sum::<u64>() / files.len().max(1) as u64;
+    let average_size = files.iter().map(|file| file.size()).sum::<u64>() / files.len().max(1) as u64;
     let rtt = dials.and_then(|dials| dials.min_rtt());
-    shared.connections.with(|path| path.on_late_first_response(size, rtt));
+    shared.connections.with(|path| path.on_late_first_response(average_size, rtt));
 }

@@ -50,6 +50,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Creates a connection through the NIC of this number.
 pub(super) type Connector<C> = Arc<dyn Fn(usize) -> C + Send + Sync>;
 
+/// Result of [`Worker::try_origin`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OriginFetch {
+    /// The blocks arrived, failed or are back in the queue, or the load is shutting down.
+    Done,
+    /// A trial request failed, so the blocks are left to peers.
+    LeftToPeers,
+}
+
 /// One connection's task.
 pub(super) struct Worker<C> {
     shared: Arc<FetchContext>,
@@ -118,7 +127,11 @@ impl<C: Connection + 'static> Worker<C> {
                     Box::pin(self.finalize(file)).await;
                 }
                 Ok(Work::Recheck) => {}
-                Ok(Work::Shutdown) => return drop(self.verifications.join_all().await),
+                Ok(Work::Shutdown) => {
+                    self.verifications.join_all().await;
+                    return;
+                }
+                // The idle timeout expired. Replacing the connection closes its socket.
                 Err(_) => self.connect(self.nic),
             }
         }
@@ -152,7 +165,9 @@ impl<C: Connection + 'static> Worker<C> {
             let number = if has_no_peers { self.number } else { self.shared.number_among_peers(self.number) };
             let role = connections.role(number);
             let is_active = role == Role::Active;
-            if is_active != std::mem::replace(&mut self.is_active, is_active) {
+
+            if is_active != self.is_active {
+                self.is_active = is_active;
                 if is_active {
                     nics.reattach(self.nic);
                 } else {
@@ -161,17 +176,18 @@ impl<C: Connection + 'static> Worker<C> {
                     nics.release(self.nic);
                 }
             }
-            if role == Role::Inactive && !std::mem::replace(&mut self.is_new_connection, true) {
-                // A NAT or the store may have room for only so many.
+            if role == Role::Inactive && !self.is_new_connection {
+                // Close the socket, because a NAT or the store may limit the number of connections.
+                self.is_new_connection = true;
                 self.source = (self.connector)(self.nic);
             }
 
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
-                let block =
+                let block_bytes =
                     self.shared.model.files().first().map_or(0, |file| file.layout().block_size().bytes());
                 let bytes = connections
-                    .with(|path| self.request_sizer.next_request_bytes(path, block, fastrand::f64()));
+                    .with(|path| self.request_sizer.next_request_bytes(path, block_bytes, fastrand::f64()));
                 tokio::select! {
                     biased;
                     work = queue.next(bytes, self.thread as usize, has_no_peers) => return work,
@@ -184,7 +200,7 @@ impl<C: Connection + 'static> Worker<C> {
             let takes_parts =
                 role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));
             // Poll, because peers may join or leave, and throttling may end.
-            let polls = self.shared.peers.is_some() || role == Role::Spare && !takes_parts;
+            let polls = self.shared.peers.is_some() || (role == Role::Spare && !takes_parts);
             tokio::select! {
                 biased;
                 () = connections.role_changed(number, role) => {}
@@ -214,8 +230,9 @@ impl<C: Connection + 'static> Worker<C> {
             && self.source.needs_digest_request(file.object())
             && self.shared.checksums.is_first_request(file)
         {
-            let (shared, file, source) =
-                (Arc::clone(&self.shared), Arc::clone(file), (self.connector)(self.nic));
+            let shared = Arc::clone(&self.shared);
+            let file = Arc::clone(file);
+            let source = (self.connector)(self.nic);
             spawn_local(async move { shared.checksums.ask(&file, source).await });
         }
     }
@@ -295,7 +312,11 @@ impl<C: Connection + 'static> Worker<C> {
         };
         tokio::select! {
             biased;
-            is_done = self.try_origin(&mut transfer, priority, lease.as_ref(), &is_stream) => if is_done { return },
+            outcome = self.try_origin(&mut transfer, priority, lease.as_ref(), &is_stream) => {
+                if outcome == OriginFetch::Done {
+                    return;
+                }
+            }
             () = overtaken => {}
         }
 
@@ -318,7 +339,7 @@ impl<C: Connection + 'static> Worker<C> {
         priority: Priority,
         lease: Option<&OriginLease>,
         is_stream: &Cell<bool>,
-    ) -> bool {
+    ) -> OriginFetch {
         transfer.choose_chunk_size(self.request_sizer.is_fast());
         self.begin_request(transfer.file, transfer.remaining_range().len());
 
@@ -329,19 +350,19 @@ impl<C: Connection + 'static> Worker<C> {
 
         if lease.is_some_and(OriginLease::is_trial) {
             match self.request(transfer, priority, 1, false).await {
-                Ok(()) => return true,
+                Ok(()) => return OriginFetch::Done,
                 Err(error @ RequestError::Origin(_)) => {
                     if error.action() == RetryAction::SlowDown {
                         self.shared.on_throttled();
                     }
-                    return false;
+                    return OriginFetch::LeftToPeers;
                 }
                 Err(_) => self.connect(self.nic),
             }
         }
 
         self.read_origin(transfer, priority, is_stream).await;
-        true
+        OriginFetch::Done
     }
 
     /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server does not
@@ -349,12 +370,15 @@ impl<C: Connection + 'static> Worker<C> {
     async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
         let shared = transfer.shared;
         let mut retry = Retry::new(shared.retry_policy);
-        let (mut moves, mut had_no_ranges) = (0, false);
+        let mut moves = 0;
+        let mut had_no_ranges = false;
+
         for tries in 1.. {
             if tries > 1 && !transfer.skip_hedged_blocks() {
                 return;
             }
-            let blocks = transfer.remaining.blocks.len();
+
+            let blocks_before = transfer.remaining.blocks.len();
             let Err(error) = self.request(transfer, priority, tries, is_stream.get()).await else { return };
             match error {
                 RequestError::Preempted => return self.connect(self.nic),
@@ -376,7 +400,7 @@ impl<C: Connection + 'static> Worker<C> {
                     is_stream.set(true);
                 }
                 _ => {
-                    if transfer.remaining.blocks.len() < blocks {
+                    if transfer.remaining.blocks.len() < blocks_before {
                         retry.progressed();
                     }
 
@@ -414,12 +438,17 @@ impl<C: Connection + 'static> Worker<C> {
         if is_stream {
             self.source.accept_whole_object();
         }
-        let (started, from) = (Instant::now(), transfer.position);
+
+        let started = Instant::now();
+        let start_position = transfer.position;
         let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
-        // The position goes back if the file has lost bytes.
-        let (elapsed, bytes) = (started.elapsed(), transfer.position.saturating_sub(from));
+
+        let elapsed = started.elapsed();
+        // The position moves back if the file lost bytes.
+        let bytes = transfer.position.saturating_sub(start_position);
         self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency));
-        self.is_new_connection &= transfer.position == from;
+        self.is_new_connection &= transfer.position == start_position;
+
         result?;
         if self.shared.nics.on_success(self.nic) {
             tracing::info!(event = "nic_recovered", nic = self.nic, "NIC works again and is in use");
@@ -466,7 +495,8 @@ impl<C: Connection + 'static> Worker<C> {
     /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges. False
     /// if another request already streams the file, including these blocks.
     fn begin_stream(&self, transfer: &mut Transfer<'_>) -> bool {
-        let (shared, file) = (transfer.shared, transfer.file);
+        let shared = transfer.shared;
+        let file = transfer.file;
         let rest =
             shared.queue.with_scheduler(|scheduler| scheduler.change(file.id(), |file| file.claim_stream()));
         let Some(blocks) = rest.flatten() else { return false };
@@ -489,7 +519,8 @@ impl<C: Connection + 'static> Worker<C> {
         retry: &mut Retry,
         error: RequestError,
     ) -> bool {
-        let (shared, action) = (transfer.shared, error.action());
+        let shared = transfer.shared;
+        let action = error.action();
         if action != RetryAction::GiveUp {
             transfer.on_retryable_failure(&error);
         }
@@ -511,9 +542,10 @@ impl<C: Connection + 'static> Worker<C> {
         if is_broken {
             self.reconnect(Some(NicFailure::Broken), &error);
         }
-        let is_awaited = is_broken && transfer.is_awaited();
+
+        let wait = if is_broken && transfer.is_awaited() { wait.min(MAX_READER_BACKOFF) } else { wait };
         tokio::select! {
-            () = tokio::time::sleep(if is_awaited { wait.min(MAX_READER_BACKOFF) } else { wait }) => {}
+            () = tokio::time::sleep(wait) => {}
             () = shared.queue.next_reader(transfer.file.id(), transfer.block()), if is_broken => {}
             () = shared.reached(ShutdownPhase::Draining) => return false,
         }
@@ -548,7 +580,8 @@ impl<C: Connection + 'static> Worker<C> {
             self.request_sizer = RequestSizer::default();
         }
         self.source = (self.connector)(nic);
-        (self.nic, self.is_new_connection) = (nic, true);
+        self.nic = nic;
+        self.is_new_connection = true;
     }
 }
 
@@ -558,7 +591,9 @@ fn give_up(transfer: &Transfer<'_>, error: RequestError) {
     if !transfer.is_in_flight() {
         return transfer.give_back();
     }
-    let (shared, is_refused) = (transfer.shared, error.action() == RetryAction::GiveUp);
+
+    let shared = transfer.shared;
+    let is_refused = error.action() == RetryAction::GiveUp;
     let readers_wait = shared.retry_policy.reader_timeout.is_some()
         && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));
 

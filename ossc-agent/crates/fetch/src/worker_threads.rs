@@ -44,13 +44,18 @@ impl WorkerThreads {
         threads: u32,
     ) -> Result<Self, StartError> {
         let (alive, ended) = channel();
-        let started =
-            Self { shared: Arc::clone(shared), handles: ThreadHandles { handles: Vec::new(), ended }.into() };
-        for number in 0..threads + u32::from(!shared.connections.reserved().is_empty()) {
+        let handles = Mutex::new(ThreadHandles { handles: Vec::new(), ended });
+        let started = Self { shared: Arc::clone(shared), handles };
+
+        let reserved_threads = u32::from(!shared.connections.reserved().is_empty());
+        for number in 0..threads + reserved_threads {
             let fail = |source| StartError { number, source };
             // If the thread cannot start, dropping this runtime inside the caller's runtime would panic.
             let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop().map_err(fail)?);
-            let (shared, connector, alive) = (Arc::clone(shared), Arc::clone(connector), alive.clone());
+            let shared = Arc::clone(shared);
+            let connector = Arc::clone(connector);
+            let alive = alive.clone();
+
             let run = move || {
                 let runtime = ManuallyDrop::into_inner(runtime);
                 let tasks = LocalSet::new();
@@ -64,9 +69,9 @@ impl WorkerThreads {
                     );
                 }
             };
-            started.join_on_drain(
-                privileges::spawn(&format!("ossc-fetch-{number}"), privileges::FETCH, run).map_err(fail)?,
-            );
+            let thread =
+                privileges::spawn(&format!("ossc-fetch-{number}"), privileges::FETCH, run).map_err(fail)?;
+            started.join_on_drain(thread);
         }
         Ok(started)
     }
@@ -112,7 +117,17 @@ impl Drop for WorkerThreads {
     }
 }
 
-/// Starts the tasks of the connections of one `thread` as the limit grows, and waits for their end. `threads` does not count the
+/// Starts the watchers of the load on the current thread.
+fn spawn_watchers(shared: &Arc<FetchContext>) {
+    if let Some(timeout) = shared.retry_policy.reader_timeout {
+        spawn_local(watchers::readers(Arc::clone(shared), timeout));
+    }
+    spawn_local(watchers::hedging(Arc::clone(shared)));
+    spawn_local(watchers::dirty_pages(Arc::clone(shared)));
+    spawn_local(watchers::full_disk(Arc::clone(shared)));
+}
+
+/// Starts the connection tasks of one `thread` as the limit grows, and waits until they end. `threads` excludes the
 /// thread of the reserved connections, which is the last one. `_alive` is dropped at the end.
 async fn supervise<C: Connection + 'static>(
     shared: Arc<FetchContext>,
@@ -122,33 +137,33 @@ async fn supervise<C: Connection + 'static>(
     _alive: Sender<()>,
 ) {
     if thread == 0 {
-        if let Some(timeout) = shared.retry_policy.reader_timeout {
-            spawn_local(watchers::readers(Arc::clone(&shared), timeout));
-        }
-        spawn_local(watchers::hedging(Arc::clone(&shared)));
-        spawn_local(watchers::dirty_pages(Arc::clone(&shared)));
-        spawn_local(watchers::full_disk(Arc::clone(&shared)));
+        spawn_watchers(&shared);
     }
 
     let idle = SharedConnections::default();
     let worker = |number| {
         Worker::new(Arc::clone(&shared), Arc::clone(&connector), Rc::clone(&idle), number, threads).run()
     };
-    let (reserved, has_reserved) = (shared.connections.reserved(), thread == threads);
-    if let Some(peers) = shared.peers.as_ref().filter(|_| !has_reserved) {
+
+    let reserved = shared.connections.reserved();
+    let mut tasks = JoinSet::new();
+    let is_reserved_thread = thread == threads;
+    if is_reserved_thread {
+        for number in reserved.clone() {
+            tasks.spawn_local(worker(number));
+        }
+    } else if let Some(peers) = &shared.peers {
         peers.register_thread();
     }
 
     // The lowest numbers, which are active when few connections are, are spread over the threads.
-    let (mut tasks, mut next, mut limit) = (JoinSet::new(), thread, 0);
-    for number in reserved.clone().filter(|_| has_reserved) {
-        tasks.spawn_local(worker(number));
-    }
+    let mut next = thread;
+    let mut limit = 0;
     loop {
         tokio::select! {
             biased;
             () = shared.reached(ShutdownPhase::Halted) => return,
-            (active, with_spare) = shared.connections.next_limit(limit), if !has_reserved => {
+            (active, with_spare) = shared.connections.next_limit(limit), if !is_reserved_thread => {
                 limit = active;
                 if thread == 0 {
                     shared.set_active_connections(active);

@@ -77,8 +77,12 @@ impl WriteSlots {
 
     /// Number of tasks with a chunk for this file. Zero while the disk is the reason why they queue.
     pub(super) fn writers(&self, file: FileId) -> u32 {
-        let slots = self.files.get(file.index()).filter(|_| !self.is_throttled.load(Ordering::Relaxed));
-        slots.map_or(0, |slots| slots.writers.load(Ordering::Relaxed))
+        match self.files.get(file.index()) {
+            Some(slots) if !self.is_throttled.load(Ordering::Relaxed) => {
+                slots.writers.load(Ordering::Relaxed)
+            }
+            _ => 0,
+        }
     }
 }
 

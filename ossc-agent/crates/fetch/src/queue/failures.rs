@@ -18,7 +18,9 @@ impl Queue {
     /// Takes blocks back after their last try. Their readers keep waiting, and planned and background work does not
     /// fetch from the file for `retry_pause`.
     pub(crate) fn back_off(&self, remaining: &Extent, retry_pause: Duration) {
-        let (now, blocks) = (Instant::now(), remaining.blocks.clone());
+        let now = Instant::now();
+        let blocks = remaining.blocks.clone();
+
         self.change(|state| {
             state.counts.failed_blocks += 1;
             state
@@ -53,7 +55,10 @@ impl Queue {
                 let failing_since = scheduler.file(file).and_then(|file| file.failing_since(blocks));
                 failing_since.map_or(last_progress, |since| since.min(last_progress))
             });
-            expired.iter().for_each(|(file, _)| state.renew_demands(*file));
+
+            for (file, _) in &expired {
+                state.renew_demands(*file);
+            }
             expired
         })
     }
@@ -69,7 +74,9 @@ impl Queue {
         failure: &FetchError,
         retry_pause: Duration,
     ) -> bool {
-        let (file, first) = (remaining.file, remaining.blocks.start);
+        let file = remaining.file;
+        let first = remaining.blocks.start;
+
         let (is_first_failure, done) = self.change(|state| {
             state.counts.failed_blocks += 1;
 

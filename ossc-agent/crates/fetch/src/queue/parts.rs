@@ -85,34 +85,31 @@ impl Queue {
             if state.closing || !state.scheduler.is_single_read(file, range, now) {
                 return false;
             }
+
+            let clipped = range.clip(layout.size());
             for block in layout.blocks_of(range).map(BlockIndex) {
                 let is_claimed = peers.is_none() && state.scheduler.claim_block(file, block);
                 state.counts.started[Priority::Demand as usize] += u64::from(is_claimed);
-                let is_hedged = || match peers {
+
+                let try_hedge = || match peers {
                     Some(peers) => {
-                        let slices = layout.slices_of(block, range.clip(layout.size())).count_ones();
+                        let slices = layout.slices_of(block, clipped).count_ones();
                         state.scheduler.pending(file, block.0..block.0 + 1) > 0
                             && peers.try_hedge((file, block), u64::from(slices) * Layout::SLICE_BYTES)
                     }
                     // A hedge for a whole file would skip no byte of the running request.
                     None => range.len() < layout.size() && state.scheduler.is_in_flight(file, block),
                 };
-                if is_claimed || policy.may_hedge && is_hedged() {
-                    state.parts.request(
-                        (file, block, layout),
-                        range.clip(layout.size()),
-                        policy.part_bytes,
-                        is_claimed,
-                    );
+                if is_claimed || (policy.may_hedge && try_hedge()) {
+                    state.parts.request((file, block, layout), clipped, policy.part_bytes, is_claimed);
                 }
             }
             state.parts.has_awaited()
         });
 
         if has_parts {
-            self.part_demand
-                .until_ms
-                .store(millis(self.part_demand.start.elapsed()) + DEMAND_MS, Ordering::Relaxed);
+            let until_ms = millis(self.part_demand.start.elapsed()) + DEMAND_MS;
+            self.part_demand.until_ms.store(until_ms, Ordering::Relaxed);
             self.wake();
             self.part_signal.notify_all();
         }
@@ -121,7 +118,9 @@ impl Queue {
     /// Calls [`Self::request_parts`] for each reader that waits.
     pub(crate) fn request_parts_of_readers(&self, policy: PartPolicy) {
         let reads: Vec<_> = self.state.with(|state| state.waiters.reads().collect());
-        reads.into_iter().for_each(|(file, range)| self.request_parts(file, range, policy));
+        for (file, range) in reads {
+            self.request_parts(file, range, policy);
+        }
     }
 
     /// Must be called before a peer's bytes are written to a block. False if parts of the block are queued or in
@@ -158,12 +157,17 @@ impl Queue {
 
     /// Gives back an extent whose first block is written up to `offset`. The rest of that block is fetched in parts.
     pub(crate) fn give_back_from(&self, extent: &Extent, offset: u64, part_bytes: u64) {
-        let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
+        let file = extent.file;
+        let block = BlockIndex(extent.blocks.start);
+
         let has_parts = self.state.with(|state| {
-            let layout = state.scheduler.layout(file).filter(|_| state.scheduler.is_in_flight(file, block));
-            layout.is_some_and(|layout| state.parts.split_rest((file, block, layout), offset, part_bytes))
+            let Some(layout) = state.scheduler.layout(file) else { return false };
+            state.scheduler.is_in_flight(file, block)
+                && state.parts.split_rest((file, block, layout), offset, part_bytes)
         });
-        self.give_back(&Extent { file, blocks: block.0 + u32::from(has_parts)..extent.blocks.end });
+
+        let start = if has_parts { block.0 + 1 } else { block.0 };
+        self.give_back(&Extent { file, blocks: start..extent.blocks.end });
     }
 
     /// Waits for a part that a reader waits for. For spare connections. Cancel safe.
@@ -178,9 +182,10 @@ impl Queue {
                     connect_at = None;
                     return Err(None);
                 }
-                let at = *connect_at.get_or_insert(now + IDLE_GRACE);
-                if !is_open && self.idle.has_any() && now < at {
-                    return Err(Some(at));
+
+                let grace_end = *connect_at.get_or_insert(now + IDLE_GRACE);
+                if !is_open && self.idle.has_any() && now < grace_end {
+                    return Err(Some(grace_end));
                 }
 
                 state.counts.requests += 1;
@@ -208,6 +213,7 @@ impl Queue {
 
     /// Releases the waiters whose bytes are in the file. `covers` asks `ModelFiles` about a range.
     pub(crate) fn release_covered(&self, file: FileId, covers: impl Fn(ByteRange) -> bool) {
-        run_callbacks(self.state.with(|state| state.waiters.take_covered(file, covers)), &Ok(()));
+        let done = self.state.with(|state| state.waiters.take_covered(file, covers));
+        run_callbacks(done, &Ok(()));
     }
 }

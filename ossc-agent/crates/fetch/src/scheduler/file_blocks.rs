@@ -133,7 +133,9 @@ impl FileBlocks {
             self.failing_since.clear();
         }
         if matches!(self.state, FileState::Evicted) {
-            (self.read_up_to, self.read_since, self.asked_at) = (0, None, None);
+            self.read_up_to = 0;
+            self.read_since = None;
+            self.asked_at = None;
         }
     }
 
@@ -149,16 +151,21 @@ impl FileBlocks {
 
     /// Adapts the window at the end of a block, to the number of other `writers` of the file.
     pub(super) fn adapt_window(&mut self, writers: u32) {
-        let (in_flight, most) = (f64::from(self.pending - self.missing), f64::from(MAX_WRITERS));
+        let in_flight = f64::from(self.pending - self.missing);
+        let max_writers = f64::from(MAX_WRITERS);
+
         let window = match writers {
             0 | 1 => self.window + 1.0,
             2..=MAX_WRITERS => self.window,
-            // The surplus writers are gone after one round of blocks.
-            _ => self.window.min(in_flight) - WINDOW_DECREASE.max((f64::from(writers) - most) / in_flight),
+            _ => {
+                // At this rate, the surplus writers are gone after one round of blocks.
+                let decrease = WINDOW_DECREASE.max((f64::from(writers) - max_writers) / in_flight);
+                self.window.min(in_flight) - decrease
+            }
         };
 
         // An unused window proves nothing (RFC 7661), and would give the next awaited file all connections at once.
-        self.window = window.clamp(most, in_flight * 2.0 + most);
+        self.window = window.clamp(max_writers, in_flight * 2.0 + max_writers);
     }
 
     fn is_paused(&self) -> bool {
@@ -176,7 +183,8 @@ impl FileBlocks {
     }
 
     pub(super) fn end_backoff(&mut self) {
-        (self.retry_at, self.demand_retry_at) = (None, None);
+        self.retry_at = None;
+        self.demand_retry_at = None;
     }
 
     pub(super) fn is_in_flight(&self, block: BlockIndex) -> bool {
@@ -227,10 +235,12 @@ impl FileBlocks {
 
         states[skip..skip + run].fill(BlockState::Fetching);
         self.missing -= count(run);
+
+        let block_count = self.layout.block_count();
+        let first_missing = self.missing_in(0..block_count).next();
+        self.first_missing = first_missing.map_or(block_count, |block| block.0);
+
         let start = within.start + count(skip);
-        let all = self.layout.block_count();
-        let first = self.missing_in(0..all).next();
-        self.first_missing = first.map_or(all, |block| block.0);
         Some(start..start + count(run))
     }
 
@@ -238,14 +248,19 @@ impl FileBlocks {
     /// which must leave them to this one. `None` if another request already streams the file.
     pub(crate) fn claim_stream(&mut self) -> Option<Range<u32>> {
         let first = self.states.iter().position(|state| state.is_pending())?;
-        if std::mem::replace(&mut self.has_stream, true) {
+        if self.has_stream {
             return None;
         }
-        self.states
-            .iter_mut()
-            .filter(|state| **state == BlockState::Missing)
-            .for_each(|state| *state = BlockState::Fetching);
-        (self.missing, self.first_missing) = (0, self.layout.block_count());
+        self.has_stream = true;
+
+        for state in &mut self.states {
+            if *state == BlockState::Missing {
+                *state = BlockState::Fetching;
+            }
+        }
+        self.missing = 0;
+        self.first_missing = self.layout.block_count();
+
         Some(count(first)..self.layout.block_count())
     }
 
@@ -289,16 +304,20 @@ impl FileBlocks {
 
     /// Gives blocks back that cannot be fetched for now.
     pub(crate) fn back_off(&mut self, blocks: Range<u32>, retry_at: Instant, demand_retry_at: Instant) {
-        (self.retry_at, self.demand_retry_at) = (Some(retry_at), Some(demand_retry_at));
+        self.retry_at = Some(retry_at);
+        self.demand_retry_at = Some(demand_retry_at);
         self.give_back(blocks);
     }
 
     /// Records that a request for a block failed at `now` and is retried, or with `None` that its bytes arrive.
     pub(crate) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
         // If a hedge completed the block, no later arrival would clear its failure.
-        match now.filter(|_| self.block_state(BlockIndex(block)).is_pending()) {
-            Some(now) => drop(self.failing_since.entry(block).or_insert(now)),
-            None => drop(self.failing_since.remove(&block)),
+        if let Some(now) = now
+            && self.block_state(BlockIndex(block)).is_pending()
+        {
+            self.failing_since.entry(block).or_insert(now);
+        } else {
+            self.failing_since.remove(&block);
         }
     }
 
@@ -369,9 +388,13 @@ impl FileBlocks {
     /// Whether readers of whole files need this file before `other`, whose number is higher. Two streams are ordered by
     /// their first reads, because it is chance which of them passes the header first.
     pub(super) fn is_needed_before_next(&self, other: &Self) -> bool {
-        let since =
-            |file: &Self| if self.is_stream() && other.is_stream() { file.read_since } else { file.asked_at };
-        since(self).zip(since(other)).is_none_or(|(this, other)| this <= other + SAME_MOMENT)
+        let are_streams = self.is_stream() && other.is_stream();
+        let needed_since = |file: &Self| if are_streams { file.read_since } else { file.asked_at };
+
+        match (needed_since(self), needed_since(other)) {
+            (Some(own_time), Some(other_time)) => own_time <= other_time + SAME_MOMENT,
+            _ => true,
+        }
     }
 
     fn bytes(&self, blocks: &Range<u32>) -> u64 {

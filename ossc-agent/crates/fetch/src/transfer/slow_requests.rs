@@ -22,13 +22,48 @@ use ossc_flow::ConnectionController;
 /// After this many stalls of a transfer, the cause is the store being slow for this object, and not one connection.
 const MAX_STALLS_OF_STRAGGLER: u32 = 3;
 /// A request is preempted only if its rest would take at least this long, and at least this many round trips.
-const MIN_TIME_LEFT: (Duration, u32) = (Duration::from_secs(1), 15);
-/// Duration of a request for the rest of a shed connection, and the same in round trips. Other connections use the link in between.
-const SHED_PART_TIME: (Duration, u32) = (Duration::from_secs(2), 20);
+const MIN_TIME_LEFT: Duration = Duration::from_secs(1);
+const MIN_RTTS_LEFT: u32 = 15;
+/// Duration of each request for the rest of a shed connection's block: this long, or this many round trips if that is
+/// longer. Other connections use the link in between.
+const SHED_PART_TIME: Duration = Duration::from_secs(2);
+const SHED_PART_RTTS: u32 = 20;
 /// Round trips that a load must still take for its initial connections to be shed at once, which costs about one.
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN is retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
+
+/// The measurements that decide about a preemption, read under one lock of the controller.
+struct PathSnapshot {
+    /// Bytes per second of the request, or of a typical connection if that is slower.
+    speed: f64,
+    rtt: Duration,
+    congested_rate: Option<f64>,
+    limit: u32,
+    has_room: bool,
+    /// Size of a part at `speed`.
+    part_bytes: u64,
+}
+
+impl PathSnapshot {
+    fn new(controller: &ConnectionController, own_speed: f64) -> Self {
+        let speed = own_speed.min(controller.speed().unwrap_or(own_speed));
+        Self {
+            speed,
+            rtt: controller.loaded_rtt(),
+            congested_rate: controller.congested_rate(),
+            limit: controller.limit(),
+            has_room: controller.has_room(),
+            part_bytes: part_bytes(controller, speed),
+        }
+    }
+}
+
+/// Bytes that arrive within `time` at `rate` bytes per second.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+fn bytes_in(rate: f64, time: Duration) -> u64 {
+    (rate * time.as_secs_f64()) as u64
+}
 
 impl Transfer<'_> {
     /// Whether a new connection may help a request that only trickles.
@@ -38,8 +73,11 @@ impl Transfer<'_> {
 
     /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
     pub(super) fn check_speed(&self, request: &OriginRequest<'_>, offset: u64) -> Result<(), RequestError> {
-        let (received, left) = (offset - request.start, self.end.saturating_sub(offset));
-        let (nics, pace) = (&self.shared.nics, Pace { time: request.sent_at.elapsed(), received, left });
+        let nics = &self.shared.nics;
+        let received = offset - request.start;
+        let left = self.end.saturating_sub(offset);
+        let pace = Pace { time: request.sent_at.elapsed(), received, left };
+
         // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
         if !is_straggler(pace, u64::MAX, &ENDGAME) {
             return Ok(());
@@ -85,7 +123,9 @@ impl Transfer<'_> {
 
     /// If the request should be preempted, returns its rest to the queue and fails.
     pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), RequestError> {
-        let (shared, file, block) = (self.shared, self.file, self.block());
+        let shared = self.shared;
+        let file = self.file;
+        let block = self.block();
         let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
 
         if self.position == self.layout.range_of(block).start() {
@@ -107,46 +147,51 @@ impl Transfer<'_> {
         Err(RequestError::Preempted)
     }
 
-    /// The size of the parts for the rest of the block. `None` if the request continues.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    /// Decides whether to preempt the request. Returns the size of the parts for the rest of its block, or `None` if
+    /// the request continues.
     fn parts_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
-        let number = self.connection.filter(|_| request.meter.is_far() && self.term.is_none())?;
-        let (shared, left, elapsed) = (self.shared, self.end - self.position, request.sent_at.elapsed());
-        if !self.position.is_multiple_of(Layout::SLICE_BYTES) || elapsed < MIN_TIME_LEFT.0 {
+        let number = self.connection?;
+        if !request.meter.is_far() || self.term.is_some() {
             return None;
         }
-        let speed = (self.position - request.start) as f64 / elapsed.as_secs_f64();
-        let (speed, rtt, congested_rate, limit, has_room, part_bytes) = shared.connections.with(|path| {
-            let speed = speed.min(path.speed().unwrap_or(speed));
-            (
-                speed,
-                path.loaded_rtt(),
-                path.congested_rate(),
-                path.limit(),
-                path.has_room(),
-                part_bytes(path, speed),
-            )
-        });
-        let bytes_in = |rate: f64, time: Duration| (rate * time.as_secs_f64()) as u64;
-        let min_left = bytes_in(speed, MIN_TIME_LEFT.0.max(rtt.saturating_mul(MIN_TIME_LEFT.1)));
-        if left < min_left.max(2 * part_bytes) || !shared.may_split() {
+
+        let shared = self.shared;
+        let left = self.end - self.position;
+        let elapsed = request.sent_at.elapsed();
+        if !self.position.is_multiple_of(Layout::SLICE_BYTES) || elapsed < MIN_TIME_LEFT {
             return None;
         }
-        let part_bytes = match congested_rate {
-            Some(rate) => {
-                let is_long =
-                    || shared.queue.missing_bytes() >= bytes_in(rate, rtt.saturating_mul(MIN_LOAD_LEFT));
-                let is_shed = shared.connections.role(number) != Role::Active
-                    && (shared.connections.is_surplus(number) || is_long())
-                    && shared.connections.with(ConnectionController::take_preemption);
-                // The request for a part is not preempted, so it must end by itself soon if its connection is shed.
-                let share = rate / f64::from(limit);
-                let time = SHED_PART_TIME.0.max(rtt.saturating_mul(SHED_PART_TIME.1));
-                is_shed
-                    .then(|| bytes_in(share, time).max(part_bytes).min(self.layout.block_size().bytes()))?
-            }
-            None => (has_room && shared.queue.has_idle_connections()).then_some(part_bytes)?,
+
+        let own_speed = (self.position - request.start) as f64 / elapsed.as_secs_f64();
+        let path = shared.connections.with(|controller| PathSnapshot::new(controller, own_speed));
+        let min_left = bytes_in(path.speed, MIN_TIME_LEFT.max(path.rtt.saturating_mul(MIN_RTTS_LEFT)));
+        if left < min_left.max(2 * path.part_bytes) || !shared.may_split() {
+            return None;
+        }
+
+        let part_bytes = match path.congested_rate {
+            Some(rate) => self.parts_if_shed(number, rate, &path)?,
+            None if path.has_room && shared.queue.has_idle_connections() => path.part_bytes,
+            None => return None,
         };
         shared.queue.may_split_rest().then_some(part_bytes)
+    }
+
+    /// The size of the parts if connection `number` is shed from a link that is congested at `rate` bytes per second.
+    fn parts_if_shed(&self, number: u32, rate: f64, path: &PathSnapshot) -> Option<u64> {
+        let shared = self.shared;
+        let is_long_load =
+            || shared.queue.missing_bytes() >= bytes_in(rate, path.rtt.saturating_mul(MIN_LOAD_LEFT));
+        let is_shed = shared.connections.role(number) != Role::Active
+            && (shared.connections.is_surplus(number) || is_long_load())
+            && shared.connections.with(ConnectionController::take_preemption);
+        if !is_shed {
+            return None;
+        }
+
+        // The request for a part is not preempted, so it must end by itself soon if its connection is shed.
+        let share = rate / f64::from(path.limit);
+        let time = SHED_PART_TIME.max(path.rtt.saturating_mul(SHED_PART_RTTS));
+        Some(bytes_in(share, time).max(path.part_bytes).min(self.layout.block_size().bytes()))
     }
 }

@@ -30,7 +30,8 @@ impl<C: Connection + 'static> Worker<C> {
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.size() > 0 {
-            let (checksums, object) = (&self.shared.checksums, file.object());
+            let checksums = &self.shared.checksums;
+            let object = file.object();
             let answered = if checksums.is_doubted(file) {
                 self.source
                     .exact_digest(object)
@@ -60,11 +61,7 @@ impl<C: Connection + 'static> Worker<C> {
                     cause,
                     "cannot get the checksum of the file from the source; the file stays incomplete, retrying later"
                 );
-                let (shared, id) = (Arc::clone(&self.shared), file.id());
-                tokio::task::spawn_local(async move {
-                    tokio::time::sleep(DIGEST_RETRY_INTERVAL).await;
-                    shared.queue.retry_finalize(id);
-                });
+                tokio::task::spawn_local(finalize_later(Arc::clone(&self.shared), file.id()));
                 return false;
             };
 
@@ -85,8 +82,9 @@ impl<C: Connection + 'static> Worker<C> {
         let Some(file) = self.shared.model.file(id).filter(|file| !file.is_streamed()).cloned() else {
             return;
         };
-        let is_asked_for = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
-        if is_asked_for && !self.fetch_digest(&file).await {
+
+        let needs_digest = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
+        if needs_digest && !self.fetch_digest(&file).await {
             return;
         }
 
@@ -100,7 +98,13 @@ impl<C: Connection + 'static> Worker<C> {
     }
 }
 
-/// Lets the readers of a full file continue, and finalizes it when its digest is calculated.
+/// Queues a file for finalization again, after `DIGEST_RETRY_INTERVAL`.
+async fn finalize_later(shared: Arc<FetchContext>, id: FileId) {
+    tokio::time::sleep(DIGEST_RETRY_INTERVAL).await;
+    shared.queue.retry_finalize(id);
+}
+
+/// Releases the readers of a full file, and finalizes it once its digest is calculated.
 async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     loop {
         let (waiter, hashed) = oneshot::channel();
@@ -120,7 +124,9 @@ async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
 /// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
 /// False if the file must be hashed first.
 async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
-    let (id, full_file) = (file.id(), Arc::clone(file));
+    let id = file.id();
+    let full_file = Arc::clone(file);
+
     match spawn_blocking(move || full_file.finalize()).await {
         Ok(Ok(outcome @ (FinalizeOutcome::Verified | FinalizeOutcome::Unverified))) => {
             tracing::debug!(
@@ -170,7 +176,9 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     }
 
     let earlier = shared.checksums.record_mismatch(id, &found);
-    let (is_first, is_repeated) = (earlier.is_none(), earlier.as_ref() == Some(&found));
+    let is_first = earlier.is_none();
+    let is_repeated = earlier.as_ref() == Some(&found);
+
     if expected.certainty() == Certainty::Guessed {
         if is_repeated {
             md5_etags::ignore_guess(file);
@@ -179,9 +187,10 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     } else if found.algorithm() == Algorithm::Md5
         // Azure reports the MD5 in a separate property. Its ETags are shorter than the 32 digits of an MD5.
         && file.object().etag.as_str().len() > 32
-        && (is_repeated || is_first && md5_etags::is_undecided(shared, file))
+        && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
     {
-        let (shared, file) = (Arc::clone(shared), Arc::clone(file));
+        let shared = Arc::clone(shared);
+        let file = Arc::clone(file);
         tokio::task::spawn_local(async move {
             if md5_etags::decide(&shared, &file).await {
                 refetch_or_fail(&shared, &file, expected, found, is_first);
@@ -198,7 +207,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
 
 /// Fetches a file again after its first mismatch, and fails it after the second one.
 fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: Digest, is_first: bool) {
-    let (id, key) = (file.id(), file.object().key.clone());
+    let id = file.id();
+    let key = file.object().key.clone();
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
 
     let has_failed = !is_first && shared.queue.fail_file(id, &failure);
@@ -239,7 +249,13 @@ async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
     // Write them as a batch: small objects complete faster than a busy thread can hand them over one by one.
     let files = shared.unrecorded.with(std::mem::take);
     if !files.is_empty() {
-        drop(spawn_blocking(move || files.iter().for_each(|file| record_completion(file))).await);
+        let record_all = move || {
+            for file in &files {
+                record_completion(file);
+            }
+        };
+        // If the task fails, the next checkpoint writes the ready files.
+        drop(spawn_blocking(record_all).await);
     }
 }
 

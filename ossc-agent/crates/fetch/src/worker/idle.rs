@@ -18,16 +18,25 @@ use crate::connection::Connection;
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The idle connections of a thread, the most recently used last.
-pub(crate) type SharedConnections<C> = Rc<RefCell<Vec<(C, usize, Instant)>>>;
+pub(crate) type SharedConnections<C> = Rc<RefCell<Vec<IdleConnection<C>>>>;
+
+/// An open connection that no worker uses.
+pub(crate) struct IdleConnection<C> {
+    source: C,
+    nic: usize,
+    /// When its last request ended.
+    since: Instant,
+}
 
 impl<C: Connection + 'static> Worker<C> {
     /// Takes the latest idle connection through this worker's NIC, unless the worker's own connection is open.
     pub(super) fn take_idle_connection(&mut self) {
         let mut idle = self.idle.borrow_mut();
         if self.is_new_connection
-            && let Some(at) = idle.iter().rposition(|(_, nic, _)| *nic == self.nic)
+            && let Some(at) = idle.iter().rposition(|connection| connection.nic == self.nic)
         {
-            (self.source, self.is_new_connection) = (idle.remove(at).0, false);
+            self.source = idle.remove(at).source;
+            self.is_new_connection = false;
         }
     }
 
@@ -38,22 +47,28 @@ impl<C: Connection + 'static> Worker<C> {
         if self.is_new_connection || !self.is_active || self.shared.queue.has_no_peers() {
             return;
         }
-        let (source, now) = (std::mem::replace(&mut self.source, (self.connector)(self.nic)), Instant::now());
+
+        let source = std::mem::replace(&mut self.source, (self.connector)(self.nic));
+        let now = Instant::now();
         self.is_new_connection = true;
-        self.idle.borrow_mut().push((source, self.nic, now));
-        let idle = Rc::clone(&self.idle);
-        spawn_local(async move {
-            for (timeout, kept) in [(SURPLUS_TIMEOUT, 1), (IDLE_TIMEOUT, 0)] {
-                sleep_until(now + timeout).await;
-                let mut idle = idle.borrow_mut();
-                let expired = idle.iter().take_while(|(.., since)| *since <= now).count();
-                let closed = expired.min(idle.len().saturating_sub(kept));
-                idle.drain(..closed);
-                if closed == expired {
-                    return;
-                }
-            }
-        });
+        self.idle.borrow_mut().push(IdleConnection { source, nic: self.nic, since: now });
+
+        spawn_local(close_expired(Rc::clone(&self.idle), now));
+    }
+}
+
+/// Closes the connections that became idle at `idle_since` or earlier, when their timeouts expire.
+async fn close_expired<C>(idle: SharedConnections<C>, idle_since: Instant) {
+    for (timeout, kept) in [(SURPLUS_TIMEOUT, 1), (IDLE_TIMEOUT, 0)] {
+        sleep_until(idle_since + timeout).await;
+
+        let mut idle = idle.borrow_mut();
+        let expired = idle.iter().take_while(|connection| connection.since <= idle_since).count();
+        let closed = expired.min(idle.len().saturating_sub(kept));
+        idle.drain(..closed);
+        if closed == expired {
+            return;
+        }
     }
 }
 

@@ -16,18 +16,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Finalizes a full file. It is not verified if another file of its archive is filtered out or cannot be fetched.
 pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive: Arc<Archive>) {
-    let (held, source) = (&shared.checksums.in_archives, file.object().source);
-    let find = |key: &String| {
-        shared.model.files().iter().find(|it| it.object().key == *key && it.object().source == source)
-    };
-    let Some(members) = archive.parts.iter().map(|(_, key)| find(key).cloned()).collect::<Option<Vec<_>>>()
-    else {
+    let Some(members) = find_members(&shared, &file, &archive) else {
         try_finalize(&shared, &file).await;
         return;
     };
-    let is_last = held.with(|held| {
-        held.insert(file.id());
-        members.iter().all(|member| held.contains(&member.id()) || member.is_complete())
+
+    let waiting = &shared.checksums.in_archives;
+    let is_last = waiting.with(|waiting| {
+        waiting.insert(file.id());
+        members.iter().all(|member| waiting.contains(&member.id()) || member.is_complete())
     });
     shared.notify_completion(file.id());
     if !is_last {
@@ -35,7 +32,8 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
     }
 
     let Ok(hashed) = shared.hashers.hash_archive(Arc::clone(&archive), members.clone()).await else { return };
-    let members: Vec<_> = held.with(|held| members.into_iter().filter(|it| held.remove(&it.id())).collect());
+    let members: Vec<_> =
+        waiting.with(|waiting| members.into_iter().filter(|it| waiting.remove(&it.id())).collect());
     let is_first = !members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
 
     for member in &members {
@@ -53,17 +51,30 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
     }
 }
 
-/// Returns when the last file has decided, or finalizes `file` if another one cannot be fetched.
+/// The model's files in the order of the archive that contains `file`. `None` if the model lacks one of them.
+fn find_members(shared: &FetchContext, file: &File, archive: &Archive) -> Option<Vec<Arc<File>>> {
+    let source = file.object().source;
+    let find = |key: &String| {
+        shared
+            .model
+            .files()
+            .iter()
+            .find(|other| other.object().key == *key && other.object().source == source)
+    };
+    archive.parts.iter().map(|(_, key)| find(key).cloned()).collect()
+}
+
+/// Waits until the last file has hashed the archive, or finalizes `file` if another one cannot be fetched.
 async fn wait_for_others(shared: &Arc<FetchContext>, file: &Arc<File>, members: &[Arc<File>]) {
     let checksums = &shared.checksums;
-    while checksums.in_archives.with(|held| held.contains(&file.id())) {
+    while checksums.in_archives.with(|waiting| waiting.contains(&file.id())) {
         let states = shared.queue.file_states();
         let is_lost = |member: &Arc<File>| {
             matches!(states.get(member.id().index()), Some(FileState::Failed(_)))
-                || checksums.unavailable.with(|files| files.contains(&member.id()))
-                    && !member.ready().is_full()
+                || (checksums.unavailable.with(|files| files.contains(&member.id()))
+                    && !member.ready().is_full())
         };
-        if members.iter().any(is_lost) && checksums.in_archives.with(|held| held.remove(&file.id())) {
+        if members.iter().any(is_lost) && checksums.in_archives.with(|waiting| waiting.remove(&file.id())) {
             try_finalize(shared, file).await;
         }
 

@@ -69,10 +69,10 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
 
 /// Whether a file is being loaded, and has or may yet receive an MD5 to compare with.
 fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
-    let may_have_md5 = file.md5().map_or_else(
-        || !shared.checksums.is_answered(file),
-        |md5| md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
-    );
+    let may_have_md5 = match file.md5() {
+        Some(md5) => md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
+        None => !shared.checksums.is_answered(file),
+    };
     may_have_md5
         && !file.is_complete()
         && matches!(states.get(file.id().index()), Some(FileState::Loading))
@@ -81,7 +81,14 @@ fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
 
 /// Stops comparing the ETags of `file` and of all files like it.
 fn ignore_all(shared: &FetchContext, file: &File) {
-    if alike(shared, file).map(|file| file.ignore_md5()).reduce(|is_first, _| is_first) == Some(true) {
+    // Only the result for the first file decides whether to warn, so that concurrent callers warn once.
+    let mut should_warn = None;
+    for other in alike(shared, file) {
+        let is_first_call = other.ignore_md5();
+        should_warn.get_or_insert(is_first_call);
+    }
+
+    if should_warn == Some(true) {
         tracing::warn!(
             event = "etag_is_no_md5",
             object = file.object().key,
