@@ -1,19 +1,22 @@
-//! Derives the name of a command, under which its read order is stored. Each program reads a model in its own order,
-//! and repeats it in every run. The name therefore contains the program, and for an interpreter also the script or
-//! module. Other arguments are left out, because they may change or contain secrets.
+//! Derives the name of a command, under which its read order is stored.
+//!
+//! Each program reads a model in its own order, and repeats that order in every run. The name therefore contains the
+//! program, and for an interpreter also the script or module. Other arguments are left out, because they may change or
+//! contain secrets.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 /// Programs that run a script or module. A version may follow the name.
 const INTERPRETERS: [&str; 7] = ["python", "pypy", "node", "ruby", "perl", "bash", "sh"];
-/// Longest name, in bytes; a longer one is truncated.
+/// Maximum length of a name, in bytes. Longer names are truncated.
 pub(super) const MAX_NAME: usize = 200;
 
-/// The name of the command with this command line. `None` if it is empty.
+/// Returns the name of the command with this command line, or `None` if the command line is empty.
 #[must_use]
 pub fn command_name(words: &[OsString]) -> Option<String> {
     let (program, arguments) = words.split_first()?;
+
     let mut name = base_name(program);
     if INTERPRETERS.iter().any(|interpreter| is_version_of(&name, interpreter)) {
         let mut arguments = arguments.iter();
@@ -32,6 +35,7 @@ pub fn command_name(words: &[OsString]) -> Option<String> {
             break;
         }
     }
+
     name.truncate(name.floor_char_boundary(MAX_NAME));
     Some(name)
 }

@@ -1,11 +1,13 @@
-//! Default prefetch order, for a model without a recorded load. The small files come first, then the header and the end
-//! of every other file. After that, the background work of `fetch` fetches file after file.
+//! Default prefetch order, for a model without a recorded load.
+//!
+//! The small files come first, then the header and the end of every other file. After that, the background work of
+//! `fetch` downloads file after file.
 //!
 //! Every program opens the configuration and the tokenizer first, and if open(2) waits for the whole file, the program
 //! cannot continue without them. Every loader measured reads the headers of all files before any tensor. llama.cpp and
 //! `torch.load` also read the end of each file: the C library's seek to the end reads the last partial page, and a zip
-//! archive has its directory there. With plain sequential fetching, these loaders would request their tensors only when
-//! the download has ended.
+//! archive stores its directory there. With plain sequential fetching, these loaders would not request their tensors
+//! until the end of the download.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +22,11 @@ const HEADER_BYTES: u64 = 4 << 20;
 /// zip archive with thousands of tensors.
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// Files up to this size are fetched whole, before the headers of larger ones: tokenizers have up to some 20 MB.
+/// Files up to this size are fetched whole, before the headers of larger ones: tokenizers reach about 20 MB.
 const MAX_SMALL_FILE: u64 = 32 << 20;
 
-/// The ranges to plan before the background work starts: the small files, then header and end of each other one, both
-/// in the order of `files`. Sizes are in bytes.
+/// Returns the ranges to fetch before the background work starts: the small files, then the header and the end of each
+/// large file, both in the order of `files`. Sizes are in bytes.
 #[must_use]
 pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     let mut plan = Plan::new();
@@ -38,27 +40,31 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     plan
 }
 
-/// The weights that engines read, as whole files, if other large files precede them in `files`. A bucket often has a whole
-/// repository of a hub, with copies of the weights for other programs: openai/gpt-oss-20b has `metal/model.bin`.
+/// Plans the weight files that engines read, each as a whole, if other large files precede them in `files`.
+///
+/// A bucket often mirrors a whole repository of a hub, including copies of the weights for other programs. For example,
+/// openai/gpt-oss-20b contains `metal/model.bin`.
 #[must_use]
 pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a str, u64)>) -> Plan {
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
+
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
     let behind_copies = large.skip_while(|(_, name, _)| is_weight(name));
     let weights = behind_copies.filter(|(_, name, _)| is_weight(name));
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()
 }
 
-/// The plan at the start of a load: first the `default` plan, then the learned one. The default plan is a thousandth of a
-/// large model, and no learned order may delay it: the next program may read the headers first, even if the last one
-/// did not.
+/// Returns the plan at the start of a load: first the `default` plan, then the `learned` plan.
+///
+/// The default plan is a thousandth of a large model, and no learned order may delay it: the next program may read the
+/// headers first, even if the last one did not.
 #[must_use]
 pub fn initial_plan(default: &Plan, learned: &Plan) -> Plan {
     default.iter().chain(learned).copied().collect()
 }
 
-/// The files of a plan, each as a whole, in the order of their first range. For loads in which open(2) waits for the whole
-/// file. `size` returns the size of a file in bytes.
+/// Expands a plan to whole files, in the order of their first range. Used for loads in which open(2) waits for the
+/// whole file. `size` returns the size of a file in bytes.
 #[must_use]
 pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     let mut seen = BTreeSet::new();
@@ -66,9 +72,11 @@ pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     files.map(|file| (file, ByteRange::new(0, size(file)))).collect()
 }
 
-/// The rest of the metadata header of a file whose first bytes are `prefix`. `None` if `prefix` contains the whole
-/// header, or the format is unknown. Call again when this range is fetched, with a prefix up to its end: often only the
-/// end of a header tells its length.
+/// Returns the rest of the metadata header of a file whose first bytes are `prefix`, or `None` if `prefix` contains the
+/// whole header or the format is unknown.
+///
+/// Once the range is fetched, call this again with a prefix that includes it: the length of a header is often unknown
+/// until its end is parsed.
 #[must_use]
 pub fn rest_of_header(name: &str, size: u64, prefix: &[u8]) -> Option<ByteRange> {
     let prefix_len = prefix.len() as u64;
@@ -78,6 +86,7 @@ pub fn rest_of_header(name: &str, size: u64, prefix: &[u8]) -> Option<ByteRange>
         Err(HeaderError::NeedMore(at_least)) => at_least.max(prefix_len.saturating_mul(2)),
         Err(HeaderError::Unknown) => return None,
     };
+
     let rest = ByteRange::new(prefix_len, end).clip(size);
     (!rest.is_empty()).then_some(rest)
 }

@@ -1,12 +1,13 @@
-//! Prefetch order: the sequence in which readers are likely to need a model's bytes. It comes from a default plan, from
-//! earlier loads, and from what readers do now. The agent passes it to `fetch` as planned work. A wrong order costs
-//! time but no extra bytes.
+//! Prefetch order: the sequence in which readers are likely to need a model's bytes.
+//!
+//! The order comes from a default plan, from earlier loads, and from the current accesses of readers. The agent passes
+//! it to `fetch` as planned work. A wrong order costs time but no extra bytes.
 //!
 //! An [`AccessRecorder`] records each load. The run is stored by model and command ([`RecordedRuns`], on disk in a
 //! [`PlanStore`]). [`merge()`] combines the stored runs into the plan of the next load, and [`Readahead`] predicts from
 //! this plan what each reader needs next. Only `plan_store` reads and writes files.
 //!
-//! A [`StartRecord`] has the order in which a program reads its own files.
+//! A [`StartRecord`] stores the order in which a program reads its own files.
 
 mod command;
 mod default_plan;

@@ -1,7 +1,7 @@
 //! Merges the recordings of several runs into one plan, by weighted median rank.
 //!
-//! Every run ranks all blocks that any run has accessed. Blocks that a run lacks are inserted behind the same neighbour
-//! as in older runs, because a run misses some reads (the gate does not see reads of complete files). The position of a
+//! Every run ranks all blocks that any run accessed. Blocks that a run lacks are inserted after the same neighbour as
+//! in older runs, because a run misses some reads (the gate does not see reads of complete files). The position of a
 //! block in the plan is the weighted median of its ranks. Recent runs weigh more, so a new order wins after two runs,
 //! while a single different run is outvoted by two that agree.
 
@@ -16,7 +16,7 @@ pub type Plan = Vec<(FileId, ByteRange)>;
 /// Weights of the runs, newest first: the newest outweighs one other, two that agree outweigh a newer one, and the two
 /// newest outweigh all others.
 const WEIGHTS: [u32; MAX_RUNS] = [10, 7, 5, 3, 2];
-/// Most runs stored for a command.
+/// Maximum number of runs stored per command.
 pub(super) const MAX_RUNS: usize = 5;
 
 /// A block of a file.
@@ -29,12 +29,14 @@ pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     let runs: Vec<Vec<Block>> = runs.iter().take(MAX_RUNS).map(|run| touched_blocks(layouts, run)).collect();
     let all_blocks = runs.iter().rev().cloned().reduce(|older, newer| insert_missing(newer, &older));
     let Some(all_blocks) = all_blocks else { return Plan::new() };
+
     let mut ranks: HashMap<Block, Vec<(usize, u32)>> = HashMap::new();
     for (run, weight) in runs.into_iter().zip(WEIGHTS) {
         for (rank, block) in insert_missing(run, &all_blocks).into_iter().enumerate() {
             ranks.entry(block).or_default().push((rank, weight));
         }
     }
+
     let mut order: Vec<(usize, Block)> =
         ranks.into_iter().map(|(block, ranks)| (weighted_median(ranks), block)).collect();
     order.sort_unstable();
@@ -47,6 +49,7 @@ pub(super) fn coalesce(layouts: &[Layout], order: impl IntoIterator<Item = Block
     for (file, block) in order {
         let Some(layout) = layouts.get(file.index()) else { continue };
         let range = layout.range_of(BlockIndex(block));
+
         match plan.last_mut() {
             Some((last_file, last)) if *last_file == file && last.end() == range.start() => {
                 *last = ByteRange::new(last.start(), range.end());
@@ -67,9 +70,11 @@ fn touched_blocks(layouts: &[Layout], run: &[AccessStep]) -> Vec<Block> {
     accessed.filter(|block| seen.insert(*block)).collect()
 }
 
-/// Inserts the blocks that `run` lacks, each behind its last predecessor in `other` that `run` has.
+/// Inserts the blocks that `run` lacks, each after its last predecessor in `other` that `run` contains.
 fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
     let present: HashSet<Block> = run.iter().copied().collect();
+
+    // The key `None` collects the blocks without a predecessor, which go to the front.
     let mut missing_after: HashMap<Option<Block>, Vec<Block>> = HashMap::new();
     let mut neighbour = None;
     for &block in other {
@@ -79,6 +84,7 @@ fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
             missing_after.entry(neighbour).or_default().push(block);
         }
     }
+
     let mut merged = missing_after.remove(&None).unwrap_or_default();
     for block in run {
         merged.push(block);
@@ -87,7 +93,8 @@ fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
     merged
 }
 
-/// The lowest rank at which the ranks up to it have at least half of the weight.
+/// Returns the lowest rank at which the cumulative weight reaches half of the total. Each entry is a rank and its
+/// weight.
 fn weighted_median(mut ranks: Vec<(usize, u32)>) -> usize {
     ranks.sort_unstable();
     let total: u32 = ranks.iter().map(|(_, weight)| weight).sum();

@@ -1,8 +1,9 @@
-//! Identifies the model that a recorded run belongs to. The id is a hash of the keys and sizes of the objects, because
-//! programs read the same layout in the same order. The ETags identify the version; [`super::RecordedRuns::runs`]
-//! selects the runs for a new version.
+//! Identifies the model that a recorded run belongs to.
 //!
-//! Stored runs number the files in byte order of their names, whatever order a load has them in.
+//! The id is a hash of the keys and sizes of the objects, because programs read the same layout in the same order. The
+//! ETags identify the version; [`super::RecordedRuns::runs`] selects the runs for a new version.
+//!
+//! Stored runs number the files in byte order of their names, regardless of their order in a load.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -51,30 +52,31 @@ pub struct Model {
     pub source: String,
     /// Keys and sizes in bytes of its objects, in byte order of their names.
     pub files: Vec<(String, u64)>,
-    /// The `FileId` that each of `files` has in this load.
+    /// The `FileId` of each entry of `files` in this load.
     pub ids: Vec<FileId>,
     /// Hash of the ETags.
     pub version: String,
 }
 
 impl Model {
-    /// The model with these objects, in the order of their `FileId`s.
+    /// Creates the model from its objects, which are given in the order of their `FileId`s.
     pub fn new<'a>(source: String, objects: impl Iterator<Item = &'a Object>) -> Self {
         let mut objects: Vec<(FileId, &Object)> = (0..).map(FileId).zip(objects).collect();
         objects.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+
         let version = digest(objects.iter().map(|(_, object)| length_prefixed(object.etag.as_str())));
         let files = objects.iter().map(|(_, object)| (object.key.clone(), object.size)).collect();
         Self { source, files, ids: objects.into_iter().map(|(id, _)| id).collect(), version }
     }
 
-    /// The steps of a stored run, with the ids of this load.
+    /// Converts the steps of a stored run to the file ids of this load.
     #[must_use]
     pub fn from_stored(&self, steps: &[AccessStep]) -> Vec<AccessStep> {
         let id = |step: &AccessStep| self.ids.get(step.file.index()).copied();
         steps.iter().filter_map(|step| Some(AccessStep { file: id(step)?, ..*step })).collect()
     }
 
-    /// The steps of this load, with the numbers of a stored run.
+    /// Converts the steps of this load to the file numbers of a stored run.
     #[must_use]
     pub fn to_stored(&self, steps: &[AccessStep]) -> Vec<AccessStep> {
         let numbers: HashMap<FileId, FileId> = self.ids.iter().copied().zip((0..).map(FileId)).collect();
@@ -89,7 +91,7 @@ impl Model {
     }
 }
 
-/// The text behind its length, so that different lists of texts never give the same bytes.
+/// Prefixes the text with its length, so that different lists of texts never encode to the same bytes.
 fn length_prefixed(text: &str) -> Vec<u8> {
     [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat()
 }

@@ -1,13 +1,15 @@
-//! Finds the length of a model file's metadata header from its first bytes. The header is everything that a loader
-//! reads before the first tensor. The parser supports GGUF (detected by its magic number) and safetensors (by name and
-//! first bytes). It never fails on invalid bytes, and its time is bounded by their number.
+//! Finds the length of a model file's metadata header from its first bytes.
+//!
+//! The header is everything that a loader reads before the first tensor. The parser supports GGUF (detected by its
+//! magic number) and safetensors (detected by the file name and the first bytes). It never panics on invalid input, and
+//! the length of the input bounds its running time.
 //!
 //! Formats: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>,
 //! <https://github.com/huggingface/safetensors#format>.
 
 use std::collections::HashMap;
 
-/// Why the first bytes do not tell the length of the header.
+/// Why the length of the header cannot be determined from the first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeaderError {
     /// The header is longer than the given bytes; call again with at least this many.
@@ -16,7 +18,7 @@ pub enum HeaderError {
     Unknown,
 }
 
-/// Ends of the names of these files.
+// File name extensions of the supported formats.
 const SAFETENSORS: &str = ".safetensors";
 const GGUF: &str = ".gguf";
 /// Longest accepted header, in bytes. Real ones stay below 20 MB; an invalid length must not plan a whole file.
@@ -30,7 +32,7 @@ const MAX_DEPTH: u32 = 4;
 /// Largest accepted `n_dimensions` of a tensor; GGML_MAX_DIMS is 4, the format allows more.
 const MAX_DIMENSIONS: u32 = 16;
 
-/// Whether the name is that of a file in one of these formats.
+/// Whether the file name ends with the extension of a supported format.
 #[must_use]
 pub fn is_model_file(name: &str) -> bool {
     [SAFETENSORS, GGUF].iter().any(|suffix| name.ends_with(suffix))
@@ -41,14 +43,15 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
     parse(name, &mut Cursor::new(prefix))
 }
 
-/// The fewest bytes that file `name` has according to its header: up to the end of the last tensor, or up to its start if its
-/// type is unknown.
+/// Returns the minimum size in bytes of file `name` according to its header: up to the end of the last tensor, or up to
+/// that tensor's start if its type is unknown.
 ///
 /// # Errors
-/// If `prefix` does not have a whole and valid header.
+/// If `prefix` does not contain a complete and valid header.
 pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
-    // A file without tensors may lack the padding.
     let (header, tensors) = header_and_tensors(name, prefix)?;
+
+    // A GGUF file without tensors may lack the padding.
     let without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
     Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(without_tensors))
 }
@@ -58,7 +61,7 @@ pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
 pub struct Tensor {
     /// Offset of its first byte in the file.
     pub start: u64,
-    /// Offset behind its last byte; `start` if its type is unknown.
+    /// Offset past its last byte; `start` if its type is unknown.
     pub end: u64,
     /// Its name, with invalid UTF-8 replaced.
     pub name: String,
@@ -67,7 +70,7 @@ pub struct Tensor {
 /// The length of the header of file `name`, and its tensors in the order of their offsets.
 ///
 /// # Errors
-/// If `prefix` does not have a whole and valid header.
+/// If `prefix` does not contain a complete and valid header.
 pub fn header_and_tensors(name: &str, prefix: &[u8]) -> Result<(u64, Vec<Tensor>), HeaderError> {
     #[derive(serde::Deserialize)]
     struct Entry {
@@ -101,13 +104,14 @@ fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     } else {
         Err(HeaderError::Unknown)
     };
+
     match len {
         Ok(len) | Err(HeaderError::NeedMore(len)) if len > MAX_HEADER => Err(HeaderError::Unknown),
         len => len,
     }
 }
 
-/// The bytes and the read position. `NeedMore` has the number of bytes that parsing needs to continue.
+/// A read position in the input. Reading past the end fails with `NeedMore` and the input length needed to continue.
 struct Cursor<'a> {
     /// The bytes from `at` on.
     bytes: &'a [u8],
@@ -162,7 +166,7 @@ fn safetensors(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     Ok(8 + len)
 }
 
-/// Parses magic number, version, tensor count, pair count; the key-value pairs; the tensor infos; and adds the padding.
+/// Parses a GGUF header, and returns its length including the padding.
 fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     cursor.take(4)?;
     // Version 1 has other integer sizes, and a big-endian file has a huge number here; neither is in use.
@@ -259,6 +263,7 @@ fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), Head
         cursor.take(len)?;
         return Ok(());
     }
+
     match kind {
         STRING => cursor.string().map(drop),
         ARRAY if depth < MAX_DEPTH => {
@@ -268,7 +273,8 @@ fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), Head
                 let len = count.checked_mul(len).ok_or(HeaderError::Unknown)?;
                 return cursor.take(len).map(drop);
             }
-            // A string has at least its length field, an array its type and count.
+
+            // Each item takes at least 8 bytes: the length of a string, or the type and count of an array.
             cursor.require(count, 8)?;
             for _ in 0..count {
                 skip_value(cursor, item, depth + 1)?;

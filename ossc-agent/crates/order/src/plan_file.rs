@@ -1,5 +1,6 @@
-//! The recorded runs of one model, and their file format. `plan_store` keeps such a file on disk, and
-//! `ossc-agent plan export` writes one. It is one JSON object:
+//! The recorded runs of one model, and their file format.
+//!
+//! `plan_store` keeps such a file on disk, and `ossc-agent plan export` writes one. It is one JSON object:
 //!
 //! ```text
 //! {"format":"ossc-order","version":1,"source":"oss://bucket/prefix/",
@@ -8,10 +9,12 @@
 //!                     "steps":[[file,first,count,ms],...]},...]}}
 //! ```
 //!
-//! Runs are listed newest first. A step has the index of a file in `files`, its first grain, the number of grains, and
-//! the time at which they were accessed. A grain is 2 MiB, in every load, because block sizes may differ between loads.
-//! Parsing never panics, and allocates in proportion to the length of the text, which `plan_store` bounds. The load
-//! works without a file that is refused.
+//! Runs are listed newest first. A step consists of the index of a file in `files`, its first grain, the number of
+//! grains, and the time at which they were accessed. A grain is always 2 MiB, because block sizes may differ between
+//! loads.
+//!
+//! Parsing never panics, and allocates in proportion to the length of the text, which `plan_store` bounds. If a file is
+//! rejected, the load continues without it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,18 +27,18 @@ use super::recorder::{AccessStep, MAX_STEPS};
 use ossc_base::FileId;
 
 const FORMAT: &str = "ossc-order";
-/// Raised when an older agent would misread the file.
+/// Incremented when an older agent would misread the file.
 const VERSION: u32 = 1;
-/// Most commands stored for a model. With the limits of runs and steps, a file stays below 64 MiB.
+/// Maximum number of commands stored per model. With the limits on runs and steps, this keeps a file below 64 MiB.
 const MAX_COMMANDS: usize = 8;
 
 /// Why a plan file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanFileError {
-    /// Not JSON, or with other fields.
+    /// The file is not JSON, or its fields do not match.
     #[error("it is not a JSON file of learned orders")]
     Json(#[from] serde_json::Error),
-    /// Another format, or a newer version.
+    /// The file is in another format, or in a newer version.
     #[error(
         "it has format '{format}' version {version}, but this version of ossc reads '{FORMAT}' version {VERSION}"
     )]
@@ -68,7 +71,7 @@ pub struct Run {
     pub version: String,
     /// When it began, in milliseconds since 1970. Identifies the run among those of its command.
     pub started_ms: u64,
-    /// The accessed blocks, in order of first access. Their files are places in [`RecordedRuns::files`].
+    /// The accessed blocks, in order of first access. Their file ids are indices into [`RecordedRuns::files`].
     pub steps: Vec<AccessStep>,
 }
 
@@ -79,9 +82,9 @@ impl Run {
         self.steps.iter().map(|step| step.range.len()).sum()
     }
 
-    /// Clips the steps to the files, whose last grain may be shorter. Refuses steps outside of the files, and more bytes
-    /// than the model has, which bounds the cost of merging the run.
-    /// `left` is the size of all files.
+    /// Clips the steps to their files, whose last grain may be partial.
+    ///
+    /// Rejects steps outside of the files, and runs of more than `model_size` bytes, which bounds the cost of merging.
     fn clip(&mut self, files: &[(String, u64)], mut left: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
@@ -100,7 +103,7 @@ impl Run {
 }
 
 impl RecordedRuns {
-    /// No runs yet.
+    /// Creates an empty set of runs for `model`.
     #[must_use]
     pub fn new(model: &Model) -> Self {
         Self { source: model.source.clone(), files: model.files.clone(), commands: BTreeMap::new() }
@@ -118,9 +121,11 @@ impl RecordedRuns {
         self.files.iter().fold(0, |sum, (_, size)| sum.saturating_add(*size))
     }
 
-    /// The runs from which to plan a load of this version, newest first: those of the same version, or, if there are
-    /// none, those of other versions, which had the same keys and sizes. A command without runs gets those of the
-    /// command that ran last: a service reads a model as the same program did when a user started it.
+    /// Returns the runs from which to plan a load of this version, newest first.
+    ///
+    /// Prefers runs of the same version, and falls back to runs of other versions, which had the same keys and sizes. A
+    /// command without runs falls back to the command that ran last, because a service reads a model in the same way as
+    /// its program did when a user started it.
     #[must_use]
     pub fn runs(&self, command: &str, version: &str) -> Vec<&Run> {
         let last = || self.commands.values().max_by_key(|runs| runs.first().map(|run| run.started_ms));
@@ -137,6 +142,7 @@ impl RecordedRuns {
         runs.push(run);
         runs.sort_by_key(|run| std::cmp::Reverse(run.started_ms));
         runs.truncate(MAX_RUNS);
+
         while self.commands.len() > MAX_COMMANDS {
             let last_run = |runs: &[Run]| runs.first().map(|run| run.started_ms);
             let oldest = self.commands.iter().min_by_key(|(_, runs)| last_run(runs));
@@ -150,7 +156,7 @@ impl RecordedRuns {
         self.commands.len() < MAX_COMMANDS && !self.commands.contains_key(command)
     }
 
-    /// Adds the commands of `other`, which has the same model. They replace commands of the same name.
+    /// Adds the commands of `other`, which belongs to the same model. They replace commands of the same name.
     pub fn import(&mut self, other: Self) {
         for (command, runs) in other.commands {
             self.commands.remove(&command);
@@ -172,10 +178,12 @@ impl RecordedRuns {
         if format != FORMAT || version != VERSION {
             return Err(PlanFileError::Format { format, version });
         }
+
         let mut recorded: Self = serde_json::from_slice(text)?;
         if recorded.commands.len() > MAX_COMMANDS {
             return Err(PlanFileError::Invalid("it has too many commands"));
         }
+
         let size = recorded.size();
         for (name, runs) in &mut recorded.commands {
             if name.is_empty() || name.len() > MAX_NAME || name.contains(char::is_control) {
@@ -186,14 +194,17 @@ impl RecordedRuns {
             }
             runs.iter_mut().try_for_each(|run| run.clip(&recorded.files, size))?;
         }
+
         Ok(recorded)
     }
 
-    /// Adds the newest run of each command that has none here. `text` comes from another node, `now_ms` is the time since
-    /// 1970. Returns whether there was such a run. A single run never outweighs the next one of this node.
+    /// Adds the newest run of each command in `text` that is unknown here, and returns whether any run was added.
     ///
-    /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of it. Files
-    /// are the same if they have the same name below the folder, and the same size.
+    /// `text` comes from another node, and `now_ms` is the time since 1970. Only one run per command is taken, because
+    /// a single run never outweighs the next run of this node.
+    ///
+    /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of it. Two
+    /// files match if their names below the folder and their sizes are equal.
     pub fn add_shared(&mut self, text: &[u8], model: &Model, now_ms: u64) -> Result<bool, PlanFileError> {
         let shared = Self::parse(text)?;
         let ids = same_files(&shared, model);
@@ -227,8 +238,8 @@ struct PlanFile<'a> {
     runs: &'a RecordedRuns,
 }
 
-/// Object beside the model that has the learned orders, as `ossc-agent plan export` writes them. Names with this
-/// beginning are never files of a model.
+/// Maps the file ids of `shared` to those of `model`. Each file of `model` matches at most once, so that a forged list
+/// cannot repeat a file.
 pub const ORDER_OBJECT: &str = ".ossc-order.json";
 
 /// The file of `model` for each file of `shared`. No two of them have the same, so that a forged list cannot repeat a file.
@@ -252,8 +263,8 @@ fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
     key.strip_prefix(folder).unwrap_or(key)
 }
 
-/// The run with the ids of this model's files. It may not have more bytes than the model, which bounds the cost of
-/// merging it.
+/// Converts a run of another node to the file ids of this model. Steps that would exceed `model_size` bytes in total
+/// are dropped, which bounds the cost of merging the run.
 fn translated(run: &Run, ids: &HashMap<FileId, FileId>, mut size: u64, now_ms: u64) -> Run {
     let steps = run.steps.iter().filter_map(|step| {
         let file = *ids.get(&step.file)?;

@@ -1,5 +1,7 @@
-//! Stores the recorded runs on disk: `STATE_DIR/orders/<model id>.json`, one file for each model. Read at the start of
-//! a load, and written at its end and by `ossc-agent plan`.
+//! Stores the recorded runs on disk, in one file per model.
+//!
+//! The file is `STATE_DIR/orders/<model id>.json`. It is read at the start of a load, and written at the end of a load
+//! and by `ossc-agent plan`.
 //!
 //! Files are replaced atomically. A file that another user could have written, or that does not parse, is refused; the
 //! load then continues without a plan, and the next recording replaces the file. If two agents save at the same moment,
@@ -22,13 +24,13 @@ use ossc_sys::file::{ignore_missing, replace};
 /// Directory below the state directory.
 const DIRECTORY: &str = "orders";
 const SUFFIX: &str = ".json";
-/// Largest file that is read: the limits of `plan_file` allow no larger one.
+/// Maximum size of a file that is read. The limits of `plan_file` keep every valid file below it.
 const MAX_BYTES: u64 = 64 << 20;
 
 /// Why recorded runs could not be read or saved. A load works without them.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("cannot {what} {}", path.display())]
     Io {
         /// The failed operation, as a verb.
@@ -72,7 +74,8 @@ impl PlanStore {
         Self { directory: state_dir.join(DIRECTORY) }
     }
 
-    /// The store of this user's start records, below `XDG_STATE_HOME`. `None` if that is in a folder of another user, as after `sudo -E`.
+    /// The store of this user's start records, below `XDG_STATE_HOME`. Returns `None` if that path is in a directory of
+    /// another user, for example after `sudo -E`.
     #[must_use]
     pub fn of_starts(state_home: &Path) -> Option<Self> {
         let directory = state_home.join("ossc/starts");
@@ -98,6 +101,7 @@ impl PlanStore {
     pub fn load(&self, id: &ModelId) -> Result<Option<RecordedRuns>, Error> {
         let path = self.path(id);
         let Some(text) = read(&path)? else { return Ok(None) };
+
         match RecordedRuns::parse(&text) {
             Ok(recorded) if recorded.id() == *id => Ok(Some(recorded)),
             Ok(_) => Err(Error::Untrusted { path, problem: "it belongs to another model" }),
@@ -127,7 +131,7 @@ impl PlanStore {
         ignore_missing(fs::remove_file(&path)).map_err(|source| Error::Io { what: "remove", path, source })
     }
 
-    /// The models that have a file, ordered by id.
+    /// Lists the ids of all stored models, in ascending order.
     pub fn list(&self) -> Result<Vec<ModelId>, Error> {
         let read_ids = || -> io::Result<Vec<ModelId>> {
             let mut ids = Vec::new();
@@ -155,6 +159,7 @@ impl PlanStore {
 /// Reads a file, if only this user can write to it; `None` if there is no file.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let failed = |source| Error::Io { what: "read", path: path.to_owned(), source };
+
     // Do not follow a symlink, and do not wait for the writer of a FIFO.
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
     let file = match OpenOptions::new().read(true).custom_flags(flags.bits()).open(path) {
@@ -162,6 +167,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
+
     let metadata = file.metadata().map_err(failed)?;
     let writable_by_others = (Mode::S_IWGRP | Mode::S_IWOTH).bits();
     let problem = if !metadata.is_file() {

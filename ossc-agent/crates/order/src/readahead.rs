@@ -1,12 +1,14 @@
-//! Readahead: predicts from the current accesses which ranges readers need next. It does no I/O. The agent reports each
-//! access and passes the predicted ranges to `fetch`, which fetches them before the rest of the plan.
+//! Readahead: predicts from the current accesses which ranges readers need next.
+//!
+//! This module does no I/O. The agent reports each access and passes the predicted ranges to `fetch`, which fetches
+//! them before the rest of the plan.
 //!
 //! The plan alone is enough only if a load repeats earlier ones. Readahead also handles a reader that begins in the
 //! middle of the plan, several readers, and a reader that leaves the plan. It tracks each reader as a [`ReadStream`]
 //! that follows the plan, reads a file sequentially, or advances by a constant stride. Only the first access to a block
 //! counts, so the number of decisions is bounded by the number of blocks, however small the reads are.
 //!
-//! A wrong prediction costs at most its distance, in bytes that are fetched too early but needed in the end.
+//! A wrong prediction costs at most the readahead distance: those bytes are fetched too early, but are needed anyway.
 
 mod stream;
 
@@ -16,7 +18,7 @@ use super::merge::Block;
 use ossc_base::{ByteRange, FileId, Layout};
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// Most streams at once. Loaders read with up to 16 threads; more streams come from random reads.
+/// Maximum number of streams. Loaders read with up to 16 threads; further streams come from random reads.
 const MAX_STREAMS: usize = 48;
 /// Position of a block that is not in the plan.
 const NOT_PLANNED: usize = usize::MAX;
@@ -29,6 +31,7 @@ pub struct Readahead {
     planned_blocks: Vec<Block>,
     /// Position in the plan of each block of each file.
     plan_positions: Vec<Vec<usize>>,
+    /// Whether each block of each file was accessed.
     touched: Vec<Vec<bool>>,
     /// Start of the last unpredicted access to each file.
     last_start: Vec<Option<u64>>,
@@ -38,7 +41,7 @@ pub struct Readahead {
 }
 
 impl Readahead {
-    /// For files with these layouts, whose readers are expected to follow `plan`.
+    /// Creates the readahead for files with these layouts, whose readers are expected to follow `plan`.
     #[must_use]
     pub fn new(layouts: Vec<Layout>, plan: &Plan) -> Self {
         let mut readahead = Self {
@@ -60,6 +63,7 @@ impl Readahead {
         self.planned_blocks.clear();
         self.plan_positions =
             self.layouts.iter().map(|layout| vec![NOT_PLANNED; layout.block_count() as usize]).collect();
+
         for &(file, range) in plan {
             let positions = self.plan_positions.get_mut(file.index());
             let Some((layout, positions)) = self.layouts.get(file.index()).zip(positions) else { continue };
@@ -78,8 +82,10 @@ impl Readahead {
         self.prefetch_metrics.clone()
     }
 
-    /// Handles an access to `range`. Returns the ranges to fetch ahead of all readers, which replace those returned
-    /// before, or `None` if those are still valid. `is_ready` tells which ranges need not be fetched.
+    /// Handles an access to `range`, and returns the ranges to fetch ahead of all readers.
+    ///
+    /// The result replaces the previous one; `None` means that the previous result is still valid. `is_ready` returns
+    /// whether a range needs no fetching.
     pub fn on_access(
         &mut self,
         file: FileId,
@@ -87,17 +93,20 @@ impl Readahead {
         is_ready: impl Fn(FileId, ByteRange) -> bool,
     ) -> Option<Plan> {
         let touch = self.mark_touched(file, range)?;
+
         let is_hit = is_ready(file, range);
         let PrefetchMetrics { hits, misses } = &self.prefetch_metrics;
         let counter = if is_hit { hits } else { misses };
         counter.inc();
         let matching = self.take_matching(&touch);
         self.start_streams(&touch, matching.as_ref());
+
         let mut stream = matching?;
         stream.advance(&touch);
         let ahead = stream.window(&self.layouts, &self.planned_blocks);
         let is_due = stream.adapt(!is_hit, range.len(), &ahead, &is_ready);
         self.streams.push(stream);
+
         is_due.then(|| self.interleaved_windows(is_ready))
     }
 
@@ -107,6 +116,7 @@ impl Readahead {
         let range = range.clip(layout.size());
         let blocks = layout.blocks_of(range);
         let touched = self.touched.get_mut(file.index())?;
+
         let is_new = |block: &u32| touched.get(*block as usize) == Some(&false);
         let (first, last) = (blocks.clone().find(is_new)?, blocks.rev().find(is_new)?);
         let blocks = first..last + 1;
@@ -118,8 +128,8 @@ impl Readahead {
         Some(FirstTouch { file, range, blocks, plan_positions })
     }
 
-    /// Removes and returns the stream that predicted this access. Streams along the plan have priority. Other patterns
-    /// that predicted the same access belong to the same reader and are dropped.
+    /// Removes and returns the stream that predicted this access. Streams along the plan take precedence. Other
+    /// patterns that predicted the same access belong to the same reader and are dropped.
     fn take_matching(&mut self, touch: &FirstTouch) -> Option<ReadStream> {
         let expects = |stream: &ReadStream| stream.expects(touch);
         let found = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
@@ -129,8 +139,10 @@ impl Readahead {
         Some(stream)
     }
 
-    /// Starts the streams that may begin with this access: one of each pattern if no stream predicted it, and one along
-    /// the plan unless the matching stream is one. Leaves a free slot for the matching stream.
+    /// Starts the streams that may begin with this access, and leaves a free slot for the matching stream.
+    ///
+    /// If no stream predicted the access, a strided and a sequential stream start. A stream along the plan starts
+    /// unless the matching stream already follows the plan.
     fn start_streams(&mut self, touch: &FirstTouch, matching: Option<&ReadStream>) {
         if matching.is_none() {
             let last_start = self.last_start.get_mut(touch.file.index());
@@ -142,6 +154,8 @@ impl Readahead {
         if !matching.is_some_and(ReadStream::is_along_plan) {
             self.streams.extend(ReadPattern::along_plan(touch).map(ReadStream::new));
         }
+
+        // Evict the least recently used streams, unconfirmed ones first.
         while self.streams.len() >= MAX_STREAMS {
             let unconfirmed = self.streams.iter().position(|stream| !stream.is_confirmed());
             self.streams.remove(unconfirmed.unwrap_or(0));
@@ -153,6 +167,8 @@ impl Readahead {
         let confirmed = self.streams.iter().rev().filter(|stream| stream.is_confirmed());
         let mut windows: Vec<_> =
             confirmed.map(|stream| stream.window(&self.layouts, &self.planned_blocks).into_iter()).collect();
+
+        // Each round takes one missing chunk from each window, and drops the windows that are exhausted.
         let mut plan = Plan::new();
         while !windows.is_empty() {
             windows.retain_mut(|window| {

@@ -1,6 +1,8 @@
-//! Records when each block of the model was first accessed. The gate and the probes may report the same access, and the
-//! earlier time counts. Each block has one number, so the size of the model bounds the memory (0.3 MB for 664 GB).
-//! Recording an access takes a few atomic operations, on the gate's thread or on that of the probes. Driven by `agent`.
+//! Records when each block of the model was first accessed.
+//!
+//! The gate and the probes may report the same access, in which case the earlier time counts. The recorder stores one
+//! timestamp per block, so the size of the model bounds its memory (0.3 MB for 664 GB). Recording an access takes a few
+//! atomic operations, on the thread of the gate or of the probes. Driven by `agent`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -8,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use ossc_base::{Access, AccessKind, BlockSize, ByteRange, FileId, Layout};
 
-/// Most steps of a recording; later ones are dropped. A model of 1 TiB that is read in shuffled blocks of 16 MiB has as
-/// many.
+/// Maximum number of steps in a recording; later steps are dropped. Reading a model of 1 TiB in shuffled blocks of
+/// 16 MiB takes this many steps.
 pub(super) const MAX_STEPS: usize = 1 << 16;
-/// Time of a block that was not accessed.
+/// Timestamp of a block that was not accessed.
 const UNTOUCHED: u64 = u64::MAX;
 const NS_PER_MS: u64 = 1_000_000;
 
@@ -30,7 +32,7 @@ pub struct AccessStep {
 /// A step in a file of learned orders (`plan_file`): file, first grain, number of grains, milliseconds.
 type EncodedStep = (u32, u32, u32, u32);
 
-/// Bytes of a grain, the unit of the ranges in that file.
+/// Size in bytes of a grain, which is the unit of the ranges in a file of learned orders.
 fn grain() -> u64 {
     BlockSize::MIN_AUTOMATIC.bytes()
 }
@@ -66,7 +68,7 @@ struct FileTouches {
 }
 
 impl AccessRecorder {
-    /// A recorder for the files with these layouts, in a load that began at `began_ns` (`CLOCK_MONOTONIC`).
+    /// Creates a recorder for the files with these layouts, in a load that began at `began_ns` (`CLOCK_MONOTONIC`).
     #[must_use]
     pub fn new(layouts: &[Layout], began_ns: u64) -> Self {
         let untouched = |&layout: &Layout| {
@@ -76,13 +78,14 @@ impl AccessRecorder {
         Self { began_ns, files: layouts.iter().map(untouched).collect() }
     }
 
-    /// Records an access. An open(2) marks no block, also where it waits for the whole file: programs open files in one
-    /// order and read them in another.
+    /// Records an access. An open(2) marks no block, even if it waits for the whole file, because programs open files
+    /// in one order and read them in another.
     pub fn record(&self, access: &Access) {
         if access.kind == AccessKind::Open {
             return;
         }
         let Some(file) = self.files.get(access.file.index()) else { return };
+
         let blocks = file.layout.blocks_of(access.range);
         for first in file.first_touch_ns.get(blocks.start as usize..blocks.end as usize).unwrap_or_default() {
             // Most accesses are not the first of their block, and an atomic load costs less than `fetch_min`.
@@ -92,7 +95,7 @@ impl AccessRecorder {
         }
     }
 
-    /// Blocks that were accessed so far, and all blocks.
+    /// Returns the number of blocks accessed so far, and the total number of blocks.
     #[must_use]
     pub fn touched_blocks(&self) -> (u64, u64) {
         let blocks = || self.files.iter().flat_map(|file| &file.first_touch_ns);
@@ -100,7 +103,7 @@ impl AccessRecorder {
         (touched as u64, blocks().count() as u64)
     }
 
-    /// The recording so far, in the order of first access.
+    /// Returns the recording so far, in the order of first access.
     #[must_use]
     pub fn steps(&self) -> Vec<AccessStep> {
         let mut touched: Vec<_> = (0..)

@@ -1,6 +1,6 @@
 //! The record of the files that a program reads while it starts.
 //!
-//! It has names and ranges, never contents. `plan_store` keeps it as one JSON object.
+//! A record contains paths and ranges, never file contents. `plan_store` saves it as one JSON object.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ const FORMAT: &str = "ossc-start-1";
 /// The path of a file, and the number of one of its grains.
 pub type StartStep = (String, u32);
 
-/// What one command has read, in the order of the first access.
+/// The grains that one command read, in the order of first access.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
     format: String,
@@ -22,25 +22,28 @@ pub struct StartRecord {
     pub command: String,
     /// The grains of the last start.
     pub steps: Vec<StartStep>,
-    /// The further grains of the start before, if that had many. The last one may have failed.
+    /// Grains that only the start before the last one read, if there were many. They are kept because the last start
+    /// may have failed early.
     pub earlier: Vec<StartStep>,
 }
 
 impl StartRecord {
-    /// Bytes of a grain: what the kernel reads around a page fault, by the default of `read_ahead_kb`.
+    /// Size of a grain in bytes: what the kernel reads around a page fault with the default `read_ahead_kb`.
     pub const GRAIN: u64 = 128 << 10;
-    /// Most steps of a start, and most bytes of a path. They keep the file below 64 MiB.
+    /// Maximum number of steps of a start, and maximum length of a path in bytes. They keep the file below 64 MiB.
     pub const LIMITS: (usize, usize) = (60_000, 512);
 
-    /// The empty record of a command line without its wrappers. `find` returns the path of a program.
+    /// Creates an empty record for a command line without its wrappers. `find` returns the path of a program.
     pub fn new(words: &[String], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
         let (name, program) = (name_of(words)?, find(words.first()?.as_ref())?);
         let rest = name.split_once(' ').map_or(subcommand(words), |(_, script)| script);
         Some(Self::named(&format!("{} {rest}", program.display())))
     }
 
-    /// The empty record of a shell script with this text, which `words` start with. It is named by the programs of its lines, because
-    /// schedulers give each job a new path, and jobs differ in their arguments. The name is a hash, because a line may be a secret.
+    /// Creates an empty record for the shell script with this text, which the command line `words` runs.
+    ///
+    /// The record is named after the programs that the script calls, because schedulers give each job a new path, and
+    /// jobs differ in their arguments. The name is a hash, because a line may contain a secret.
     pub fn of_script(text: &str, words: &[String]) -> Self {
         let program = |line: &str| {
             let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
@@ -57,12 +60,12 @@ impl StartRecord {
         Self { format: FORMAT.to_owned(), command: command.trim_end().to_owned(), ..Self::default() }
     }
 
-    /// The name of its file.
+    /// Returns the id that names the record's file.
     pub fn id(&self) -> ModelId {
         ModelId::of(&[(self.command.clone(), 0)])
     }
 
-    /// Encodes it as JSON.
+    /// Encodes the record as JSON.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }

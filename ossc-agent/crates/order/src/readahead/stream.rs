@@ -1,5 +1,7 @@
-//! Predicts the next accesses of one reader, and how far ahead to fetch. A stream follows the plan, reads a file
-//! sequentially, or advances by a constant stride. It does no I/O. Driven by [`super::Readahead`].
+//! Predicts the next accesses of one reader, and how far ahead to fetch.
+//!
+//! A stream follows the plan, reads a file sequentially, or advances by a constant stride. It does no I/O. Driven by
+//! [`super::Readahead`].
 
 use std::ops::Range;
 
@@ -7,33 +9,33 @@ use super::super::Plan;
 use super::super::merge::{self, Block};
 use ossc_base::{ByteRange, FileId, Layout};
 
-/// Correct predictions that confirm a stream, which is then at its third matching read.
+/// Number of correct predictions that confirm a stream. A stream is thus confirmed by its third matching read.
 const MIN_HITS: u32 = 2;
 /// Initial readahead distance in bytes, which is also the cost of a wrong prediction.
 const MIN_DISTANCE: u64 = 32 << 20;
-/// Largest readahead distance: 40 ms of a 100 Gbit/s link, on which requests of held readers have priority anyway.
+/// Maximum readahead distance: 40 ms of a 100 Gbit/s link, on which requests of held readers take precedence anyway.
 const MAX_DISTANCE: u64 = 512 << 20;
-/// Most bytes of one range, so that the windows of several readers are interleaved.
+/// Maximum size in bytes of one range in a window, so that the windows of several readers can be interleaved.
 const CHUNK: u64 = 16 << 20;
 
 /// Access pattern of a stream, with the predicted next access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadPattern {
-    /// Follows the plan; next is the block at this position in it.
+    /// Follows the plan. `next` is the position in the plan of the expected block.
     Planned { next: usize },
-    /// Reads the file sequentially; next is this block.
+    /// Reads the file sequentially. `next` is the expected block.
     Sequential { file: FileId, next: u32 },
     /// Reads ranges of equal length, whose starts differ by `stride` bytes (negative if backwards).
     Strided { file: FileId, last: ByteRange, stride: i64 },
 }
 
 impl ReadPattern {
-    /// The pattern that follows the plan, if the plan has the accessed blocks.
+    /// The pattern that follows the plan, if the plan contains the accessed blocks.
     pub(super) fn along_plan(touch: &FirstTouch) -> Option<Self> {
         touch.plan_positions.map(|(_, last)| Self::Planned { next: last + 1 })
     }
 
-    /// The sequential pattern that starts behind this access.
+    /// The sequential pattern that starts after this access.
     pub(super) fn sequential(touch: &FirstTouch) -> Self {
         Self::Sequential { file: touch.file, next: touch.blocks.end }
     }
@@ -78,6 +80,7 @@ impl ReadStream {
         self.hits >= MIN_HITS
     }
 
+    /// Whether the stream predicted this access.
     pub(super) fn expects(&self, touch: &FirstTouch) -> bool {
         match self.pattern {
             ReadPattern::Planned { next } => {
@@ -134,8 +137,10 @@ impl ReadStream {
             .collect()
     }
 
-    /// Adapts the distance after the reader accessed `bytes`. Returns whether to pass the window to the fetcher: when
-    /// the stream is confirmed, the distance grows, or the reader has read a quarter of it.
+    /// Adapts the distance after the reader accessed `bytes`, and returns whether to pass the window to the fetcher.
+    ///
+    /// That is due when the stream becomes confirmed, when the distance grows, and when the reader has consumed a
+    /// quarter of the distance.
     pub(super) fn adapt(
         &mut self,
         is_held: bool,
@@ -146,6 +151,7 @@ impl ReadStream {
         if !self.is_confirmed() {
             return false;
         }
+
         let ready = ahead.iter().take_while(|(file, range)| is_ready(*file, *range));
         let ready_ahead = ready.map(|(_, range)| range.len()).sum();
         let is_shrinking = ready_ahead < self.ready_ahead && ready_ahead < self.distance / 2;
