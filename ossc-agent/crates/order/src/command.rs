@@ -19,28 +19,40 @@ pub fn command_name(words: &[OsString]) -> Option<String> {
 
     let mut name = base_name(program);
     if INTERPRETERS.iter().any(|interpreter| is_version_of(&name, interpreter)) {
-        let mut arguments = arguments.iter();
-        while let Some(argument) = arguments.next() {
-            if argument == "-m" {
-                name.push_str(" -m ");
-                name.extend(arguments.next().map(|module| base_name(module)));
-            } else if argument == "-c" {
-                name.push_str(" -c");
-            } else if argument.as_encoded_bytes().starts_with(b"-") {
-                continue;
-            } else {
-                name.push(' ');
-                name.push_str(&base_name(argument));
-            }
-            break;
-        }
+        append_script(&mut name, arguments);
     }
 
     name.truncate(name.floor_char_boundary(MAX_NAME));
     Some(name)
 }
 
-/// Whether `name` is the interpreter, maybe with a version: `python3.13` is `python`, `pythonic` is not.
+/// Appends what an interpreter runs to its `name`: a script, `-m MODULE` or `-c`. Other options are skipped.
+fn append_script(name: &mut String, arguments: &[OsString]) {
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        if argument == "-m" {
+            name.push_str(" -m ");
+            if let Some(module) = arguments.next() {
+                name.push_str(&base_name(module));
+            }
+            return;
+        }
+
+        if argument == "-c" {
+            name.push_str(" -c");
+            return;
+        }
+
+        let is_option = argument.as_encoded_bytes().starts_with(b"-");
+        if !is_option {
+            name.push(' ');
+            name.push_str(&base_name(argument));
+            return;
+        }
+    }
+}
+
+/// Whether `name` is the interpreter, with an optional version: `python3.13` is `python`, `pythonic` is not.
 fn is_version_of(name: &str, interpreter: &str) -> bool {
     let version = name.strip_prefix(interpreter);
     version.is_some_and(|version| version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'))

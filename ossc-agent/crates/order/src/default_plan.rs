@@ -29,13 +29,19 @@ const MAX_SMALL_FILE: u64 = 32 << 20;
 /// large file, both in the order of `files`. Sizes are in bytes.
 #[must_use]
 pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
-    let mut plan = Plan::new();
     let (small, large): (Vec<_>, Vec<_>) = files.into_iter().partition(|(_, size)| *size <= MAX_SMALL_FILE);
+
+    let mut plan = Plan::new();
     for (file, size) in small.into_iter().chain(large) {
         let header = ByteRange::new(0, HEADER_BYTES).clip(size);
         let tail_bytes = if size <= MAX_SMALL_FILE { size } else { TAIL_BYTES };
         let tail = ByteRange::new(size.saturating_sub(tail_bytes).max(header.end()), size);
-        plan.extend([header, tail].into_iter().filter(|range| !range.is_empty()).map(|range| (file, range)));
+
+        for range in [header, tail] {
+            if !range.is_empty() {
+                plan.push((file, range));
+            }
+        }
     }
     plan
 }
@@ -49,8 +55,8 @@ pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a st
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
 
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
-    let behind_copies = large.skip_while(|(_, name, _)| is_weight(name));
-    let weights = behind_copies.filter(|(_, name, _)| is_weight(name));
+    let from_first_copy = large.skip_while(|(_, name, _)| is_weight(name));
+    let weights = from_first_copy.filter(|(_, name, _)| is_weight(name));
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()
 }
 
@@ -88,7 +94,7 @@ pub fn rest_of_header(name: &str, size: u64, prefix: &[u8]) -> Option<ByteRange>
     };
 
     let rest = ByteRange::new(prefix_len, end).clip(size);
-    (!rest.is_empty()).then_some(rest)
+    if rest.is_empty() { None } else { Some(rest) }
 }
 
 #[cfg(test)]

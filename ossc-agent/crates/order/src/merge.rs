@@ -98,12 +98,15 @@ fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
 fn weighted_median(mut ranks: Vec<(usize, u32)>) -> usize {
     ranks.sort_unstable();
     let total: u32 = ranks.iter().map(|(_, weight)| weight).sum();
-    let mut sum = 0;
-    let median = ranks.into_iter().find(|(_, weight)| {
-        sum += weight;
-        2 * sum >= total
-    });
-    median.map_or(0, |(rank, _)| rank)
+
+    let mut cumulative = 0;
+    for (rank, weight) in ranks {
+        cumulative += weight;
+        if 2 * cumulative >= total {
+            return rank;
+        }
+    }
+    0
 }
 
 #[cfg(test)]

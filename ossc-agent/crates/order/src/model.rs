@@ -29,7 +29,8 @@ impl ModelId {
     /// Parses an id.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        (text.len() == 2 * HASH_BYTES && text.bytes().all(is_hex)).then(|| Self(text.to_owned()))
+        let is_id = text.len() == 2 * HASH_BYTES && text.bytes().all(is_hex);
+        is_id.then(|| Self(text.to_owned()))
     }
 
     /// The id as 32 hexadecimal digits.
@@ -66,7 +67,8 @@ impl Model {
 
         let version = digest(objects.iter().map(|(_, object)| length_prefixed(object.etag.as_str())));
         let files = objects.iter().map(|(_, object)| (object.key.clone(), object.size)).collect();
-        Self { source, files, ids: objects.into_iter().map(|(id, _)| id).collect(), version }
+        let ids = objects.into_iter().map(|(id, _)| id).collect();
+        Self { source, files, ids, version }
     }
 
     /// Converts the steps of a stored run to the file ids of this load.
@@ -98,7 +100,9 @@ fn length_prefixed(text: &str) -> Vec<u8> {
 
 fn digest(parts: impl Iterator<Item = Vec<u8>>) -> String {
     let mut hasher = Sha256::new();
-    parts.for_each(|part| hasher.update(part));
+    for part in parts {
+        hasher.update(part);
+    }
     hasher.finalize().get(..HASH_BYTES).map(hex).unwrap_or_default()
 }
 

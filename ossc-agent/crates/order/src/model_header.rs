@@ -72,30 +72,41 @@ pub struct Tensor {
 /// # Errors
 /// If `prefix` does not contain a complete and valid header.
 pub fn header_and_tensors(name: &str, prefix: &[u8]) -> Result<(u64, Vec<Tensor>), HeaderError> {
-    #[derive(serde::Deserialize)]
-    struct Entry {
-        /// From the end of the header. The entry `__metadata__` has none.
-        data_offsets: Option<(u64, u64)>,
-    }
     let mut cursor = Cursor::new(prefix);
     let header = parse(name, &mut cursor)?;
-    let mut tensors = cursor.tensors;
-    if name.ends_with(SAFETENSORS) {
-        let json = Cursor::new(prefix).string()?;
-        let entries: HashMap<String, Entry> =
-            serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
-        let tensor =
-            |(name, entry): (_, Entry)| entry.data_offsets.map(|(start, end)| Tensor { start, end, name });
-        tensors.extend(entries.into_iter().filter_map(tensor));
+    let mut tensors = if name.ends_with(SAFETENSORS) { safetensors_tensors(prefix)? } else { cursor.tensors };
+
+    // Both formats count offsets from the end of the header.
+    for tensor in &mut tensors {
+        tensor.start = tensor.start.saturating_add(header);
+        tensor.end = tensor.end.saturating_add(header);
     }
-    for Tensor { start, end, .. } in &mut tensors {
-        (*start, *end) = (start.saturating_add(header), end.saturating_add(header));
-    }
+
     tensors.sort();
     Ok((header, tensors))
 }
 
-/// Returns the length of the header, and leaves the cursor at the end of what it has read.
+/// Parses the tensors in the JSON of a safetensors header. Their offsets count from the end of the header.
+fn safetensors_tensors(prefix: &[u8]) -> Result<Vec<Tensor>, HeaderError> {
+    #[derive(serde::Deserialize)]
+    struct Entry {
+        /// Missing in the entry `__metadata__`.
+        data_offsets: Option<(u64, u64)>,
+    }
+
+    let json = Cursor::new(prefix).string()?;
+    let entries: HashMap<String, Entry> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
+
+    let mut tensors = Vec::new();
+    for (name, entry) in entries {
+        if let Some((start, end)) = entry.data_offsets {
+            tensors.push(Tensor { start, end, name });
+        }
+    }
+    Ok(tensors)
+}
+
+/// Returns the length of the header, and leaves the cursor after the last byte that was parsed.
 fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let len = if name.ends_with(SAFETENSORS) {
         safetensors(cursor)
@@ -168,17 +179,34 @@ fn safetensors(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 
 /// Parses a GGUF header, and returns its length including the padding.
 fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
-    cursor.take(4)?;
-    // Version 1 has other integer sizes, and a big-endian file has a huge number here; neither is in use.
-    if !(2..=3).contains(&cursor.u32()?) {
+    let _magic = cursor.take(4)?;
+    let version = cursor.u32()?;
+    // Version 1 uses other integer sizes, and a big-endian file yields a huge number here; neither is in use.
+    if !(2..=3).contains(&version) {
         return Err(HeaderError::Unknown);
     }
-    let tensors = cursor.u64()?;
-    let pairs = cursor.u64()?;
-    let mut alignment = GGUF_ALIGNMENT;
+
+    let tensor_count = cursor.u64()?;
+    let pair_count = cursor.u64()?;
+    let alignment = gguf_alignment(cursor, pair_count)?;
+
+    // The smallest tensor info: an empty name, no dimension, type, offset.
+    cursor.require(tensor_count, 8 + 4 + 4 + 8)?;
+    for _ in 0..tensor_count {
+        let tensor = gguf_tensor(cursor)?;
+        cursor.tensors.push(tensor);
+    }
+
+    cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
+}
+
+/// Parses all key-value pairs, and returns the alignment of the tensor data. The other values are skipped.
+fn gguf_alignment(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, HeaderError> {
     // The smallest pair: an empty key, the type, one byte.
-    cursor.require(pairs, 8 + 4 + 1)?;
-    for _ in 0..pairs {
+    cursor.require(pair_count, 8 + 4 + 1)?;
+
+    let mut alignment = GGUF_ALIGNMENT;
+    for _ in 0..pair_count {
         let key = cursor.string()?;
         let kind = cursor.u32()?;
         if key == b"general.alignment" && kind == UINT32 {
@@ -187,28 +215,36 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
             skip_value(cursor, kind, 0)?;
         }
     }
-    // The smallest tensor info: an empty name, no dimension, type, offset.
-    cursor.require(tensors, 8 + 4 + 4 + 8)?;
-    for _ in 0..tensors {
-        let name = String::from_utf8_lossy(cursor.string()?).into_owned();
-        let dimensions = cursor.u32()?;
-        if dimensions > MAX_DIMENSIONS {
-            return Err(HeaderError::Unknown);
-        }
-        let mut elements = 1u64;
-        for _ in 0..dimensions {
-            elements = elements.saturating_mul(cursor.u64()?);
-        }
-        let len =
-            tensor_block(cursor.u32()?).map_or(0, |(block, bytes)| (elements / block).saturating_mul(bytes));
-        let start = cursor.u64()?;
-        cursor.tensors.push(Tensor { start, end: start.saturating_add(len), name });
-    }
-    cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
+    Ok(alignment)
 }
 
-/// Elements and bytes of a block of this type of tensor (`GGML_QUANT_SIZES` in gguf-py's constants.py). Forks of llama.cpp give
-/// the higher numbers other meanings, and files have no Q8_1, whose size has changed.
+/// Parses one tensor info. Its offsets count from the end of the header.
+fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
+    let name = String::from_utf8_lossy(cursor.string()?).into_owned();
+
+    let dimensions = cursor.u32()?;
+    if dimensions > MAX_DIMENSIONS {
+        return Err(HeaderError::Unknown);
+    }
+    let mut elements = 1u64;
+    for _ in 0..dimensions {
+        elements = elements.saturating_mul(cursor.u64()?);
+    }
+
+    let kind = cursor.u32()?;
+    let len = match tensor_block(kind) {
+        Some((block_elements, block_bytes)) => (elements / block_elements).saturating_mul(block_bytes),
+        None => 0,
+    };
+
+    let start = cursor.u64()?;
+    Ok(Tensor { start, end: start.saturating_add(len), name })
+}
+
+/// Returns the elements and bytes per block of this tensor type (`GGML_QUANT_SIZES` in gguf-py's constants.py).
+///
+/// Higher type numbers are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out, too:
+/// its size differs between versions, and files do not contain it.
 fn tensor_block(kind: u32) -> Option<(u64, u64)> {
     Some(match kind {
         24 => (1, 1),          // I8

@@ -26,6 +26,10 @@ use super::model::{Model, ModelId};
 use super::recorder::{AccessStep, MAX_STEPS};
 use ossc_base::FileId;
 
+/// Name of the object beside the model that stores the learned orders, as `ossc-agent plan export` writes them. Names
+/// with this prefix are never files of a model.
+pub const ORDER_OBJECT: &str = ".ossc-order.json";
+
 const FORMAT: &str = "ossc-order";
 /// Incremented when an older agent would misread the file.
 const VERSION: u32 = 1;
@@ -85,18 +89,22 @@ impl Run {
     /// Clips the steps to their files, whose last grain may be partial.
     ///
     /// Rejects steps outside of the files, and runs of more than `model_size` bytes, which bounds the cost of merging.
-    fn clip(&mut self, files: &[(String, u64)], mut left: u64) -> Result<(), PlanFileError> {
+    fn clip(&mut self, files: &[(String, u64)], model_size: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
         }
+
+        let mut bytes_left = model_size;
         for step in &mut self.steps {
-            let file = files.get(step.file.index());
-            let (_, size) = file.ok_or(PlanFileError::Invalid("a step refers to an unknown file"))?;
+            let Some((_, size)) = files.get(step.file.index()) else {
+                return Err(PlanFileError::Invalid("a step refers to an unknown file"));
+            };
+
             step.range = step.range.clip(*size);
-            left = left
-                .checked_sub(step.range.len())
-                .filter(|_| !step.range.is_empty())
-                .ok_or(PlanFileError::Invalid("a run has steps outside of its files, or repeated ones"))?;
+            if step.range.is_empty() || step.range.len() > bytes_left {
+                return Err(PlanFileError::Invalid("a run has steps outside of its files, or repeated ones"));
+            }
+            bytes_left -= step.range.len();
         }
         Ok(())
     }
@@ -128,8 +136,10 @@ impl RecordedRuns {
     /// its program did when a user started it.
     #[must_use]
     pub fn runs(&self, command: &str, version: &str) -> Vec<&Run> {
-        let last = || self.commands.values().max_by_key(|runs| runs.first().map(|run| run.started_ms));
-        let all: Vec<&Run> = self.commands.get(command).or_else(last).into_iter().flatten().collect();
+        let most_recent = || self.commands.values().max_by_key(|runs| last_started_ms(runs));
+        let Some(runs) = self.commands.get(command).or_else(most_recent) else { return Vec::new() };
+
+        let all: Vec<&Run> = runs.iter().collect();
         let same_version: Vec<&Run> = all.iter().copied().filter(|run| run.version == version).collect();
         if same_version.is_empty() { all } else { same_version }
     }
@@ -144,8 +154,7 @@ impl RecordedRuns {
         runs.truncate(MAX_RUNS);
 
         while self.commands.len() > MAX_COMMANDS {
-            let last_run = |runs: &[Run]| runs.first().map(|run| run.started_ms);
-            let oldest = self.commands.iter().min_by_key(|(_, runs)| last_run(runs));
+            let oldest = self.commands.iter().min_by_key(|(_, runs)| last_started_ms(runs));
             let Some(oldest) = oldest.map(|(name, _)| name.clone()) else { return };
             self.commands.remove(&oldest);
         }
@@ -160,16 +169,18 @@ impl RecordedRuns {
     pub fn import(&mut self, other: Self) {
         for (command, runs) in other.commands {
             self.commands.remove(&command);
-            runs.into_iter().for_each(|run| self.add(&command, run));
+            for run in runs {
+                self.add(&command, run);
+            }
         }
     }
 
     /// Encodes the runs as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let text = PlanFile { format: FORMAT, version: VERSION, runs: self };
+        let file = PlanFile { format: FORMAT, version: VERSION, runs: self };
         // Cannot fail: serde_json fails only for map keys that are not strings, and for writer errors.
-        serde_json::to_vec(&text).unwrap_or_default()
+        serde_json::to_vec(&file).unwrap_or_default()
     }
 
     /// Parses and checks the JSON.
@@ -192,7 +203,9 @@ impl RecordedRuns {
             if runs.is_empty() || runs.len() > MAX_RUNS {
                 return Err(PlanFileError::Invalid("a command has no runs or too many"));
             }
-            runs.iter_mut().try_for_each(|run| run.clip(&recorded.files, size))?;
+            for run in runs {
+                run.clip(&recorded.files, size)?;
+            }
         }
 
         Ok(recorded)
@@ -207,20 +220,24 @@ impl RecordedRuns {
     /// files match if their names below the folder and their sizes are equal.
     pub fn add_shared(&mut self, text: &[u8], model: &Model, now_ms: u64) -> Result<bool, PlanFileError> {
         let shared = Self::parse(text)?;
-        let ids = same_files(&shared, model);
-        let mut is_new = false;
+        let local_ids = match_files(&shared, model);
+
+        let mut added = false;
         for (command, runs) in &shared.commands {
-            let run = runs
-                .first()
-                .map(|run| translated(run, &ids, self.size(), now_ms))
-                .filter(|run| !run.steps.is_empty());
-            if let Some(run) = run.filter(|_| self.has_room_for(command)) {
+            let Some(newest) = runs.first() else { continue };
+            let run = translate_run(newest, &local_ids, self.size(), now_ms);
+            if !run.steps.is_empty() && self.has_room_for(command) {
                 self.add(command, run);
-                is_new = true;
+                added = true;
             }
         }
-        Ok(is_new)
+        Ok(added)
     }
+}
+
+/// Returns when the newest of a command's runs began.
+fn last_started_ms(runs: &[Run]) -> Option<u64> {
+    runs.first().map(|run| run.started_ms)
 }
 
 /// Parsed first, so that the error for a newer version names the version.
@@ -240,13 +257,16 @@ struct PlanFile<'a> {
 
 /// Maps the file ids of `shared` to those of `model`. Each file of `model` matches at most once, so that a forged list
 /// cannot repeat a file.
-pub const ORDER_OBJECT: &str = ".ossc-order.json";
+fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
+    let mut unmatched: HashMap<_, _> = named_files(&model.source, &model.files).collect();
 
-/// The file of `model` for each file of `shared`. No two of them have the same, so that a forged list cannot repeat a file.
-fn same_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
-    let mut wanted: HashMap<_, _> = named_files(&model.source, &model.files).collect();
-    let shared = named_files(&shared.source, &shared.files);
-    shared.filter_map(|(file, id)| Some((id, wanted.remove(&file)?))).collect()
+    let mut local_ids = HashMap::new();
+    for (name_and_size, shared_id) in named_files(&shared.source, &shared.files) {
+        if let Some(local_id) = unmatched.remove(&name_and_size) {
+            local_ids.insert(shared_id, local_id);
+        }
+    }
+    local_ids
 }
 
 /// Name and size of each file, with its id.
@@ -265,13 +285,19 @@ fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
 
 /// Converts a run of another node to the file ids of this model. Steps that would exceed `model_size` bytes in total
 /// are dropped, which bounds the cost of merging the run.
-fn translated(run: &Run, ids: &HashMap<FileId, FileId>, mut size: u64, now_ms: u64) -> Run {
-    let steps = run.steps.iter().filter_map(|step| {
-        let file = *ids.get(&step.file)?;
-        size = size.checked_sub(step.range.len())?;
-        Some(AccessStep { file, ..*step })
-    });
-    Run { version: run.version.clone(), started_ms: run.started_ms.min(now_ms), steps: steps.collect() }
+fn translate_run(run: &Run, local_ids: &HashMap<FileId, FileId>, model_size: u64, now_ms: u64) -> Run {
+    let mut steps = Vec::new();
+    let mut bytes_left = model_size;
+    for step in &run.steps {
+        if let Some(&file) = local_ids.get(&step.file)
+            && step.range.len() <= bytes_left
+        {
+            bytes_left -= step.range.len();
+            steps.push(AccessStep { file, ..*step });
+        }
+    }
+
+    Run { version: run.version.clone(), started_ms: run.started_ms.min(now_ms), steps }
 }
 
 #[cfg(test)]

@@ -79,17 +79,25 @@ impl PlanStore {
     #[must_use]
     pub fn of_starts(state_home: &Path) -> Option<Self> {
         let directory = state_home.join("ossc/starts");
-        let (nearest, about) = directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))?;
-        let is_own = about.uid() == geteuid().as_raw()
-            || about.uid() == 0 && eaccess(nearest, AccessFlags::W_OK).is_ok();
-        is_own.then_some(Self { directory })
+
+        // The directory may not exist yet, so check its nearest existing ancestor.
+        let (ancestor, metadata) =
+            directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))?;
+        let is_usable = metadata.uid() == geteuid().as_raw()
+            || (metadata.uid() == 0 && eaccess(ancestor, AccessFlags::W_OK).is_ok());
+
+        is_usable.then_some(Self { directory })
     }
 
     /// Loads a start record; `None` if there is no file.
     pub fn load_start(&self, id: &ModelId) -> Result<Option<StartRecord>, Error> {
         let path = self.path(id);
-        let parsed = read(&path)?.map(|text| StartRecord::parse(&text)).transpose();
-        parsed.map_err(|source| Error::Damaged { path, source })
+        let Some(text) = read(&path)? else { return Ok(None) };
+
+        match StartRecord::parse(&text) {
+            Ok(record) => Ok(Some(record)),
+            Err(source) => Err(Error::Damaged { path, source }),
+        }
     }
 
     /// Saves a start record, and replaces its file.
@@ -133,22 +141,25 @@ impl PlanStore {
 
     /// Lists the ids of all stored models, in ascending order.
     pub fn list(&self) -> Result<Vec<ModelId>, Error> {
-        let read_ids = || -> io::Result<Vec<ModelId>> {
-            let mut ids = Vec::new();
-            for entry in fs::read_dir(&self.directory)? {
-                let name = entry?.file_name();
-                let id = name.to_str().and_then(|name| name.strip_suffix(SUFFIX));
-                ids.extend(id.and_then(ModelId::parse));
-            }
-            ids.sort();
-            Ok(ids)
-        };
-        match read_ids() {
+        match self.read_ids() {
+            Ok(ids) => Ok(ids),
             Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            result => {
-                result.map_err(|source| Error::Io { what: "list", path: self.directory.clone(), source })
+            Err(source) => Err(Error::Io { what: "list", path: self.directory.clone(), source }),
+        }
+    }
+
+    fn read_ids(&self) -> io::Result<Vec<ModelId>> {
+        let mut ids = Vec::new();
+        for entry in fs::read_dir(&self.directory)? {
+            let name = entry?.file_name();
+            let stem = name.to_str().and_then(|name| name.strip_suffix(SUFFIX));
+            if let Some(id) = stem.and_then(ModelId::parse) {
+                ids.push(id);
             }
         }
+
+        ids.sort();
+        Ok(ids)
     }
 
     fn path(&self, id: &ModelId) -> PathBuf {
@@ -169,21 +180,30 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     };
 
     let metadata = file.metadata().map_err(failed)?;
+    if let Some(problem) = reason_to_distrust(&metadata) {
+        return Err(Error::Untrusted { path: path.to_owned(), problem });
+    }
+
+    let mut text = Vec::new();
+    file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
+    Ok(Some(text))
+}
+
+/// Returns why a file with this metadata must not be read, or `None` if it can be trusted.
+fn reason_to_distrust(metadata: &fs::Metadata) -> Option<&'static str> {
     let writable_by_others = (Mode::S_IWGRP | Mode::S_IWOTH).bits();
-    let problem = if !metadata.is_file() {
-        "it is not a regular file"
+
+    if !metadata.is_file() {
+        Some("it is not a regular file")
     } else if metadata.uid() != geteuid().as_raw() {
-        "another user owns it"
+        Some("another user owns it")
     } else if metadata.mode() & writable_by_others != 0 {
-        "other users can write to it"
+        Some("other users can write to it")
     } else if metadata.len() > MAX_BYTES {
-        "it is larger than any valid file"
+        Some("it is larger than any valid file")
     } else {
-        let mut text = Vec::new();
-        file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
-        return Ok(Some(text));
-    };
-    Err(Error::Untrusted { path: path.to_owned(), problem })
+        None
+    }
 }
 
 #[cfg(test)]

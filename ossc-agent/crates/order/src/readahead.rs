@@ -65,10 +65,14 @@ impl Readahead {
             self.layouts.iter().map(|layout| vec![NOT_PLANNED; layout.block_count() as usize]).collect();
 
         for &(file, range) in plan {
-            let positions = self.plan_positions.get_mut(file.index());
-            let Some((layout, positions)) = self.layouts.get(file.index()).zip(positions) else { continue };
+            let Some(layout) = self.layouts.get(file.index()) else { continue };
+            let Some(positions) = self.plan_positions.get_mut(file.index()) else { continue };
+
             for block in layout.blocks_of(range) {
-                if let Some(position @ &mut NOT_PLANNED) = positions.get_mut(block as usize) {
+                // A block that is planned twice keeps its first position.
+                if let Some(position) = positions.get_mut(block as usize)
+                    && *position == NOT_PLANNED
+                {
                     *position = self.planned_blocks.len();
                     self.planned_blocks.push((file, block));
                 }
@@ -95,9 +99,12 @@ impl Readahead {
         let touch = self.mark_touched(file, range)?;
 
         let is_hit = is_ready(file, range);
-        let PrefetchMetrics { hits, misses } = &self.prefetch_metrics;
-        let counter = if is_hit { hits } else { misses };
-        counter.inc();
+        if is_hit {
+            self.prefetch_metrics.hits.inc();
+        } else {
+            self.prefetch_metrics.misses.inc();
+        }
+
         let matching = self.take_matching(&touch);
         self.start_streams(&touch, matching.as_ref());
 
@@ -118,23 +125,27 @@ impl Readahead {
         let touched = self.touched.get_mut(file.index())?;
 
         let is_new = |block: &u32| touched.get(*block as usize) == Some(&false);
-        let (first, last) = (blocks.clone().find(is_new)?, blocks.rev().find(is_new)?);
-        let blocks = first..last + 1;
-        let bounds = first as usize..=last as usize;
-        touched.get_mut(bounds.clone())?.fill(true);
-        let positions = self.plan_positions.get(file.index())?.get(bounds)?.iter();
-        let positions = positions.filter(|position| **position != NOT_PLANNED);
-        let plan_positions = positions.clone().min().copied().zip(positions.max().copied());
-        Some(FirstTouch { file, range, blocks, plan_positions })
+        let first = blocks.clone().find(is_new)?;
+        let last = blocks.rev().find(is_new)?;
+        let indices = first as usize..=last as usize;
+        touched.get_mut(indices.clone())?.fill(true);
+
+        let positions = self.plan_positions.get(file.index())?.get(indices)?;
+        let planned = positions.iter().copied().filter(|position| *position != NOT_PLANNED);
+        let lowest = planned.clone().min();
+        let highest = planned.max();
+
+        Some(FirstTouch { file, range, blocks: first..last + 1, plan_positions: lowest.zip(highest) })
     }
 
     /// Removes and returns the stream that predicted this access. Streams along the plan take precedence. Other
     /// patterns that predicted the same access belong to the same reader and are dropped.
     fn take_matching(&mut self, touch: &FirstTouch) -> Option<ReadStream> {
         let expects = |stream: &ReadStream| stream.expects(touch);
-        let found = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
-        let found = found.or_else(|| self.streams.iter().rposition(expects))?;
-        let stream = self.streams.remove(found);
+        let along_plan = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
+        let index = along_plan.or_else(|| self.streams.iter().rposition(expects))?;
+
+        let stream = self.streams.remove(index);
         self.streams.retain(|other| other.is_along_plan() || !expects(other));
         Some(stream)
     }
@@ -146,13 +157,16 @@ impl Readahead {
     fn start_streams(&mut self, touch: &FirstTouch, matching: Option<&ReadStream>) {
         if matching.is_none() {
             let last_start = self.last_start.get_mut(touch.file.index());
-            let last_start = last_start.and_then(|last| last.replace(touch.range.start()));
-            let patterns =
-                ReadPattern::strided(touch, last_start).into_iter().chain([ReadPattern::sequential(touch)]);
-            self.streams.extend(patterns.map(ReadStream::new));
+            let previous_start = last_start.and_then(|start| start.replace(touch.range.start()));
+            if let Some(pattern) = ReadPattern::strided(touch, previous_start) {
+                self.streams.push(ReadStream::new(pattern));
+            }
+            self.streams.push(ReadStream::new(ReadPattern::sequential(touch)));
         }
-        if !matching.is_some_and(ReadStream::is_along_plan) {
-            self.streams.extend(ReadPattern::along_plan(touch).map(ReadStream::new));
+
+        let follows_plan = matching.is_some_and(ReadStream::is_along_plan);
+        if !follows_plan && let Some(pattern) = ReadPattern::along_plan(touch) {
+            self.streams.push(ReadStream::new(pattern));
         }
 
         // Evict the least recently used streams, unconfirmed ones first.
@@ -172,9 +186,9 @@ impl Readahead {
         let mut plan = Plan::new();
         while !windows.is_empty() {
             windows.retain_mut(|window| {
-                let chunk = window.find(|(file, range)| !is_ready(*file, *range));
-                plan.extend(chunk);
-                chunk.is_some()
+                let Some(chunk) = window.find(|(file, range)| !is_ready(*file, *range)) else { return false };
+                plan.push(chunk);
+                true
             });
         }
         plan

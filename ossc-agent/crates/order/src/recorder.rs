@@ -39,9 +39,10 @@ fn grain() -> u64 {
 
 impl From<AccessStep> for EncodedStep {
     fn from(step: AccessStep) -> Self {
-        let number = |grains: u64| u32::try_from(grains).unwrap_or(u32::MAX);
-        let (first, end) = (step.range.start() / grain(), step.range.end().div_ceil(grain()));
-        (step.file.0, number(first), number(end - first), step.at_ms)
+        let saturate = |grains: u64| u32::try_from(grains).unwrap_or(u32::MAX);
+        let first = step.range.start() / grain();
+        let end = step.range.end().div_ceil(grain());
+        (step.file.0, saturate(first), saturate(end - first), step.at_ms)
     }
 }
 
@@ -87,10 +88,11 @@ impl AccessRecorder {
         let Some(file) = self.files.get(access.file.index()) else { return };
 
         let blocks = file.layout.blocks_of(access.range);
-        for first in file.first_touch_ns.get(blocks.start as usize..blocks.end as usize).unwrap_or_default() {
+        let first_touches = file.first_touch_ns.get(blocks.start as usize..blocks.end as usize);
+        for first_touch in first_touches.unwrap_or_default() {
             // Most accesses are not the first of their block, and an atomic load costs less than `fetch_min`.
-            if access.at_ns < first.load(Relaxed) {
-                first.fetch_min(access.at_ns, Relaxed);
+            if access.at_ns < first_touch.load(Relaxed) {
+                first_touch.fetch_min(access.at_ns, Relaxed);
             }
         }
     }
@@ -106,35 +108,49 @@ impl AccessRecorder {
     /// Returns the recording so far, in the order of first access.
     #[must_use]
     pub fn steps(&self) -> Vec<AccessStep> {
-        let mut touched: Vec<_> = (0..)
-            .map(FileId)
-            .zip(&self.files)
-            .flat_map(|(id, file)| {
-                file.layout
-                    .blocks()
-                    .zip(&file.first_touch_ns)
-                    .map(move |(block, first)| (first.load(Relaxed), id, file.layout.range_of(block)))
-            })
-            .filter(|(at, ..)| *at != UNTOUCHED)
-            .collect();
-        touched.sort_unstable();
         let mut steps: Vec<AccessStep> = Vec::new();
-        for (at, id, range) in touched {
-            let is_full = steps.len() == MAX_STEPS;
-            match steps.last_mut() {
-                Some(last) if last.file == id && last.range.end() == range.start() => {
-                    last.range = ByteRange::new(last.range.start(), range.end());
-                }
-                _ if is_full => break,
-                _ => {
-                    let ms = at.saturating_sub(self.began_ns) / NS_PER_MS;
-                    let at_ms = u32::try_from(ms).unwrap_or(u32::MAX);
-                    steps.push(AccessStep { file: id, range, at_ms });
-                }
+        for Touch { at_ns, file, range } in self.sorted_touches() {
+            if let Some(last) = steps.last_mut()
+                && last.file == file
+                && last.range.end() == range.start()
+            {
+                last.range = ByteRange::new(last.range.start(), range.end());
+                continue;
             }
+            if steps.len() == MAX_STEPS {
+                break;
+            }
+
+            let elapsed_ms = at_ns.saturating_sub(self.began_ns) / NS_PER_MS;
+            let at_ms = u32::try_from(elapsed_ms).unwrap_or(u32::MAX);
+            steps.push(AccessStep { file, range, at_ms });
         }
         steps
     }
+
+    /// Returns the first access to each accessed block, earliest first.
+    fn sorted_touches(&self) -> Vec<Touch> {
+        let mut touches = Vec::new();
+        for (id, file) in (0..).map(FileId).zip(&self.files) {
+            for (block, first_touch) in file.layout.blocks().zip(&file.first_touch_ns) {
+                let at_ns = first_touch.load(Relaxed);
+                if at_ns != UNTOUCHED {
+                    touches.push(Touch { at_ns, file: id, range: file.layout.range_of(block) });
+                }
+            }
+        }
+
+        touches.sort_unstable();
+        touches
+    }
+}
+
+/// The first access to one block. Touches sort by time, then by file and offset.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Touch {
+    at_ns: u64,
+    file: FileId,
+    range: ByteRange,
 }
 
 #[cfg(test)]

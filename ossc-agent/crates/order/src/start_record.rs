@@ -35,8 +35,13 @@ impl StartRecord {
 
     /// Creates an empty record for a command line without its wrappers. `find` returns the path of a program.
     pub fn new(words: &[String], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
-        let (name, program) = (name_of(words)?, find(words.first()?.as_ref())?);
-        let rest = name.split_once(' ').map_or(subcommand(words), |(_, script)| script);
+        let name = name_of(words)?;
+        let program = find(words.first()?.as_ref())?;
+
+        let rest = match name.split_once(' ') {
+            Some((_interpreter, script)) => script,
+            None => subcommand(words),
+        };
         Some(Self::named(&format!("{} {rest}", program.display())))
     }
 
@@ -45,15 +50,21 @@ impl StartRecord {
     /// The record is named after the programs that the script calls, because schedulers give each job a new path, and
     /// jobs differ in their arguments. The name is a hash, because a line may contain a secret.
     pub fn of_script(text: &str, words: &[String]) -> Self {
-        let program = |line: &str| {
-            let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
-            Some((name_of(split_wrappers(&words).1)?, 0))
-        };
         let text = text.replace("\\\n", " ");
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-        let programs: Vec<_> =
-            lines.flat_map(|line| line.split([';', '&', '|'])).filter_map(program).collect();
-        Self::named(&format!("script {} {}", ModelId::of(&programs).as_str(), subcommand(words)))
+
+        // `ModelId` hashes names with sizes, so each program is listed with a size of 0.
+        let mut programs = Vec::new();
+        for command in lines.flat_map(|line| line.split([';', '&', '|'])) {
+            let command: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
+            let (_wrappers, command) = split_wrappers(&command);
+            if let Some(program) = name_of(command) {
+                programs.push((program, 0));
+            }
+        }
+
+        let hash = ModelId::of(&programs);
+        Self::named(&format!("script {} {}", hash.as_str(), subcommand(words)))
     }
 
     fn named(command: &str) -> Self {
@@ -73,11 +84,17 @@ impl StartRecord {
     /// Parses and checks the JSON.
     pub fn parse(text: &[u8]) -> Result<Self, PlanFileError> {
         let record: Self = serde_json::from_slice(text)?;
-        let is_step = |(path, _): &StartStep| path.starts_with('/') && path.len() <= Self::LIMITS.1;
-        let is_list = |steps: &[StartStep]| steps.len() <= Self::LIMITS.0 && steps.iter().all(is_step);
-        let is_valid = record.format == FORMAT && is_list(&record.steps) && is_list(&record.earlier);
-        let problem = "it has another format than ossc-start-1, too many steps, or a relative or long path";
-        is_valid.then_some(record).ok_or(PlanFileError::Invalid(problem))
+
+        let (max_steps, max_path_len) = Self::LIMITS;
+        let is_valid_step = |(path, _): &StartStep| path.starts_with('/') && path.len() <= max_path_len;
+        let are_valid = |steps: &[StartStep]| steps.len() <= max_steps && steps.iter().all(is_valid_step);
+        if record.format != FORMAT || !are_valid(&record.steps) || !are_valid(&record.earlier) {
+            return Err(PlanFileError::Invalid(
+                "it has another format than ossc-start-1, too many steps, or a relative or long path",
+            ));
+        }
+
+        Ok(record)
     }
 }
 
@@ -87,9 +104,10 @@ fn name_of(words: &[String]) -> Option<String> {
 
 /// The second word, if it looks like a subcommand and not like a secret.
 fn subcommand(words: &[String]) -> &str {
-    let is_subcommand =
-        |word: &&String| word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase());
-    words.get(1).filter(is_subcommand).map_or("", String::as_str)
+    match words.get(1) {
+        Some(word) if word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase()) => word,
+        _ => "",
+    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ const MIN_DISTANCE: u64 = 32 << 20;
 const MAX_DISTANCE: u64 = 512 << 20;
 /// Maximum size in bytes of one range in a window, so that the windows of several readers can be interleaved.
 const CHUNK: u64 = 16 << 20;
+/// How far an accessed block may be from the expected position in the plan. Threads overtake each other by this much.
+const MAX_REORDERING: usize = 8;
 
 /// Access pattern of a stream, with the predicted next access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +45,10 @@ impl ReadPattern {
     /// The strided pattern of this access and the one that began at `last_start`.
     pub(super) fn strided(touch: &FirstTouch, last_start: Option<u64>) -> Option<Self> {
         let stride = touch.range.start().checked_signed_diff(last_start?)?;
-        (stride != 0).then_some(Self::Strided { file: touch.file, last: touch.range, stride })
+        if stride == 0 {
+            return None;
+        }
+        Some(Self::Strided { file: touch.file, last: touch.range, stride })
     }
 
     /// The range that starts `steps` strides after the last one; `None` on overflow.
@@ -99,7 +104,9 @@ impl ReadStream {
         self.hits += 1;
         match &mut self.pattern {
             ReadPattern::Planned { next } => {
-                *next = (*next).max(touch.plan_positions.map_or(0, |(_, last)| last + 1));
+                if let Some((_, last)) = touch.plan_positions {
+                    *next = (*next).max(last + 1);
+                }
             }
             ReadPattern::Sequential { next, .. } => *next = touch.blocks.end,
             ReadPattern::Strided { last, .. } => *last = touch.range,
@@ -108,33 +115,24 @@ impl ReadStream {
 
     /// The next `distance` bytes that the reader is predicted to need.
     pub(super) fn window(&self, layouts: &[Layout], planned_blocks: &[Block]) -> Plan {
-        let mut left = self.distance;
-        // The blocks of a range, until the window is full or the file ends. They count whole, as they are fetched.
-        let mut within = |file: FileId, range: ByteRange| {
-            let layout = layouts.get(file.index())?;
-            let blocks = layout.blocks_of(range);
-            let bytes = layout.range_of_blocks(blocks.clone()).len();
-            let is_within = left > 0 && bytes > 0;
-            left = left.saturating_sub(bytes);
-            is_within.then(|| blocks.map(move |block| (file, block)))
-        };
-        let mut of_block =
-            |(file, block): Block| within(file, layouts.get(file.index())?.range_of_blocks(block..block + 1));
-        let blocks: Vec<_> = match self.pattern {
-            ReadPattern::Planned { next } => {
-                planned_blocks.iter().skip(next).copied().map_while(of_block).collect()
-            }
+        let mut budget = WindowBudget { layouts, bytes_left: self.distance };
+        let taken: Vec<_> = match self.pattern {
+            ReadPattern::Planned { next } => planned_blocks
+                .iter()
+                .skip(next)
+                .map_while(|&(file, block)| budget.take_block(file, block))
+                .collect(),
             ReadPattern::Sequential { file, next } => {
-                (next..u32::MAX).map_while(|block| of_block((file, block))).collect()
+                (next..u32::MAX).map_while(|block| budget.take_block(file, block)).collect()
             }
             ReadPattern::Strided { file, last, stride } => {
-                (1..).map_while(|steps| within(file, ReadPattern::at_stride(last, stride, steps)?)).collect()
+                let ranges = (1..).map_while(|steps| ReadPattern::at_stride(last, stride, steps));
+                ranges.map_while(|range| budget.take_range(file, range)).collect()
             }
         };
-        merge::coalesce(layouts, blocks.into_iter().flatten())
-            .into_iter()
-            .flat_map(|(file, range)| chunks(file, range))
-            .collect()
+
+        let blocks = taken.into_iter().flat_map(|(file, blocks)| blocks.map(move |block| (file, block)));
+        merge::coalesce(layouts, blocks).into_iter().flat_map(|(file, range)| chunks(file, range)).collect()
     }
 
     /// Adapts the distance after the reader accessed `bytes`, and returns whether to pass the window to the fetcher.
@@ -154,19 +152,50 @@ impl ReadStream {
 
         let ready = ahead.iter().take_while(|(file, range)| is_ready(*file, *range));
         let ready_ahead = ready.map(|(_, range)| range.len()).sum();
-        let is_shrinking = ready_ahead < self.ready_ahead && ready_ahead < self.distance / 2;
-        let is_new = self.hits == MIN_HITS;
+        let is_catching_up = ready_ahead < self.ready_ahead && ready_ahead < self.distance / 2;
         self.ready_ahead = ready_ahead;
         self.consumed = self.consumed.saturating_add(bytes);
-        let is_growing = !is_new && (is_held || is_shrinking) && self.distance < MAX_DISTANCE;
-        if is_growing {
+
+        // Double the distance if the reader had to wait, or is catching up with the fetched data.
+        let is_newly_confirmed = self.hits == MIN_HITS;
+        let should_grow = !is_newly_confirmed && (is_held || is_catching_up) && self.distance < MAX_DISTANCE;
+        if should_grow {
             self.distance = (2 * self.distance).min(MAX_DISTANCE);
         }
-        let is_due = is_new || is_growing || self.consumed >= self.distance / 4;
+
+        let is_due = is_newly_confirmed || should_grow || self.consumed >= self.distance / 4;
         if is_due {
             self.consumed = 0;
         }
         is_due
+    }
+}
+
+/// The room that is left in a readahead window. Blocks count in full, because they are fetched in full.
+struct WindowBudget<'a> {
+    layouts: &'a [Layout],
+    bytes_left: u64,
+}
+
+impl WindowBudget<'_> {
+    /// Adds the blocks of `range` to the window, and returns them. Returns `None` if the window is already full, or if
+    /// the range is past the end of the file.
+    fn take_range(&mut self, file: FileId, range: ByteRange) -> Option<(FileId, Range<u32>)> {
+        let layout = self.layouts.get(file.index())?;
+        let blocks = layout.blocks_of(range);
+        let bytes = layout.range_of_blocks(blocks.clone()).len();
+        if self.bytes_left == 0 || bytes == 0 {
+            return None;
+        }
+
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        Some((file, blocks))
+    }
+
+    /// Like [`Self::take_range`], for a single block.
+    fn take_block(&mut self, file: FileId, block: u32) -> Option<(FileId, Range<u32>)> {
+        let range = self.layouts.get(file.index())?.range_of_blocks(block..block + 1);
+        self.take_range(file, range)
     }
 }
 
@@ -175,9 +204,6 @@ fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteR
     (0..range.len().div_ceil(CHUNK))
         .map(move |nth| (file, ByteRange::at(range.start() + nth * CHUNK, CHUNK).clip(range.end())))
 }
-
-/// Most positions between the expected and the accessed block of the plan: threads overtake each other by this much.
-const MAX_REORDERING: usize = 8;
 
 /// An access to blocks that were not accessed before.
 #[derive(Debug, Clone)]
