@@ -1,9 +1,11 @@
-//! Counters and histograms for `status` and Prometheus. They cover requests to the store, the bytes received, how long
-//! readers are held, whether plans were right, and evictions. Each part of the agent keeps the counters of its own
-//! work. Clones share their numbers, so `status` has clones and shows them to people and to Prometheus. Numbers that a
-//! part has anyway (blocks, files, connections) are not counted here.
+//! Counters and histograms for `status` and Prometheus.
 //!
-//! Counting a byte or a reader uses only atomics. The end of a request takes one lock, for its labels.
+//! They cover requests to the store, the bytes received, how long readers are held, whether plans were right, and
+//! evictions. Each part of the agent updates the counters of its own work. Clones share their values, so `status` keeps
+//! clones and reports them to people and to Prometheus. Numbers that a part tracks anyway (blocks, files, connections)
+//! are not counted here.
+//!
+//! Counting a byte or a reader uses only atomics. Completing a request takes one lock, for its labels.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,10 +23,10 @@ use ossc_base::{Nic, lock};
 
 /// Label of the NIC if none is configured.
 pub const DEFAULT_ROUTE: &str = "routes";
-/// Most error codes with a label of their own: a store has some dozens, but a server that answers in its place may have
-/// any number.
+/// Maximum number of error codes with their own label. A store uses a few dozen codes, but a server that responds in
+/// its place may send any number.
 const MAX_CODE_LABELS: usize = 64;
-/// Longest error code with a label of its own, in bytes.
+/// Maximum length in bytes of an error code with its own label.
 const MAX_CODE_LEN: usize = 64;
 /// Label of all other error codes.
 const OTHER_CODE: &str = "other";
@@ -35,35 +37,36 @@ pub type Labels<const N: usize> = [(&'static str, String); N];
 /// Metrics of requests to the store, and of the bytes received.
 #[derive(Debug, Clone)]
 pub struct RequestMetrics {
-    /// Requests that have ended, by `operation`, `status` and `code`.
+    /// Completed requests, by `operation`, `status` and `code`.
     pub completed: Family<Labels<3>, Counter>,
     /// Retries, by `operation`.
     pub retries: Family<Labels<1>, Counter>,
     /// Durations of requests up to the last byte, by `operation`, in seconds.
     pub durations: Family<Labels<1>, Histogram, fn() -> Histogram>,
-    /// Times from the start of ranged requests to the heads of their responses, in seconds.
+    /// Time from the start of a ranged request to its response headers, in seconds.
     pub time_to_first_byte: Histogram,
     /// Bytes of objects received through each NIC, by its name.
     received: Vec<(String, Counter)>,
     totals: RequestTotals<Counter>,
+    /// The error codes that were given their own label.
     codes: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// Sums over all requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestTotals<N = u64> {
-    /// Requests that have ended.
+    /// Completed requests.
     pub completed: N,
-    /// Ended requests without a response, or with a status of 400 and more that is not the answer to a HEAD.
+    /// Requests without a response, or with a status of 400 or higher that is not the expected answer to a HEAD.
     pub failed: N,
-    /// Ended requests whose rest was requested on another connection, or was no longer needed.
+    /// Requests that were cancelled, because the remainder was requested on another connection or no longer needed.
     pub given_up: N,
     /// Requests that were retries.
     pub retried: N,
 }
 
 impl Default for RequestMetrics {
-    /// Without configured NICs.
+    /// Creates the metrics for a load without configured NICs.
     fn default() -> Self {
         Self::new(&[])
     }
@@ -76,26 +79,28 @@ pub enum RequestOutcome<'a> {
     Reply {
         /// HTTP status.
         status: u16,
-        /// `Code` of the error, if it is one.
+        /// The `Code` of an error response.
         code: Option<&'a str>,
     },
     /// There was no response.
     NoReply,
-    /// The rest was requested on another connection, or is no longer needed.
+    /// The request was cancelled: the remainder was requested on another connection, or is no longer needed.
     GivenUp,
 }
 
 impl RequestMetrics {
-    /// Metrics that begin at 0, for these NICs; without any, for the default route.
+    /// Creates zeroed metrics for these NICs, or for the default route if `nics` is empty.
     #[must_use]
     pub fn new(nics: &[Nic]) -> Self {
         let mut names: Vec<_> = nics.iter().map(Nic::to_string).collect();
         if names.is_empty() {
             names.push(DEFAULT_ROUTE.to_owned());
         }
+
         let retries = Family::<Labels<1>, Counter>::default();
         // Exported from the start: rate() would not see the first retry if the metric appeared only with it.
         drop(retries.get_or_create(&[("operation", "get".to_owned())]));
+
         Self {
             completed: Family::default(),
             retries,
@@ -120,14 +125,15 @@ impl RequestMetrics {
         self.received.iter().find(|(known, _)| *known == name).map(|(_, counter)| counter.clone())
     }
 
-    /// Records the time from the start of a ranged request to the head of its response.
+    /// Records the time from the start of a ranged request to its response headers.
     pub fn on_first_byte(&self, after: Duration) {
         self.time_to_first_byte.observe(after.as_secs_f64());
     }
 
-    /// Counts a request that has ended, and its duration.
+    /// Counts a completed request, and records its duration.
     pub fn on_complete(&self, operation: &str, end: RequestOutcome<'_>, took: Duration) {
         self.totals.completed.inc();
+
         let (status, code) = match end {
             RequestOutcome::GivenUp => {
                 self.totals.given_up.inc();
@@ -146,13 +152,14 @@ impl RequestMetrics {
                 (status.to_string(), code.map_or_else(String::new, |code| self.code_label(code)))
             }
         };
+
         let labels = [("operation", operation.to_owned()), ("status", status), ("code", code)];
         self.completed.get_or_create(&labels).inc();
         let durations = &self.durations;
         durations.get_or_create(&[("operation", operation.to_owned())]).observe(took.as_secs_f64());
     }
 
-    /// Error codes come from outside, so only few and short ones become labels.
+    /// Returns the label for an error code. Codes are untrusted input, so their number and length are limited.
     fn code_label(&self, code: &str) -> String {
         let is_word = code.len() <= MAX_CODE_LEN && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
         let mut codes = lock(&self.codes);
@@ -194,7 +201,7 @@ pub struct PrefetchMetrics {
 /// Why a file was evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvictionCause {
-    /// No process had used the file for the configured time.
+    /// No process used the file for the configured time.
     Expired,
     /// All files together took more memory than the budget.
     Budget,
@@ -253,7 +260,7 @@ impl EvictionMetrics {
         self.memory.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of memory that the files took at the last check; 0 before it.
+    /// Bytes of memory that the files took at the last check; 0 before the first check.
     #[must_use]
     pub fn memory(&self) -> u64 {
         self.memory.load(Ordering::Relaxed)

@@ -1,8 +1,11 @@
-//! Exports a load as an OpenTelemetry trace, for operators who monitor services with such tools. There is one span
-//! for the load, and below it one for each step, each file and a sample of the requests to the store. They go to a
-//! collector (OTLP, protobuf over HTTP) in batches, from a thread of their own. Spans that the collector does not
-//! accept are dropped, and the load continues. The trace is made by `agent`, and steps are reported where they happen
-//! (`agent`, `http`). docs/reference/monitoring.md lists the spans.
+//! Exports a load as an OpenTelemetry trace.
+//!
+//! The root span covers the load. Its children are the steps, the files, and a sample of the requests to the store. A
+//! dedicated thread sends them in batches to the operator's collector (OTLP, protobuf over HTTP). Spans that the
+//! collector does not accept are dropped, and the load continues.
+//!
+//! `agent` creates the trace, and steps are reported where they happen (`agent`, `http`). docs/reference/monitoring.md
+//! lists the spans.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,11 +25,11 @@ use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
-/// One of this many successful requests is exported; a load of 664 GB has some 80 000.
+/// One in this many successful requests is exported. A load of 664 GB makes about 80 000 requests.
 const SAMPLE_ONE_IN: u64 = 100;
-/// Longest time for sending one batch to the collector.
+/// Timeout for sending one batch to the collector.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// Path for an address that has none (OTLP specification, "OTLP/HTTP Request").
+/// Default path for an address without one (OTLP specification, "OTLP/HTTP Request").
 const PATH: &str = "/v1/traces";
 
 /// Exports the trace of a run; clones share it.
@@ -47,7 +50,7 @@ struct ExporterState {
     requests: AtomicU64,
 }
 
-/// A request that has ended.
+/// A completed request.
 #[derive(Debug)]
 pub struct RequestSpan<'a> {
     /// get, head, list, credentials or probe.
@@ -58,7 +61,7 @@ pub struct RequestSpan<'a> {
     pub took: Duration,
     /// Number of the attempt, from 1.
     pub attempt: u32,
-    /// HTTP status, where there was one.
+    /// HTTP status, if there was a response.
     pub status: Option<u16>,
     /// Why the request failed.
     pub error: Option<&'a str>,
@@ -82,8 +85,8 @@ impl TraceExporter {
             "" | "/" => format!("{}{PATH}", collector.to_string().trim_end_matches('/')),
             _ => collector.to_string(),
         };
-        // The provider sends spans from a thread of its own, which inherits the privileges of the thread that creates
-        // it.
+
+        // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it.
         let make = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
         let panicked = |_| io::Error::other("the thread that starts the exporter of spans panicked");
         let provider = make.join().map_err(panicked)??;
@@ -98,6 +101,7 @@ impl TraceExporter {
             trace = %context.trace_id(),
             "exporting an OpenTelemetry trace of the load"
         );
+
         Ok(Self(Arc::new(ExporterState {
             provider,
             tracer,
@@ -125,12 +129,13 @@ impl TraceExporter {
         self.start_span(name, SpanKind::Internal, began, attributes).end();
     }
 
-    /// Records a request that has ended. Of successful first attempts, only a sample is exported.
+    /// Records a completed request. Successful first attempts are sampled; all other requests are exported.
     pub fn record_request(&self, request: &RequestSpan<'_>) {
         let is_plain = request.error.is_none() && request.attempt == 1;
         if is_plain && !self.0.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_ONE_IN) {
             return;
         }
+
         let now = SystemTime::now();
         let began = now.checked_sub(request.took).unwrap_or(now);
         let attributes = [
@@ -141,6 +146,7 @@ impl TraceExporter {
         ];
         let status = request.status.map(|status| ("http.response.status_code", i64::from(status).into()));
         let attributes = attributes.into_iter().chain(status);
+
         let mut span = self.start_span("request", SpanKind::Client, began, attributes);
         if let Some(error) = request.error {
             span.set_status(Status::error(error.to_owned()));
@@ -148,7 +154,7 @@ impl TraceExporter {
         span.end_with_timestamp(now);
     }
 
-    /// Called whenever bytes of an object arrive. Records the first ones; all later calls cost next to nothing.
+    /// Called whenever bytes of an object arrive. The first call records a span; later calls cost one atomic load.
     pub fn on_first_byte(&self) {
         if !self.0.has_first_byte.load(Ordering::Relaxed)
             && !self.0.has_first_byte.swap(true, Ordering::Relaxed)
@@ -162,6 +168,7 @@ impl TraceExporter {
         let Some(mut load) = lock(&self.0.load).take() else {
             return;
         };
+
         load.set_attribute(KeyValue::new("ossc.files", int_value(files as u64)));
         load.set_attribute(KeyValue::new("ossc.bytes", int_value(bytes)));
         if incomplete > 0 {
@@ -170,7 +177,7 @@ impl TraceExporter {
         load.end();
     }
 
-    /// Sends the remaining spans, for a limited time. Called by the agent at the end of the run.
+    /// Flushes the remaining spans, with `limit` as the timeout. Called by the agent at the end of the run.
     pub fn shutdown(&self, limit: Duration) {
         if let Err(error) = self.0.provider.shutdown_with_timeout(limit) {
             tracing::warn!(
@@ -194,7 +201,7 @@ impl TraceExporter {
     }
 }
 
-/// A number as an attribute: OpenTelemetry has signed integers of 64 bits.
+/// Converts a number to an attribute value. It saturates, because OpenTelemetry's integers are `i64`.
 #[must_use]
 pub fn int_value(number: u64) -> Value {
     i64::try_from(number).unwrap_or(i64::MAX).into()
@@ -209,9 +216,11 @@ fn build_provider(endpoint: String, client: impl HttpClient + 'static) -> io::Re
         .with_timeout(TIMEOUT)
         .build()
         .map_err(io::Error::other)?;
+
     let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
     let host = KeyValue::new("host.name", ossc_sys::procfs::host_name());
     let resource = Resource::builder().with_service_name("ossc-agent").with_attributes([version, host]);
+
     Ok(SdkTracerProvider::builder()
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(resource.build())
