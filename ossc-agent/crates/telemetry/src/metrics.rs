@@ -144,9 +144,7 @@ impl RequestMetrics {
                 ("none".to_owned(), String::new())
             }
             RequestOutcome::Reply { status, code } => {
-                // A HEAD asks a question, such as whether a prefix is an object, and a refusal answers it.
-                let is_answer = matches!(operation, "head" | "probe") && status < 500 && status != 429;
-                if status >= 400 && !is_answer {
+                if is_failure(operation, status) {
                     self.totals.failed.inc();
                 }
                 (status.to_string(), code.map_or_else(String::new, |code| self.code_label(code)))
@@ -155,20 +153,20 @@ impl RequestMetrics {
 
         let labels = [("operation", operation.to_owned()), ("status", status), ("code", code)];
         self.completed.get_or_create(&labels).inc();
-        let durations = &self.durations;
-        durations.get_or_create(&[("operation", operation.to_owned())]).observe(took.as_secs_f64());
+
+        let labels = [("operation", operation.to_owned())];
+        self.durations.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
     /// Returns the label for an error code. Codes are untrusted input, so their number and length are limited.
     fn code_label(&self, code: &str) -> String {
         let is_word = code.len() <= MAX_CODE_LEN && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
         let mut codes = lock(&self.codes);
-        let has_room = codes.len() < MAX_CODE_LABELS;
-        if is_word && (codes.contains(code) || (has_room && codes.insert(code.to_owned()))) {
-            code.to_owned()
-        } else {
-            OTHER_CODE.to_owned()
+
+        if is_word && codes.len() < MAX_CODE_LABELS && !codes.contains(code) {
+            codes.insert(code.to_owned());
         }
+        if codes.contains(code) { code.to_owned() } else { OTHER_CODE.to_owned() }
     }
 
     /// The sums so far.
@@ -187,6 +185,13 @@ impl RequestMetrics {
     pub fn received_by_nic(&self) -> impl Iterator<Item = (&str, u64)> {
         self.received.iter().map(|(name, counter)| (name.as_str(), counter.get()))
     }
+}
+
+/// Whether a response with this HTTP status counts as a failed request.
+fn is_failure(operation: &str, status: u16) -> bool {
+    // A HEAD asks a question, such as whether a prefix is an object, and a client error is a valid answer.
+    let is_answer = matches!(operation, "head" | "probe") && status < 500 && status != 429;
+    status >= 400 && !is_answer
 }
 
 /// Counts whether a block was ready when a reader first accessed it.
@@ -238,7 +243,9 @@ impl Default for EvictionMetrics {
     /// Exports every cause from the start.
     fn default() -> Self {
         let metrics = Self { evictions: Family::default(), freed: Family::default(), memory: Arc::default() };
-        EvictionCause::ALL.into_iter().for_each(|cause| metrics.add(cause, 0, 0));
+        for cause in EvictionCause::ALL {
+            metrics.add(cause, 0, 0);
+        }
         metrics
     }
 }

@@ -87,9 +87,12 @@ impl TraceExporter {
         };
 
         // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it.
-        let make = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
-        let panicked = |_| io::Error::other("the thread that starts the exporter of spans panicked");
-        let provider = make.join().map_err(panicked)??;
+        let builder = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
+        let Ok(provider) = builder.join() else {
+            return Err(io::Error::other("the thread that starts the exporter of spans panicked"));
+        };
+        let provider = provider?;
+
         let tracer = provider.tracer("ossc-agent");
         let began = SystemTime::now();
         let load =
@@ -131,9 +134,11 @@ impl TraceExporter {
 
     /// Records a completed request. Successful first attempts are sampled; all other requests are exported.
     pub fn record_request(&self, request: &RequestSpan<'_>) {
-        let is_plain = request.error.is_none() && request.attempt == 1;
-        if is_plain && !self.0.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_ONE_IN) {
-            return;
+        if request.error.is_none() && request.attempt == 1 {
+            let number = self.0.requests.fetch_add(1, Ordering::Relaxed);
+            if !number.is_multiple_of(SAMPLE_ONE_IN) {
+                return;
+            }
         }
 
         let now = SystemTime::now();
