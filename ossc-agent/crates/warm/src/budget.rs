@@ -2,7 +2,7 @@
 //!
 //! Without readers, only unused memory counts, so that no pages of other programs are evicted from the page cache. A
 //! reader of the model causes the kernel to reclaim such pages anyway. So while there are readers, reclaimable memory
-//! counts, too. Even then, all data between a reader and a new piece has to fit: otherwise the kernel would evict the
+//! counts, too. Even then, all data between a reader and a new piece must fit: otherwise the kernel would evict the
 //! data that the reader needs first.
 
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use ossc_sys::memory::{self, FreeMemory};
 const RESERVE_DIVISOR: u64 = 50;
 /// Maximum number of bytes granted by one check of the free memory, because other programs allocate memory meanwhile.
 const MAX_GRANT: u64 = 256 << 20;
-/// Minimum time after a check that found too little free memory.
+/// How long to wait before retrying after a check that found too little free memory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Memory that the warming may use.
@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub struct MemoryUse {
     /// Maximum number of bytes to read.
     pub max_bytes: Option<u64>,
-    /// Whether other files may be evicted from the page cache although the model has no reader.
+    /// Whether other files may be evicted from the page cache even if no program reads the model.
     pub may_reclaim: bool,
 }
 
@@ -49,12 +49,14 @@ impl MemoryBudget {
         Self { usage, measure, reserved: 0, free: FreeMemory::default(), granted: 0, refused_at: None }
     }
 
-    /// Reserves memory for this many bytes. Returns false if there is too little at the moment. `ahead` is the number of
-    /// bytes that the readers need before these; it is `None` without readers.
+    /// Reserves memory for this many bytes. Returns false if too little is free at the moment.
+    ///
+    /// `ahead` is the number of bytes that the readers need before these, or `None` if there are no readers.
     pub(super) fn reserve(&mut self, bytes: u64, ahead: Option<u64>) -> bool {
         if self.usage.max_bytes.is_some_and(|max| self.reserved + bytes > max) {
             return false;
         }
+
         if self.granted < bytes {
             if self.refused_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
                 return false;
@@ -65,6 +67,7 @@ impl MemoryBudget {
             self.free.reclaimable = self.free.reclaimable.saturating_sub(reserve);
             self.granted = MAX_GRANT.max(bytes);
         }
+
         // Reclaimable memory includes the bytes that were read ahead before.
         let has_room = match ahead {
             Some(ahead) => ahead.saturating_add(bytes) <= self.free.reclaimable,

@@ -1,13 +1,15 @@
 //! Page cache warming: reads complete files from the disk ahead of their readers.
 //!
-//! A program that maps its model reads it through sequential page faults, which reach only a fraction of the disk's
-//! throughput with parallel reads. The agent knows the access order of the model, so it reads ahead of the program with
-//! parallel requests. It adapts their number to the throughput of the disk, and starts with the data that a reader
-//! needs next. It only uses free memory, or memory that the reader itself would soon use for the same data. Data that no
-//! reader needs soon can have a low I/O priority. Otherwise a program that starts would wait behind the queue of the disk
-//! for each page of its own code and libraries, up to half a second with `mq-deadline`.
+//! A program that maps its model reads it through sequential page faults, which reach only a fraction of the throughput
+//! that the disk delivers with parallel reads. The agent knows the access order of the model, so it reads ahead of the
+//! program with parallel requests. It adapts their number to the throughput of the disk, and starts with the data that
+//! a reader needs next. It only uses free memory, or memory that the reader itself would soon use for the same data.
 //!
-//! Started by `agent` for a load whose files are complete, and by `ossc-agent warm`. [`start`] reads the files of the program itself.
+//! Data that no reader needs soon can be read with a low I/O priority. Otherwise a starting program would wait in the
+//! disk's queue for each page of its own code and libraries, up to half a second with `mq-deadline`.
+//!
+//! Started by `agent` for a load whose files are complete, and by `ossc-agent warm`. [`start`] reads the files of the
+//! program itself.
 
 mod budget;
 mod schedule;
@@ -31,9 +33,9 @@ use ossc_sys::{page_cache, privileges};
 
 /// Maximum number of parallel requests: enough to saturate a fast NVMe drive, with 128 MiB in flight.
 const MAX_REQUESTS: u32 = 64;
-/// Interval at which an idle thread checks for work.
+/// How often an idle thread polls for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which a thread checks for free memory. It is longer, because memory may stay full permanently.
+/// How often a thread polls for free memory. This interval is longer, because memory may stay full permanently.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file to read into the page cache.
@@ -87,7 +89,7 @@ impl WarmupProgress {
 pub struct ProgressHandle(Arc<SharedState>);
 
 impl ProgressHandle {
-    /// Progress of the reading ahead.
+    /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> WarmupProgress {
         let mut progress = *lock(&self.0.progress);
@@ -141,6 +143,7 @@ impl Warmer {
         let schedule = Schedule::new(&sizes, plan, PIECE_SIZE);
         let pieces = schedule.len();
         let total = sizes.iter().map(|(_, size)| size).sum();
+
         let state = Arc::new(SharedState {
             sources,
             request_size,
@@ -153,6 +156,7 @@ impl Warmer {
             started: Instant::now(),
             progress: Mutex::new(WarmupProgress { total, ..WarmupProgress::default() }),
         });
+
         let mut warmer = Self { state: Arc::clone(&state), threads: Vec::new() };
         let wanted = u32::try_from(pieces).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
         for number in 0..wanted {
@@ -175,10 +179,11 @@ impl Warmer {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(warmer)
     }
 
-    /// Progress of the reading ahead.
+    /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> WarmupProgress {
         self.progress_handle().progress()
@@ -195,6 +200,7 @@ impl Drop for Warmer {
     fn drop(&mut self) {
         *lock(&self.state.is_stopping) = true;
         self.state.stop_signal.notify_all();
+
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!(
@@ -218,7 +224,7 @@ impl SharedState {
         }
     }
 
-    /// Changes the progress, and records the elapsed time after the last piece.
+    /// Waits up to `timeout` for the [`Warmer`] to be dropped, and returns whether it was.
     fn count(&self, change: impl FnOnce(&mut WarmupProgress)) {
         let mut progress = lock(&self.progress);
         change(&mut progress);
@@ -227,8 +233,7 @@ impl SharedState {
         }
     }
 
-    /// Reads the next piece, if memory and the concurrency limit allow it. Returns how long to pause, or `None` at
-    /// the end. `current` is the priority of this thread.
+    /// Assigns the next piece to worker `number`, if memory and the concurrency limit allow it.
     fn read_next(&self, number: u32, current: &mut IoPriority) -> Option<Duration> {
         let progress = *lock(&self.progress);
         if progress.left() == 0 {
@@ -237,6 +242,7 @@ impl SharedState {
         if !self.limit.is_active(number) {
             return Some(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
         }
+
         let readers = (self.reader_positions)();
         let mut guard = lock(&self.schedule);
         let (schedule, budget) = &mut *guard;
@@ -244,7 +250,8 @@ impl SharedState {
         let (piece, ahead) = schedule.peek()?;
         let source = &self.sources[piece.source];
         let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
-        // Checked before memory is reserved, because cached data needs none.
+
+        // Check the page cache before reserving memory, because cached data needs none.
         if page_cache::cached_bytes(&source.file, range).is_some_and(|cached| cached >= range.len()) {
             schedule.next();
             self.count(|progress| progress.cached += range.len());
@@ -255,6 +262,7 @@ impl SharedState {
         if !has_memory {
             return Some(MEMORY_POLL_INTERVAL);
         }
+
         // A reader that is this close may have to wait for the request.
         let is_needed_soon = ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
         let priority = if is_needed_soon { IoPriority::Normal } else { self.background };
@@ -268,6 +276,7 @@ impl SharedState {
         Some(Duration::ZERO)
     }
 
+    /// Reads a range into the page cache, and counts it as read or failed.
     fn read(&self, source: &WarmupFile, range: ByteRange) {
         let began = Instant::now();
         match page_cache::populate(&source.file, range, self.request_size) {
@@ -282,7 +291,8 @@ impl SharedState {
                     is_first = progress.failed == 0;
                     progress.failed += range.len();
                 });
-                // Readers of this range get the same I/O error from the kernel.
+
+                // The kernel returns the same I/O error to readers of this range.
                 if is_first {
                     tracing::warn!(
                         event = "disk_read_failed",

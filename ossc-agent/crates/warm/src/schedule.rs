@@ -44,6 +44,7 @@ impl Schedule {
             if range.is_empty() {
                 continue;
             }
+
             for index in range.start() / piece_size..range.end().div_ceil(piece_size) {
                 positions.entry((file, index)).or_insert_with(|| {
                     order.push(Piece { source, index });
@@ -51,6 +52,7 @@ impl Schedule {
                 });
             }
         }
+
         Self {
             piece_size,
             free: (0..order.len()).collect(),
@@ -87,6 +89,7 @@ impl Schedule {
         Some((*self.order.get(place)?, ahead))
     }
 
+    /// Like [`Self::peek`], but returns the position of the piece in `order`.
     fn next_position(&self) -> Option<(usize, Option<u64>)> {
         let readers = self.readers.len();
         for nth in 0..readers {
@@ -97,7 +100,8 @@ impl Schedule {
                 return Some((*place, Some(ahead.min(self.len()))));
             }
         }
-        // These pieces are not ahead of any reader. They come after all others.
+
+        // The remaining pieces are not ahead of any reader, so readers need all other pieces first.
         self.free.first().map(|place| (*place, (readers > 0).then_some(self.len())))
     }
 }

@@ -1,11 +1,12 @@
 //! Records the files that a program reads while it starts, and reads them ahead.
 //!
-//! It needs no privileges. /proc shows the pages of libraries, `import_watcher` the modules of Python, and `replay` reads what the last
-//! record names. Every start is observed, but only one that adds to the record replaces it.
+//! This needs no privileges. /proc shows the touched pages of libraries, `import_watcher` finds the modules of Python,
+//! and `replay` reads what the last record lists. Every start is observed, but the record is replaced only by a start
+//! that adds to it.
 //!
-//! A record has the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
-//! misses links to single files, and may miss a process whose parent ends at once. The read-ahead ends where the free
-//! memory or the cgroup's limit does, and never opens FIFOs, devices, or files of /proc and /sys.
+//! A record lists the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
+//! misses links to single files, and may miss a process whose parent exits immediately. The readahead stops at the
+//! limit of the free memory or of the cgroup, and never opens FIFOs, devices, or files in /proc and /sys.
 
 mod import_watcher;
 mod replay;
@@ -22,17 +23,22 @@ use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 
-/// Interval of looks at whether the program has ended. Its caller may wait for the standard error, which this process has, too.
+/// How often to check whether the program has exited. The program's caller may be waiting for standard error to close,
+/// which this process keeps open, too.
 const TICK: Duration = Duration::from_millis(20);
-/// Longest time between two polls during the start, even if a busy machine makes them slow.
+/// Maximum time between two polls during the start, even if a busy machine makes polling slow.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// The shortest interval of saves during the start. A container may end without a warning.
+/// Minimum time between two saves. The record is saved during the start, because a container may exit without warning.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Times without a new file after which the report is due, and the start is over. An engine loads its weights in between.
+/// Time without a new file after which the report is due.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
+/// Time without a new file after which the start is over. It is longer than [`REPORT_AFTER`], because an engine opens
+/// no new file while it loads its weights.
 const END_AFTER: Duration = Duration::from_secs(120);
 
-/// Serves the start of the process `program` and its descendants, and returns after it. `last` is the record of their command. Calls `report` once.
+/// Reads ahead for the process `program` and its descendants, and records their start. Returns when the start is over.
+///
+/// `last` is the previous record of their command. Calls `report` once.
 pub fn observe(
     store: &PlanStore,
     last: StartRecord,
@@ -78,7 +84,7 @@ struct Processes {
 }
 
 impl Processes {
-    /// Records the code that the processes have touched. Returns whether any is left.
+    /// Records the code pages that the processes touched. Returns whether any process is left.
     fn poll(&mut self, replay: &Replay, watcher: &Arc<ImportWatcher>) -> bool {
         let mut new = Vec::new();
         // `run` itself is the first member, until it becomes the program. The processes of other users are closed.

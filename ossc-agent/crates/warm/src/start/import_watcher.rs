@@ -1,7 +1,8 @@
 //! Finds the modules and data files that Python reads, with inotify(7).
 //!
-//! An environment has too many folders to walk them on a cold disk. So the watches stay one level ahead of the program: when it uses a
-//! package, the folders in that package get theirs. Events name no process, so the reads of other programs in these folders count, too.
+//! A Python environment contains too many folders to walk them on a cold disk. The watches therefore stay one level
+//! ahead of the program: when the program uses a package, the folders in that package are watched. Events do not
+//! identify a process, so reads of other programs in these folders are recorded, too.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -19,35 +20,38 @@ use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, WatchDescript
 use ossc_base::lock;
 use ossc_order::{StartRecord, StartStep};
 
-/// Threads that take events. Most of their time goes to new folders on a cold disk.
+/// Number of threads that handle events. They spend most of their time listing new folders on a cold disk.
 const THREADS: usize = 4;
-/// Events gather for this time, so that the program does not wake a thread with each read.
+/// How long events accumulate between two batches, so that the program does not wake a thread with each read.
 const BATCH_TIME: Duration = Duration::from_millis(4);
-/// Most grains of a file that count as read. The kernel reads ahead in the rest.
+/// Maximum number of grains of a file that are recorded as read. The kernel's own readahead covers the rest.
 const MAX_GRAINS: u32 = 8;
-/// Most bytes of the list of a distribution's files. That of PyTorch has 1.5 MB.
+/// Maximum number of bytes read from a distribution's `RECORD` file. PyTorch's is 1.5 MB.
 const MAX_LIST_BYTES: u64 = 4 << 20;
 const BYTECODE: &str = "__pycache__";
 
+/// Watches the folders of Python packages, and reports reads of their files.
 pub(super) struct ImportWatcher {
     on_access: Box<dyn Fn(StartStep) + Send + Sync>,
     inotify: Option<Inotify>,
     max_watches: AtomicUsize,
+    /// The watched folders, oldest watch first.
     folders: Mutex<BTreeMap<WatchDescriptor, PathBuf>>,
     /// The packages whose folders are watched.
     entered: Mutex<HashSet<PathBuf>>,
-    /// Files whose next event is of this process. Locked from the read of events until they are recorded, which keeps their order.
+    /// Files whose next event is caused by this process, and must not be recorded. The lock is held from reading events
+    /// until they are recorded, which preserves their order.
     own_reads: Mutex<HashSet<PathBuf>>,
 }
 
-/// The limit of the user or the user namespace.
+/// A read of a file, or a listing of a folder.
 fn limit_of(limit: &str) -> usize {
     let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
     ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
 }
 
 impl ImportWatcher {
-    /// Starts the threads that take the events, until the process ends. Without inotify, a record has only libraries.
+    /// Starts the threads that handle events until the process exits. Without inotify, only libraries are recorded.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
         let init = || Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
         // The program and other starts need inotify, too. Linux 5.10 has 8,192 watches, and transformers alone takes over 1,000.
@@ -72,11 +76,12 @@ impl ImportWatcher {
                     self.enter_module(&path)
                 };
             }
+
             std::thread::sleep(BATCH_TIME);
         }
     }
 
-    /// Takes events, if there are any, and records the files. Returns all paths, each with whether it is a folder that was listed.
+    /// Reads queued events, records the files among them, and returns all of them. Returns `None` if none is queued.
     pub(super) fn next_events(&self) -> Option<Vec<(PathBuf, bool)>> {
         let (mut own_reads, mut paths) = (lock(&self.own_reads), Vec::new());
         for event in self.inotify.as_ref()?.read_events().ok()? {
@@ -95,7 +100,7 @@ impl ImportWatcher {
         Some(paths)
     }
 
-    /// Watches the packages around a file that a process has mapped, if it is Python or one of its extension modules.
+    /// Returns the path of the entry that an event names, if its folder is still watched.
     pub(super) fn enter_library(&self, pid: u32, library: &Path) -> Option<()> {
         let is_python = |path: &Path| {
             path.to_string_lossy().rsplit('/').next().is_some_and(|it| it.starts_with("python"))
@@ -129,7 +134,7 @@ impl ImportWatcher {
         Some(())
     }
 
-    /// If this file is a module, watches its package, and reads the inode of its source, whose time Python compares.
+    /// Records the first grains of a file as read.
     pub(super) fn enter_module(&self, path: &Path) -> Option<()> {
         let (folder, (name, suffix)) = (path.parent()?, path.file_name()?.to_str()?.split_once('.')?);
         let package =
@@ -137,8 +142,7 @@ impl ImportWatcher {
         self.enter(package).and(fs::metadata(package.join(format!("{name}.py"))).ok().map(drop))
     }
 
-    /// The files that a distribution's `RECORD` lists. `importlib.metadata` checks that each one exists (`Distribution.files`,
-    /// since Python 3.12), which raises no event. transformers has it do that for the whole environment.
+    /// Watches the packages around a file that a process mapped, if the file is Python or one of its extension modules.
     pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
         let (root, (mut file, size)) = (path.ancestors().nth(2)?, ossc_sys::page_cache::open_stored(path)?);
         let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
@@ -147,7 +151,7 @@ impl ImportWatcher {
         String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
     }
 
-    /// Watches a package, and the bytecode of those in it, of which an import reads `__init__` first. That also reads their directories into memory.
+    /// Watches each package that encloses `module`, and the folder that contains the outermost package.
     fn enter(&self, package: &Path) -> Option<()> {
         if lock(&self.entered).insert(package.to_owned()) {
             self.watch(package.to_owned())?;

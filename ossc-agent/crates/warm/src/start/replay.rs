@@ -1,6 +1,7 @@
 //! Reads the last record ahead of the program, and collects the next one.
 //!
-//! The program sets the pace: each step that it uses allows four more. So a stale record costs one window of reads.
+//! The program sets the pace: each recorded step that it accesses allows four more steps to be read. A stale record
+//! therefore costs only one window of reads.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::PathBuf;
@@ -14,52 +15,61 @@ use crate::budget::{MemoryBudget, MemoryUse};
 use ossc_base::{ByteSize, ignore_poison, lock};
 use ossc_order::{StartRecord, StartStep};
 
-/// Reads at a time. They fill a cloud disk, and a read of the program waits behind at most 2 MiB.
+/// Number of concurrent reads. They saturate a cloud disk, and a read of the program waits behind at most 2 MiB.
 const THREADS: usize = 16;
-/// Steps that are read before the program has used one.
+/// Number of steps that are read before the program accesses any.
 const WINDOW: usize = 1000;
 /// A start with fewer steps gets no record: it waits less than a second for a cloud disk.
 const MIN_STEPS: usize = 500;
-/// Inodes that a thread reads in a row. Those of one folder share a few blocks.
+/// Number of inodes that a thread reads in one batch. The inodes of one folder share a few disk blocks.
 const INODES: usize = 64;
 const GRAIN: u64 = StartRecord::GRAIN;
 
 /// What was read ahead in a start.
 #[derive(Debug)]
 pub struct StartReport {
-    /// By the path of each file: bytes that were read ahead or found in memory, and those of them that the program has used.
+    /// For each path: the bytes that were read ahead or already cached, and how many of them the program used.
     pub files: BTreeMap<String, [u64; 2]>,
-    /// The sums as a sentence.
+    /// The totals as a sentence.
     pub summary: String,
-    /// Whether more than a tenth came from a disk.
+    /// Whether more than a tenth of the bytes came from a disk.
     pub is_cold: bool,
-    /// Whether the program has ended.
+    /// Whether the program has exited.
     pub has_ended: bool,
 }
 
+/// The readahead and the recording of one start.
 pub(super) struct Replay {
+    /// The record of the previous start.
     last: StartRecord,
+    /// All steps of `last`.
     known: HashSet<StartStep>,
     state: Mutex<State>,
+    /// Wakes the threads when there may be more to read.
     resumed: Condvar,
-    /// Bytes that this process had read from disks before.
+    /// Bytes that this process read from disks before the replay began.
     read_before: u64,
 }
 
 #[derive(Default)]
 struct State {
-    /// Index of the next step to read, and the steps beyond the window that are allowed.
+    /// Index of the next step to read.
     next: usize,
+    /// Number of steps that may be read beyond the initial window.
     credit: usize,
-    /// Files of which the program reads only the inodes, before the next step.
+    /// Files of which the program reads only the inodes. They are read before the next step.
     inodes: VecDeque<PathBuf>,
-    /// Each step that was read with its length, and the sum of the lengths.
+    /// Each step that was read ahead, with its length in bytes.
     read: Vec<(StartStep, u64)>,
+    /// Sum of the lengths in `read`.
     bytes: u64,
-    /// What the program has read, how many of these steps were saved, and when it has reached its last file.
+    /// The steps that the program accessed, in order.
     observed: Vec<StartStep>,
+    /// The steps of `observed`, as a set.
     seen: HashSet<StartStep>,
+    /// Length of `observed` at the last save.
     saved: usize,
+    /// When the program last accessed a new file.
     last_new_file: Option<Instant>,
 }
 
@@ -74,9 +84,10 @@ impl Replay {
         Self { last, known, state: Mutex::default(), resumed: Condvar::new(), read_before: disk_bytes() }
     }
 
-    /// Starts the threads that read ahead. Fewer of them are only slower.
+    /// Starts the threads that read ahead.
     pub(super) fn start(self: &Arc<Self>, watcher: &Arc<ImportWatcher>) {
         let budget = Arc::new(Mutex::new(MemoryBudget::new(MemoryUse::default())));
+
         for _ in 0..THREADS.min(self.known.len()) {
             let (replay, watcher, budget) = (Arc::clone(self), Arc::clone(watcher), Arc::clone(&budget));
             let thread = std::thread::Builder::new().name("ossc-replay".to_owned());
@@ -131,11 +142,13 @@ impl Replay {
         lock(&self.state).last_new_file.map_or(Duration::ZERO, |time| time.elapsed())
     }
 
+    /// Whether more than a tenth of the bytes that were read ahead came from a disk.
     fn is_cold(&self) -> bool {
         let bytes = lock(&self.state).bytes;
         bytes > 0 && disk_bytes() - self.read_before > bytes / 10
     }
 
+    /// Summarizes what was read ahead so far. `has_ended` is whether the program has exited.
     pub(super) fn report(&self, has_ended: bool) -> StartReport {
         let (is_cold, state, mut files) = (self.is_cold(), lock(&self.state), BTreeMap::new());
         for (step, bytes) in &state.read {
@@ -147,11 +160,11 @@ impl Replay {
         let used = files.values().map(|[_, used]| used).sum::<u64>() * 100 / state.bytes.max(1);
         let summary =
             format!("read ahead {size} in {count} files of the program, {disk} from disk; {used} % used");
+
         StartReport { files, summary, is_cold, has_ended }
     }
 
-    /// The record that should replace the saved one, if any. A start that fails early or only prints its help has few new files. A warm
-    /// one maps whole large folios, so it adds no ranges to the files that are known.
+    /// Returns the record that should replace the saved one, if any.
     pub(super) fn next_record(&self) -> Option<StartRecord> {
         let (is_cold, mut state, mut record) = (self.is_cold(), lock(&self.state), self.last.clone());
         let files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
