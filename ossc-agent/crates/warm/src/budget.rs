@@ -61,10 +61,7 @@ impl MemoryBudget {
             if self.refused_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
                 return false;
             }
-            self.free = (self.measure)().unwrap_or_default();
-            let reserve = self.free.total / RESERVE_DIVISOR;
-            self.free.unused = self.free.unused.saturating_sub(reserve);
-            self.free.reclaimable = self.free.reclaimable.saturating_sub(reserve);
+            self.check_free_memory();
             self.granted = MAX_GRANT.max(bytes);
         }
 
@@ -74,15 +71,26 @@ impl MemoryBudget {
             None if self.usage.may_reclaim => self.reserved + bytes <= self.free.reclaimable,
             None => bytes <= self.free.unused,
         };
-        self.refused_at = (!has_room).then(Instant::now);
-        if has_room {
-            self.granted -= bytes;
-            self.reserved += bytes;
-            self.free.unused = self.free.unused.saturating_sub(bytes);
-        } else {
+        if !has_room {
+            self.refused_at = Some(Instant::now());
             self.granted = 0;
+            return false;
         }
-        has_room
+
+        self.refused_at = None;
+        self.granted -= bytes;
+        self.reserved += bytes;
+        self.free.unused = self.free.unused.saturating_sub(bytes);
+        true
+    }
+
+    /// Measures the free memory, and subtracts the reserve.
+    fn check_free_memory(&mut self) {
+        self.free = (self.measure)().unwrap_or_default();
+
+        let reserve = self.free.total / RESERVE_DIVISOR;
+        self.free.unused = self.free.unused.saturating_sub(reserve);
+        self.free.reclaimable = self.free.reclaimable.saturating_sub(reserve);
     }
 }
 

@@ -111,8 +111,7 @@ struct SharedState {
     sources: Vec<WarmupFile>,
     /// Bytes that the disk reads with one request.
     request_size: u64,
-    /// What is read next, and the memory for it.
-    schedule: Mutex<(Schedule, MemoryBudget)>,
+    queue: Mutex<WorkQueue>,
     reader_positions: ReaderPositions,
     /// Priority of requests for data that no reader needs soon.
     background: IoPriority,
@@ -121,6 +120,22 @@ struct SharedState {
     stop_signal: Condvar,
     started: Instant,
     progress: Mutex<WarmupProgress>,
+}
+
+/// The pieces that are left to read, and the memory for them.
+struct WorkQueue {
+    schedule: Schedule,
+    budget: MemoryBudget,
+}
+
+/// What a worker thread does next.
+enum Task<'a> {
+    /// Read this range of a file, for which memory is reserved.
+    Read { source: &'a WarmupFile, range: ByteRange, priority: IoPriority },
+    /// Pause for this long, then ask for the next task.
+    Pause(Duration),
+    /// Exit, because no piece is left.
+    Exit,
 }
 
 impl Warmer {
@@ -147,7 +162,7 @@ impl Warmer {
         let state = Arc::new(SharedState {
             sources,
             request_size,
-            schedule: Mutex::new((schedule, MemoryBudget::new(memory))),
+            queue: Mutex::new(WorkQueue { schedule, budget: MemoryBudget::new(memory) }),
             reader_positions,
             background,
             limit: ConcurrencyLimit::new(MAX_REQUESTS, 1),
@@ -158,8 +173,8 @@ impl Warmer {
         });
 
         let mut warmer = Self { state: Arc::clone(&state), threads: Vec::new() };
-        let wanted = u32::try_from(pieces).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
-        for number in 0..wanted {
+        let thread_count = u32::try_from(pieces).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
+        for number in 0..thread_count {
             let state = Arc::clone(&state);
             let thread = privileges::spawn(&format!("ossc-warm-{number}"), privileges::WARMUP, move || {
                 state.run_worker(number)
@@ -214,66 +229,80 @@ impl Drop for Warmer {
 
 impl SharedState {
     fn run_worker(&self, number: u32) {
-        let mut priority = IoPriority::default();
-        while let Some(pause) = self.read_next(number, &mut priority) {
-            let stopping = lock(&self.is_stopping);
-            let waited = self.stop_signal.wait_timeout_while(stopping, pause, |is_stopping| !*is_stopping);
-            if *ignore_poison(waited).0 {
+        let mut current_priority = IoPriority::default();
+        loop {
+            let pause = match self.next_task(number) {
+                Task::Read { source, range, priority } => {
+                    if priority != current_priority {
+                        current_priority = priority;
+                        // If this fails, the requests only compete with those of other programs at equal priority.
+                        priority.apply().ok();
+                    }
+                    self.read(source, range);
+                    Duration::ZERO
+                }
+                Task::Pause(pause) => pause,
+                Task::Exit => return,
+            };
+
+            if self.wait_for_stop(pause) {
                 return;
             }
         }
     }
 
     /// Waits up to `timeout` for the [`Warmer`] to be dropped, and returns whether it was.
-    fn count(&self, change: impl FnOnce(&mut WarmupProgress)) {
+    fn wait_for_stop(&self, timeout: Duration) -> bool {
+        let is_stopping = lock(&self.is_stopping);
+        let waited = self.stop_signal.wait_timeout_while(is_stopping, timeout, |is_stopping| !*is_stopping);
+        let (is_stopping, _) = ignore_poison(waited);
+        *is_stopping
+    }
+
+    /// Updates the progress, and records the elapsed time after the last piece.
+    fn update_progress(&self, update: impl FnOnce(&mut WarmupProgress)) {
         let mut progress = lock(&self.progress);
-        change(&mut progress);
+        update(&mut progress);
         if progress.left() == 0 {
             progress.elapsed = self.started.elapsed();
         }
     }
 
     /// Assigns the next piece to worker `number`, if memory and the concurrency limit allow it.
-    fn read_next(&self, number: u32, current: &mut IoPriority) -> Option<Duration> {
+    fn next_task(&self, number: u32) -> Task<'_> {
         let progress = *lock(&self.progress);
         if progress.left() == 0 {
-            return None;
+            return Task::Exit;
         }
         if !self.limit.is_active(number) {
-            return Some(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
+            return Task::Pause(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
         }
 
         let readers = (self.reader_positions)();
-        let mut guard = lock(&self.schedule);
-        let (schedule, budget) = &mut *guard;
-        schedule.set_readers(&readers);
-        let (piece, ahead) = schedule.peek()?;
+        let mut queue = lock(&self.queue);
+        queue.schedule.set_readers(&readers);
+        let Some((piece, pieces_ahead)) = queue.schedule.peek() else { return Task::Exit };
         let source = &self.sources[piece.source];
         let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
 
         // Check the page cache before reserving memory, because cached data needs none.
         if page_cache::cached_bytes(&source.file, range).is_some_and(|cached| cached >= range.len()) {
-            schedule.next();
-            self.count(|progress| progress.cached += range.len());
-            return Some(Duration::ZERO);
+            queue.schedule.next();
+            self.update_progress(|progress| progress.cached += range.len());
+            return Task::Pause(Duration::ZERO);
         }
-        let has_memory = budget.reserve(PIECE_SIZE, ahead.map(|pieces| pieces * PIECE_SIZE));
+
+        let has_memory = queue.budget.reserve(PIECE_SIZE, pieces_ahead.map(|pieces| pieces * PIECE_SIZE));
         lock(&self.progress).lacks_memory = !has_memory;
         if !has_memory {
-            return Some(MEMORY_POLL_INTERVAL);
+            return Task::Pause(MEMORY_POLL_INTERVAL);
         }
 
         // A reader that is this close may have to wait for the request.
-        let is_needed_soon = ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
+        let is_needed_soon = pieces_ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
         let priority = if is_needed_soon { IoPriority::Normal } else { self.background };
-        schedule.next();
-        drop(guard);
-        if std::mem::replace(current, priority) != priority {
-            // Without it, the requests have the same priority as those of other programs.
-            priority.apply().ok();
-        }
-        self.read(source, range);
-        Some(Duration::ZERO)
+        queue.schedule.next();
+        Task::Read { source, range, priority }
     }
 
     /// Reads a range into the page cache, and counts it as read or failed.
@@ -281,19 +310,19 @@ impl SharedState {
         let began = Instant::now();
         match page_cache::populate(&source.file, range, self.request_size) {
             Ok(()) => {
-                self.count(|progress| progress.read += range.len());
+                self.update_progress(|progress| progress.read += range.len());
                 let now = Instant::now();
                 self.limit.on_bytes(range.len(), now - began, now);
             }
             Err(error) => {
-                let mut is_first = false;
-                self.count(|progress| {
-                    is_first = progress.failed == 0;
+                let mut is_first_failure = false;
+                self.update_progress(|progress| {
+                    is_first_failure = progress.failed == 0;
                     progress.failed += range.len();
                 });
 
                 // The kernel returns the same I/O error to readers of this range.
-                if is_first {
+                if is_first_failure {
                     tracing::warn!(
                         event = "disk_read_failed",
                         file = source.name,

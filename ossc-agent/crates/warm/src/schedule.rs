@@ -4,6 +4,7 @@
 //! at the position of a reader. So the data that the reader needs next comes first, and the data before its position
 //! last.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 
 use ossc_base::{ByteRange, FileId};
@@ -34,11 +35,13 @@ pub(super) struct Schedule {
 impl Schedule {
     /// A schedule of all pieces of these files, first in the order of `plan`, then in the order of the files.
     pub(super) fn new(files: &[(FileId, u64)], plan: &Plan, piece_size: u64) -> Self {
-        let (mut order, mut positions) = (Vec::new(), HashMap::new());
         let sources: HashMap<FileId, (usize, u64)> =
             files.iter().enumerate().map(|(source, (file, size))| (*file, (source, *size))).collect();
-        let whole = files.iter().map(|(file, size)| (*file, ByteRange::new(0, *size)));
-        for (file, range) in plan.iter().copied().chain(whole) {
+        let whole_files = files.iter().map(|(file, size)| (*file, ByteRange::new(0, *size)));
+
+        let mut order = Vec::new();
+        let mut positions = HashMap::new();
+        for (file, range) in plan.iter().copied().chain(whole_files) {
             let Some(&(source, size)) = sources.get(&file) else { continue };
             let range = range.clip(size);
             if range.is_empty() {
@@ -46,10 +49,11 @@ impl Schedule {
             }
 
             for index in range.start() / piece_size..range.end().div_ceil(piece_size) {
-                positions.entry((file, index)).or_insert_with(|| {
+                // A piece keeps the position of its first occurrence.
+                if let Entry::Vacant(entry) = positions.entry((file, index)) {
+                    entry.insert(order.len());
                     order.push(Piece { source, index });
-                    order.len() - 1
-                });
+                }
             }
         }
 
@@ -69,40 +73,42 @@ impl Schedule {
 
     /// Sets the current positions of the readers, each as file and offset.
     pub(super) fn set_readers(&mut self, readers: &[(FileId, u64)]) {
-        let place =
+        let position =
             |&(file, offset): &(FileId, u64)| self.positions.get(&(file, offset / self.piece_size)).copied();
-        self.readers = readers.iter().filter_map(place).collect();
+        self.readers = readers.iter().filter_map(position).collect();
     }
 
     /// Takes the next piece. Returns `None` if all are taken.
     pub(super) fn next(&mut self) -> Option<Piece> {
-        let (place, _) = self.next_position()?;
+        let (position, _) = self.next_position()?;
         self.next_reader = self.next_reader.wrapping_add(1);
-        self.free.remove(&place);
-        self.order.get(place).copied()
+        self.free.remove(&position);
+        self.order.get(position).copied()
     }
 
     /// Returns the piece that [`Self::next`] would take, and the number of pieces that the readers need before it. This
     /// number is `None` without readers.
     pub(super) fn peek(&self) -> Option<(Piece, Option<u64>)> {
-        let (place, ahead) = self.next_position()?;
-        Some((*self.order.get(place)?, ahead))
+        let (position, ahead) = self.next_position()?;
+        Some((*self.order.get(position)?, ahead))
     }
 
     /// Like [`Self::peek`], but returns the position of the piece in `order`.
     fn next_position(&self) -> Option<(usize, Option<u64>)> {
-        let readers = self.readers.len();
-        for nth in 0..readers {
-            let from = self.readers[(self.next_reader + nth) % readers];
-            if let Some(place) = self.free.range(from..).next() {
-                // The other readers are assumed to be as far behind.
-                let ahead = ((place - from) * readers) as u64;
-                return Some((*place, Some(ahead.min(self.len()))));
+        let reader_count = self.readers.len();
+        for nth in 0..reader_count {
+            let reader = self.readers[(self.next_reader + nth) % reader_count];
+            if let Some(&position) = self.free.range(reader..).next() {
+                // The other readers are assumed to be equally far behind.
+                let ahead = ((position - reader) * reader_count) as u64;
+                return Some((position, Some(ahead.min(self.len()))));
             }
         }
 
         // The remaining pieces are not ahead of any reader, so readers need all other pieces first.
-        self.free.first().map(|place| (*place, (readers > 0).then_some(self.len())))
+        let position = *self.free.first()?;
+        let ahead = if reader_count > 0 { Some(self.len()) } else { None };
+        Some((position, ahead))
     }
 }
 

@@ -13,6 +13,7 @@ mod replay;
 
 use std::collections::HashSet;
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(30);
 /// Time without a new file after which the start is over. It is longer than [`REPORT_AFTER`], because an engine opens
 /// no new file while it loads its weights.
 const END_AFTER: Duration = Duration::from_secs(120);
+/// Number of reads that empty the inotify queue: the kernel queues 16,384 events, and one read returns about 60.
+const MAX_DRAIN_READS: usize = 256;
 
 /// Reads ahead for the process `program` and its descendants, and records their start. Returns when the start is over.
 ///
@@ -47,31 +50,59 @@ pub fn observe(
 ) -> Result<(), Error> {
     let replay = Arc::new(Replay::new(last));
     let recorder = Arc::clone(&replay);
-    let (watcher, mut report) =
-        (ImportWatcher::start(Box::new(move |step| recorder.on_access(step))), Some(report));
+    let watcher = ImportWatcher::start(Box::new(move |step| recorder.on_access(step)));
     replay.start(&watcher);
+
+    let mut pending_report = Some(report);
     let mut processes = Processes { tree: ProcessTree::new(program), libraries: HashSet::new() };
-    let (began, mut saved_at) = (Instant::now(), Instant::now());
+    let began = Instant::now();
+    let mut saved_at = Instant::now();
     loop {
-        let (polled_at, has_program) = (Instant::now(), procfs::is_alive(program));
-        let is_over = !processes.poll(&replay, &watcher) && !has_program || replay.quiet_time() >= END_AFTER;
-        // The polls take a fortieth of the time, and become rare after the start.
-        let next_poll =
-            polled_at + (polled_at.elapsed() * 40).min(MAX_PAUSE).max(replay.quiet_time() / 8).max(TICK);
-        // The kernel queues 16,384 events, and a call takes some 60.
-        (0..if has_program { 0 } else { 256 }).map_while(|_| watcher.next_events()).for_each(drop);
-        if let Some(report) = report.take_if(|_| !has_program || replay.quiet_time() >= REPORT_AFTER) {
-            report(replay.report(!has_program));
+        let polled_at = Instant::now();
+        let is_running = procfs::is_alive(program);
+        let any_left = processes.poll(&replay, &watcher);
+        let is_over = (!any_left && !is_running) || replay.quiet_time() >= END_AFTER;
+        let next_poll = polled_at + poll_interval(polled_at.elapsed(), replay.quiet_time());
+
+        if !is_running {
+            drain_events(&watcher);
         }
+
+        if pending_report.is_some()
+            && (!is_running || replay.quiet_time() >= REPORT_AFTER)
+            && let Some(report) = pending_report.take()
+        {
+            report(replay.report(!is_running));
+        }
+
         if is_over || saved_at.elapsed() >= SAVE_INTERVAL.max(began.elapsed() / 4) {
-            replay.next_record().map_or(Ok(()), |record| store.save_start(&record))?;
+            if let Some(record) = replay.next_record() {
+                store.save_start(&record)?;
+            }
             saved_at = Instant::now();
         }
         if is_over {
             return Ok(());
         }
-        while Instant::now() < next_poll && procfs::is_alive(program) == has_program {
+
+        // Sleep until the next poll, but wake up early if the program exits.
+        while Instant::now() < next_poll && procfs::is_alive(program) == is_running {
             std::thread::sleep(TICK);
+        }
+    }
+}
+
+/// Returns the time from one poll to the next. Polling takes a fortieth of the time, and becomes rare after the start.
+fn poll_interval(poll_duration: Duration, quiet_time: Duration) -> Duration {
+    let interval = (poll_duration * 40).min(MAX_PAUSE);
+    interval.max(quiet_time / 8).max(TICK)
+}
+
+/// Records the file accesses that are still queued in the kernel.
+fn drain_events(watcher: &ImportWatcher) {
+    for _ in 0..MAX_DRAIN_READS {
+        if watcher.next_events().is_none() {
+            break;
         }
     }
 }
@@ -86,30 +117,50 @@ struct Processes {
 impl Processes {
     /// Records the code pages that the processes touched. Returns whether any process is left.
     fn poll(&mut self, replay: &Replay, watcher: &Arc<ImportWatcher>) -> bool {
-        let mut new = Vec::new();
-        // `run` itself is the first member, until it becomes the program. The processes of other users are closed.
-        let (exe, mut is_left) = (|pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok(), false);
-        for &pid in self
-            .tree
-            .poll()
-            .iter()
-            .filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
-        {
-            is_left = true;
-            // Later libraries have lower addresses.
-            for (path, grains) in procfs::touched_code(pid, StartRecord::GRAIN).into_iter().flatten().rev() {
-                grains.into_iter().for_each(|grain| replay.on_access((path.clone(), grain)));
-                new.extend(self.libraries.insert((pid, path.clone())).then_some((pid, path)));
+        let mut new_libraries = Vec::new();
+        let mut any_left = false;
+        for &pid in self.tree.poll() {
+            // Skip processes of other users, which cannot be inspected. Also skip `run` itself, which is the first
+            // member until it executes the program.
+            if executable(pid).is_none() || executable(pid) == executable(std::process::id()) {
+                continue;
+            }
+            any_left = true;
+
+            let Ok(mappings) = procfs::touched_code(pid, StartRecord::GRAIN) else { continue };
+            // Libraries that are loaded later are mapped at lower addresses.
+            for (path, grains) in mappings.into_iter().rev() {
+                for grain in grains {
+                    replay.on_access((path.clone(), grain));
+                }
+                if self.libraries.insert((pid, path.clone())) {
+                    new_libraries.push((pid, path));
+                }
             }
         }
-        if !new.is_empty() {
-            // This may wait for the disk, which must not count as the cost of a poll.
-            let watcher = Arc::clone(watcher);
-            let enter = move || {
-                new.iter().filter_map(|(pid, path)| watcher.enter_library(*pid, path.as_ref())).count()
-            };
-            std::thread::Builder::new().spawn(enter).ok();
+
+        if !new_libraries.is_empty() {
+            watch_in_background(watcher, new_libraries);
         }
-        is_left
+        any_left
     }
+}
+
+/// Returns the path of a process's executable, or `None` if the process cannot be inspected.
+fn executable(pid: u32) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/exe")).ok()
+}
+
+/// Passes newly mapped libraries, each with its process, to the watcher on a separate thread. The watcher may wait for
+/// the disk, which must not count as the cost of a poll.
+fn watch_in_background(watcher: &Arc<ImportWatcher>, libraries: Vec<(u32, String)>) {
+    let watcher = Arc::clone(watcher);
+    let watch = move || {
+        for (pid, path) in &libraries {
+            watcher.enter_library(*pid, path.as_ref());
+        }
+    };
+
+    // If the thread cannot start, the record only lacks some modules.
+    std::thread::Builder::new().spawn(watch).ok();
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, WatchDescriptor};
+use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 
 use ossc_base::lock;
 use ossc_order::{StartRecord, StartStep};
@@ -28,6 +28,9 @@ const BATCH_TIME: Duration = Duration::from_millis(4);
 const MAX_GRAINS: u32 = 8;
 /// Maximum number of bytes read from a distribution's `RECORD` file. PyTorch's is 1.5 MB.
 const MAX_LIST_BYTES: u64 = 4 << 20;
+/// Inotify is not used if the user may create fewer instances than this.
+const MIN_INSTANCE_LIMIT: usize = 8;
+/// The folder in which Python caches the bytecode of a package.
 const BYTECODE: &str = "__pycache__";
 
 /// Watches the folders of Python packages, and reports reads of their files.
@@ -45,36 +48,54 @@ pub(super) struct ImportWatcher {
 }
 
 /// A read of a file, or a listing of a folder.
-fn limit_of(limit: &str) -> usize {
-    let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
-    ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
+pub(super) struct AccessEvent {
+    path: PathBuf,
+    is_folder: bool,
 }
 
 impl ImportWatcher {
     /// Starts the threads that handle events until the process exits. Without inotify, only libraries are recorded.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
-        let init = || Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
-        // The program and other starts need inotify, too. Linux 5.10 has 8,192 watches, and transformers alone takes over 1,000.
-        let (inotify, max_watches) =
-            ((limit_of("instances") >= 8).then(init).flatten(), (limit_of("watches") / 2).into());
-        let (folders, entered, own_reads) = Default::default();
-        let watcher = Arc::new(Self { on_access, inotify, max_watches, folders, entered, own_reads });
-        for watcher in std::iter::repeat_n(Arc::clone(&watcher), THREADS) {
-            std::thread::Builder::new().name("ossc-imports".to_owned()).spawn(move || watcher.work()).ok();
+        // Leave instances and watches for the program and for other starts. Linux 5.10 allows 8,192 watches, and
+        // transformers alone needs over 1,000.
+        let inotify = if inotify_limit("instances") >= MIN_INSTANCE_LIMIT {
+            Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()
+        } else {
+            None
+        };
+        let max_watches = inotify_limit("watches") / 2;
+
+        let watcher = Arc::new(Self {
+            on_access,
+            inotify,
+            max_watches: AtomicUsize::new(max_watches),
+            folders: Mutex::default(),
+            entered: Mutex::default(),
+            own_reads: Mutex::default(),
+        });
+
+        for _ in 0..THREADS {
+            let watcher = Arc::clone(&watcher);
+            let thread = std::thread::Builder::new().name("ossc-imports".to_owned());
+            // If a thread cannot start, the others handle its share of the events.
+            thread.spawn(move || watcher.run_worker()).ok();
         }
         watcher
     }
 
-    fn work(&self) -> Option<()> {
-        loop {
-            poll(&mut [PollFd::new(self.inotify.as_ref()?.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE)
-                .ok()?;
-            for (path, is_folder) in std::iter::from_fn(|| self.next_events()).flatten() {
-                if is_folder {
-                    self.enter(&path)
-                } else {
-                    self.enter_module(&path)
-                };
+    /// Handles batches of events, until polling fails.
+    fn run_worker(&self) {
+        let Some(inotify) = &self.inotify else { return };
+
+        while poll(&mut [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).is_ok() {
+            while let Some(events) = self.next_events() {
+                for event in events {
+                    if event.is_folder {
+                        self.enter(&event.path);
+                    } else {
+                        self.enter_module(&event.path);
+                    }
+                }
             }
 
             std::thread::sleep(BATCH_TIME);
@@ -82,100 +103,228 @@ impl ImportWatcher {
     }
 
     /// Reads queued events, records the files among them, and returns all of them. Returns `None` if none is queued.
-    pub(super) fn next_events(&self) -> Option<Vec<(PathBuf, bool)>> {
-        let (mut own_reads, mut paths) = (lock(&self.own_reads), Vec::new());
+    pub(super) fn next_events(&self) -> Option<Vec<AccessEvent>> {
+        let mut own_reads = lock(&self.own_reads);
+
+        let mut events = Vec::new();
         for event in self.inotify.as_ref()?.read_events().ok()? {
-            let path =
-                lock(&self.folders).get(&event.wd).zip(event.name).map(|(folder, name)| folder.join(name));
-            paths.extend(path.map(|path| (path, event.mask.contains(Mask::IN_ISDIR))));
+            if let Some(path) = self.path_of(&event) {
+                events.push(AccessEvent { path, is_folder: event.mask.contains(Mask::IN_ISDIR) });
+            }
         }
-        for text in paths.iter().filter(|it| !it.1 && !own_reads.remove(&it.0)).filter_map(|it| it.0.to_str())
-        {
-            // The dynamic loader reads only the head of a library.
-            let size =
-                if text.contains(".so") { 1 } else { fs::metadata(text).map_or(0, |about| about.len()) };
-            let grains = (0..MAX_GRAINS).take_while(|grain| u64::from(*grain) * StartRecord::GRAIN < size);
-            grains.for_each(|grain| (self.on_access)((text.to_owned(), grain)));
+
+        for event in &events {
+            if event.is_folder {
+                continue;
+            }
+            let is_own_read = own_reads.remove(&event.path);
+            if !is_own_read && let Some(path) = event.path.to_str() {
+                self.record_file(path);
+            }
         }
-        Some(paths)
+
+        Some(events)
     }
 
     /// Returns the path of the entry that an event names, if its folder is still watched.
-    pub(super) fn enter_library(&self, pid: u32, library: &Path) -> Option<()> {
-        let is_python = |path: &Path| {
-            path.to_string_lossy().rsplit('/').next().is_some_and(|it| it.starts_with("python"))
-        };
-        if [".cpython-", ".abi3."].iter().any(|tag| library.to_string_lossy().contains(tag)) {
-            // Each package around it, and the folder that has the outermost one.
-            library
-                .ancestors()
-                .skip(1)
-                .find(|it| self.enter(it).is_none() || !it.join("__init__.py").exists());
-        }
-        let read = |name| {
-            fs::read(format!("/proc/{pid}/{name}")).map(|it| String::from_utf8_lossy(&it).into_owned())
-        };
-        let (words, variables) =
-            is_python(library).then(|| read("cmdline").ok().zip(read("environ").ok()))??;
-        let get = |name| variables.split('\0').find_map(|entry| entry.strip_prefix(name)).unwrap_or_default();
-        // In a virtual environment, the interpreter is a link, and only the first word names it.
-        let (first, directory) = (words.split('\0').next()?, fs::read_link(format!("/proc/{pid}/cwd")).ok()?);
-        let link = ossc_sys::process::find_program(first.as_ref(), get("PATH=").as_ref(), &directory);
-        let prefixes = link.iter().map(AsRef::as_ref).chain([library]).filter_map(|it| it.ancestors().nth(2));
-        let folders =
-            prefixes.flat_map(|it| ["lib", "local/lib"].map(|lib| it.join(lib))).flat_map(fs::read_dir);
-        let versions =
-            folders.flatten().flatten().map(|it| it.path()).filter(|it| is_python(it) && !it.is_symlink());
-        let roots = versions.flat_map(|it| [it.clone(), it.join("site-packages"), it.join("dist-packages")]);
-        let named = get("PYTHONPATH=").split(':').filter(|it| !it.is_empty()).map(|it| directory.join(it));
-        for root in roots.chain(named) {
-            self.enter(&root);
-        }
-        Some(())
+    fn path_of(&self, event: &InotifyEvent) -> Option<PathBuf> {
+        let folders = lock(&self.folders);
+        let folder = folders.get(&event.wd)?;
+        Some(folder.join(event.name.as_ref()?))
     }
 
     /// Records the first grains of a file as read.
-    pub(super) fn enter_module(&self, path: &Path) -> Option<()> {
-        let (folder, (name, suffix)) = (path.parent()?, path.file_name()?.to_str()?.split_once('.')?);
-        let package =
-            if folder.ends_with(BYTECODE) { folder.parent()? } else { (suffix == "py").then_some(folder)? };
-        self.enter(package).and(fs::metadata(package.join(format!("{name}.py"))).ok().map(drop))
+    fn record_file(&self, path: &str) {
+        // The dynamic loader reads only the header of a library.
+        let size =
+            if path.contains(".so") { 1 } else { fs::metadata(path).map_or(0, |metadata| metadata.len()) };
+
+        for grain in 0..MAX_GRAINS {
+            if u64::from(grain) * StartRecord::GRAIN >= size {
+                break;
+            }
+            (self.on_access)((path.to_owned(), grain));
+        }
     }
 
     /// Watches the packages around a file that a process mapped, if the file is Python or one of its extension modules.
-    pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
-        let (root, (mut file, size)) = (path.ancestors().nth(2)?, ossc_sys::page_cache::open_stored(path)?);
-        let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
-        lock(&self.own_reads).extend(self.watch(path.parent()?.to_owned()).map(|()| path.to_owned()));
-        file.read_exact(&mut list).ok()?;
-        String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
+    pub(super) fn enter_library(&self, pid: u32, library: &Path) {
+        let is_extension = [".cpython-", ".abi3."].iter().any(|tag| library.to_string_lossy().contains(tag));
+        if is_extension {
+            self.enter_enclosing_packages(library);
+        }
+
+        if is_named_python(library) {
+            self.enter_search_path(pid, library);
+        }
     }
 
     /// Watches each package that encloses `module`, and the folder that contains the outermost package.
-    fn enter(&self, package: &Path) -> Option<()> {
-        if lock(&self.entered).insert(package.to_owned()) {
-            self.watch(package.to_owned())?;
-            let entries = fs::read_dir(package).ok()?.flatten();
-            for folder in entries.filter(|it| it.file_type().is_ok_and(|kind| !kind.is_file())) {
-                self.watch(folder.path().join(BYTECODE)).or_else(|| self.watch(folder.path()));
+    fn enter_enclosing_packages(&self, module: &Path) {
+        for folder in module.ancestors().skip(1) {
+            if !self.enter(folder) || !folder.join("__init__.py").exists() {
+                break;
+            }
+        }
+    }
+
+    /// Watches the folders in which a Python process searches for modules. Returns `None` if the process cannot be
+    /// inspected.
+    fn enter_search_path(&self, pid: u32, interpreter: &Path) -> Option<()> {
+        let command_line = read_proc_file(pid, "cmdline");
+        let environment = read_proc_file(pid, "environ");
+        let (Some(command_line), Some(environment)) = (command_line, environment) else { return None };
+        let variable =
+            |prefix| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix)).unwrap_or_default();
+
+        // In a virtual environment, the interpreter is a symlink, which only the first word of the command line names.
+        let program = command_line.split('\0').next()?;
+        let working_dir = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+        let symlink =
+            ossc_sys::process::find_program(program.as_ref(), variable("PATH=").as_ref(), &working_dir);
+
+        if let Some(symlink) = &symlink {
+            self.enter_installation(symlink);
+        }
+        self.enter_installation(interpreter);
+
+        for folder in variable("PYTHONPATH=").split(':') {
+            if !folder.is_empty() {
+                self.enter(&working_dir.join(folder));
             }
         }
         Some(())
     }
 
-    fn watch(&self, folder: PathBuf) -> Option<()> {
-        let inotify =
-            self.inotify.as_ref().filter(|_| lock(&self.folders).len() < self.max_watches.load(Relaxed))?;
-        let (added, mut folders) =
-            (inotify.add_watch(&folder, Mask::IN_ACCESS | Mask::IN_ONLYDIR), lock(&self.folders));
-        if added == Err(Errno::ENOSPC) {
-            // The user has no watch left, so the newer half goes back to other programs.
-            self.max_watches.fetch_min(folders.len() / 2, Relaxed);
-            while folders.len() > self.max_watches.load(Relaxed) {
-                inotify.rm_watch(folders.pop_last()?.0).ok();
+    /// Watches the standard library and the installed packages that belong to the interpreter `PREFIX/bin/python`.
+    fn enter_installation(&self, interpreter: &Path) {
+        let Some(prefix) = interpreter.ancestors().nth(2) else { return };
+
+        for lib in ["lib", "local/lib"] {
+            let Ok(entries) = fs::read_dir(prefix.join(lib)) else { continue };
+            for entry in entries.flatten() {
+                let folder = entry.path();
+                if is_named_python(&folder) && !folder.is_symlink() {
+                    self.enter(&folder);
+                    self.enter(&folder.join("site-packages"));
+                    self.enter(&folder.join("dist-packages"));
+                }
             }
         }
-        folders.entry(added.ok()?).or_insert(folder);
-        Some(())
+    }
+
+    /// If this file is a module, watches its package, and caches the inode of its source file.
+    pub(super) fn enter_module(&self, path: &Path) {
+        let Some((package, name)) = package_and_name(path) else { return };
+        self.enter(package);
+
+        // Python compares the modification time of the source with the bytecode. Only the cached inode matters here.
+        fs::metadata(package.join(format!("{name}.py"))).ok();
+    }
+
+    /// Returns the files that a distribution's `RECORD` lists.
+    ///
+    /// `importlib.metadata` checks that each of them exists (`Distribution.files`, since Python 3.12), which raises no
+    /// event. transformers triggers that check for the whole environment.
+    pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
+        let root = path.ancestors().nth(2)?;
+        let (mut file, size) = ossc_sys::page_cache::open_stored(path)?;
+        let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
+
+        // The read below raises an event, which must not be recorded as an access of the program.
+        let mut own_reads = lock(&self.own_reads);
+        if self.watch(path.parent()?.to_owned()) {
+            own_reads.insert(path.to_owned());
+        }
+        drop(own_reads);
+        file.read_exact(&mut list).ok()?;
+
+        // Each line is `PATH,HASH,SIZE`.
+        String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
+    }
+
+    /// Watches a package and the bytecode folders of its subpackages, from which an import first reads `__init__`. This
+    /// also caches their directories.
+    ///
+    /// Returns false if this call failed to watch or list the package. Each package is tried only once.
+    fn enter(&self, package: &Path) -> bool {
+        let is_new = lock(&self.entered).insert(package.to_owned());
+        if !is_new {
+            return true;
+        }
+
+        if !self.watch(package.to_owned()) {
+            return false;
+        }
+
+        let Ok(entries) = fs::read_dir(package) else { return false };
+        for entry in entries.flatten() {
+            let may_be_folder = entry.file_type().is_ok_and(|kind| !kind.is_file());
+            // Without a bytecode folder, fall back to the folder itself.
+            if may_be_folder && !self.watch(entry.path().join(BYTECODE)) {
+                self.watch(entry.path());
+            }
+        }
+        true
+    }
+
+    /// Adds a watch for reads in `folder`, and returns whether that succeeded.
+    fn watch(&self, folder: PathBuf) -> bool {
+        let Some(inotify) = &self.inotify else { return false };
+        if lock(&self.folders).len() >= self.max_watches.load(Relaxed) {
+            return false;
+        }
+
+        let added = inotify.add_watch(&folder, Mask::IN_ACCESS | Mask::IN_ONLYDIR);
+        let mut folders = lock(&self.folders);
+        match added {
+            Ok(descriptor) => {
+                folders.entry(descriptor).or_insert(folder);
+                true
+            }
+            Err(Errno::ENOSPC) => {
+                // The user's limit of watches is reached, so release the newer half for other programs.
+                self.max_watches.fetch_min(folders.len() / 2, Relaxed);
+                while folders.len() > self.max_watches.load(Relaxed)
+                    && let Some((newest, _)) = folders.pop_last()
+                {
+                    // This fails if the folder was deleted, which already removed the watch.
+                    inotify.rm_watch(newest).ok();
+                }
+                false
+            }
+            Err(_) => false,
+        }
+    }
+}
+
+/// Returns the inotify limit on `instances` or `watches`: the lower one of the user's and the user namespace's.
+fn inotify_limit(limit: &str) -> usize {
+    let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
+    ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
+}
+
+/// Reads a file in a process's /proc directory as text.
+fn read_proc_file(pid: u32, name: &str) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{pid}/{name}")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Whether the last component of `path` starts with `python`, like an interpreter or the folder of its library.
+fn is_named_python(path: &Path) -> bool {
+    path.to_string_lossy().rsplit('/').next().is_some_and(|name| name.starts_with("python"))
+}
+
+/// Returns the package folder and the name of a module, given its source or bytecode file. `None` for other files.
+fn package_and_name(path: &Path) -> Option<(&Path, &str)> {
+    let folder = path.parent()?;
+    let (name, suffix) = path.file_name()?.to_str()?.split_once('.')?;
+
+    if folder.ends_with(BYTECODE) {
+        Some((folder.parent()?, name))
+    } else if suffix == "py" {
+        Some((folder, name))
+    } else {
+        None
     }
 }

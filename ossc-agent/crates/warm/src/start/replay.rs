@@ -19,10 +19,12 @@ use ossc_order::{StartRecord, StartStep};
 const THREADS: usize = 16;
 /// Number of steps that are read before the program accesses any.
 const WINDOW: usize = 1000;
-/// A start with fewer steps gets no record: it waits less than a second for a cloud disk.
+/// Number of further steps that may be read for each recorded step that the program accesses.
+const CREDIT_PER_STEP: usize = 4;
+/// A start with fewer steps is not recorded, because it waits less than a second for a cloud disk.
 const MIN_STEPS: usize = 500;
 /// Number of inodes that a thread reads in one batch. The inodes of one folder share a few disk blocks.
-const INODES: usize = 64;
+const INODE_BATCH: usize = 64;
 const GRAIN: u64 = StartRecord::GRAIN;
 
 /// What was read ahead in a start.
@@ -89,52 +91,93 @@ impl Replay {
         let budget = Arc::new(Mutex::new(MemoryBudget::new(MemoryUse::default())));
 
         for _ in 0..THREADS.min(self.known.len()) {
-            let (replay, watcher, budget) = (Arc::clone(self), Arc::clone(watcher), Arc::clone(&budget));
+            let replay = Arc::clone(self);
+            let watcher = Arc::clone(watcher);
+            let budget = Arc::clone(&budget);
+
             let thread = std::thread::Builder::new().name("ossc-replay".to_owned());
-            thread.spawn(move || while replay.read_next(&watcher, &budget).is_some() {}).ok();
+            // If a thread cannot start, the readahead is only slower.
+            thread.spawn(move || replay.run_worker(&watcher, &budget)).ok();
         }
     }
 
-    fn read_next(&self, watcher: &ImportWatcher, budget: &Mutex<MemoryBudget>) -> Option<()> {
-        let is_early = |state: &mut State| state.next >= WINDOW + state.credit && state.inodes.is_empty();
-        let mut state = ignore_poison(self.resumed.wait_while(lock(&self.state), is_early));
-        if let count @ 1.. = state.inodes.len().min(INODES) {
-            let paths: Vec<_> = state.inodes.drain(..count).collect();
-            drop(state);
-            for path in paths {
-                std::fs::symlink_metadata(path).ok();
+    /// Reads inodes and steps, until the record ends or memory runs out.
+    fn run_worker(&self, watcher: &ImportWatcher, budget: &Mutex<MemoryBudget>) {
+        let must_wait = |state: &mut State| state.next >= WINDOW + state.credit && state.inodes.is_empty();
+
+        loop {
+            let mut state = ignore_poison(self.resumed.wait_while(lock(&self.state), must_wait));
+
+            if !state.inodes.is_empty() {
+                let count = state.inodes.len().min(INODE_BATCH);
+                let paths: Vec<_> = state.inodes.drain(..count).collect();
+                drop(state);
+
+                for path in paths {
+                    // The call only serves to cache the inode.
+                    std::fs::symlink_metadata(path).ok();
+                }
+                continue;
             }
-            return Some(());
+
+            let Some(step) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next) else { return };
+            // All bytes must fit into memory together, or the first ones would be evicted before their use.
+            if !lock(budget).reserve(GRAIN, Some(state.bytes)) {
+                return;
+            }
+            state.next += 1;
+            drop(state);
+
+            self.read_step(step, watcher);
         }
-        let step @ (path, grain) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next)?;
-        // All bytes must fit into memory together, or the first ones would be evicted before their use.
-        state.next += lock(budget).reserve(GRAIN, Some(state.bytes)).then_some(1)?;
-        drop(state);
+    }
+
+    /// Reads one step into the page cache, and counts it.
+    fn read_step(&self, step: &StartStep, watcher: &ImportWatcher) {
+        let (path, grain) = step;
         watcher.enter_module(path.as_ref());
         let bytes = ossc_sys::page_cache::read_ahead(path.as_ref(), u64::from(*grain) * GRAIN, GRAIN);
-        let is_list = path.ends_with("/RECORD") && *grain == 0 && self.is_cold();
-        let listed = is_list.then(|| watcher.listed_files(path.as_ref())).flatten();
+
+        let is_file_list = path.ends_with("/RECORD") && *grain == 0;
+        let listed = if is_file_list && self.is_cold() { watcher.listed_files(path.as_ref()) } else { None };
+
         let mut state = lock(&self.state);
         if let Some(listed) = listed {
             state.inodes.extend(listed);
             self.resumed.notify_all();
         }
-        state.read.extend(bytes.map(|bytes| (step.clone(), bytes)));
-        state.bytes += bytes.unwrap_or(0);
-        // A file that is gone does not count against the window.
-        state.credit += usize::from(bytes.is_none());
-        Some(())
+        match bytes {
+            Some(bytes) => {
+                state.read.push((step.clone(), bytes));
+                state.bytes += bytes;
+            }
+            // A file that no longer exists does not count against the window.
+            None => state.credit += 1,
+        }
     }
 
     /// Records an access of the program.
     pub(super) fn on_access(&self, step: StartStep) {
-        let (mut state, (max_steps, max_path)) = (lock(&self.state), StartRecord::LIMITS);
-        if state.observed.len() < max_steps && step.0.len() <= max_path && state.seen.insert(step.clone()) {
-            state.credit += 4 * usize::from(self.known.contains(&step));
-            state.last_new_file = (step.1 == 0).then(Instant::now).or(state.last_new_file);
-            state.observed.push(step);
-            self.resumed.notify_one();
+        let (max_steps, max_path_len) = StartRecord::LIMITS;
+        let (path, grain) = &step;
+
+        let mut state = lock(&self.state);
+        if state.observed.len() >= max_steps || path.len() > max_path_len {
+            return;
         }
+        let is_new = state.seen.insert(step.clone());
+        if !is_new {
+            return;
+        }
+
+        if self.known.contains(&step) {
+            state.credit += CREDIT_PER_STEP;
+        }
+        if *grain == 0 {
+            state.last_new_file = Some(Instant::now());
+        }
+        state.observed.push(step);
+        self.resumed.notify_one();
     }
 
     /// Time since the last new file. Zero before the first one, because `run` may download for a long time.
@@ -150,14 +193,24 @@ impl Replay {
 
     /// Summarizes what was read ahead so far. `has_ended` is whether the program has exited.
     pub(super) fn report(&self, has_ended: bool) -> StartReport {
-        let (is_cold, state, mut files) = (self.is_cold(), lock(&self.state), BTreeMap::new());
+        let is_cold = self.is_cold();
+        let state = lock(&self.state);
+
+        let mut files = BTreeMap::new();
         for (step, bytes) in &state.read {
-            let [ahead, used] = files.entry(step.0.clone()).or_insert([0; 2]);
-            (*ahead, *used) = (*ahead + bytes, *used + bytes * u64::from(state.seen.contains(step)));
+            let (path, _) = step;
+            let [ahead, used] = files.entry(path.clone()).or_insert([0; 2]);
+            *ahead += bytes;
+            if state.seen.contains(step) {
+                *used += bytes;
+            }
         }
-        let (size, count, disk) =
-            (ByteSize(state.bytes), files.len(), ByteSize(disk_bytes() - self.read_before));
-        let used = files.values().map(|[_, used]| used).sum::<u64>() * 100 / state.bytes.max(1);
+
+        let size = ByteSize(state.bytes);
+        let count = files.len();
+        let disk = ByteSize(disk_bytes() - self.read_before);
+        let used_bytes: u64 = files.values().map(|[_, used]| used).sum();
+        let used = used_bytes * 100 / state.bytes.max(1);
         let summary =
             format!("read ahead {size} in {count} files of the program, {disk} from disk; {used} % used");
 
@@ -166,18 +219,34 @@ impl Replay {
 
     /// Returns the record that should replace the saved one, if any.
     pub(super) fn next_record(&self) -> Option<StartRecord> {
-        let (is_cold, mut state, mut record) = (self.is_cold(), lock(&self.state), self.last.clone());
-        let files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
-        let is_kept = |step: &&StartStep| is_cold || self.known.contains(*step) || !files.contains(&step.0);
-        let (count, last) = (state.observed.len(), &self.last.steps);
-        record.steps = state.observed.iter().filter(is_kept).cloned().collect();
-        record.earlier = last.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
-        let is_whole = record.earlier.len() * 10 <= last.len();
-        record.earlier.retain(|_| !is_whole);
-        let new = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
-        let is_better = new * 50 > last.len() || is_cold && is_whole;
-        (is_better && count >= MIN_STEPS && std::mem::replace(&mut state.saved, count) < count)
-            .then_some(record)
+        let is_cold = self.is_cold();
+        let mut state = lock(&self.state);
+        let mut record = self.last.clone();
+        let last_steps = &self.last.steps;
+
+        // A warm start maps whole large folios, so it must not add ranges to files that are already known.
+        let known_files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
+        let is_kept =
+            |step: &StartStep| is_cold || self.known.contains(step) || !known_files.contains(&step.0);
+        record.steps = state.observed.iter().filter(|step| is_kept(step)).cloned().collect();
+
+        // Keep the steps that this start missed, unless it reached at least nine tenths of the last start.
+        record.earlier = last_steps.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
+        let is_complete = record.earlier.len() * 10 <= last_steps.len();
+        if is_complete {
+            record.earlier.clear();
+        }
+
+        // A start that fails early or only prints its help adds few new steps, and leaves the record as it is.
+        let new_steps = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
+        let is_better = new_steps * 50 > last_steps.len() || (is_cold && is_complete);
+        let observed = state.observed.len();
+        if !is_better || observed < MIN_STEPS {
+            return None;
+        }
+
+        let already_saved = std::mem::replace(&mut state.saved, observed);
+        if observed > already_saved { Some(record) } else { None }
     }
 }
 
