@@ -1,5 +1,7 @@
-//! Routes of the status server. The TCP port only accepts queries. It rejects requests that name a foreign host, so
-//! that no web page can make a browser query the server (DNS rebinding).
+//! Routes of the status server.
+//!
+//! The TCP port only accepts queries. It rejects requests that name a foreign host, so that no web page can make a
+//! browser query the server (DNS rebinding).
 
 use std::fs;
 use std::net::IpAddr;
@@ -26,7 +28,7 @@ use ossc_modeldir::{ControlSocket, EvictOutcome, File};
 
 /// Socket by which root queries and controls the agent.
 pub(super) const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");
-/// Longest body of a request, in bytes: more than any path has (PATH_MAX, limits.h).
+/// Maximum size of a request body in bytes, which exceeds the length of any path (PATH_MAX, limits.h).
 const MAX_BODY: usize = 8 << 10;
 /// The status page, which needs no other files.
 const PAGE: &str = include_str!("page/page.html");
@@ -37,9 +39,9 @@ const PAGE_CSP: &str = "default-src 'none'; script-src 'unsafe-inline'; style-sr
 /// The listener that accepted a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listener {
-    /// A socket, for a client that may control the load.
+    /// A Unix socket, with a client that may control the load.
     Socket,
-    /// The same, for a client that has not proven that it may write in the model directory.
+    /// A Unix socket, with a client that did not prove that it may write to the model directory.
     QuerySocket,
     /// The TCP port, which any user may reach.
     Tcp,
@@ -50,7 +52,8 @@ pub(super) enum Listener {
 pub struct ServerState {
     /// Status of the load.
     pub view: Arc<StatusCollector>,
-    /// Ends the load; `None` with a PROGRAM, because the load then ends with it, and for a download, which takes a signal.
+    /// Cancels the load. `None` if the agent runs a PROGRAM, because the load ends when that exits. Also `None` for a
+    /// download, which is cancelled by a signal.
     pub cancel: Option<UnboundedSender<()>>,
     /// Evicts a file; `None` for a download.
     pub evict: Option<UnboundedSender<EvictRequest>>,
@@ -100,6 +103,7 @@ where
                     the name with --http-host.";
         return text_response(StatusCode::MISDIRECTED_REQUEST, text);
     }
+
     let (head, body) = request.into_parts();
     let is_look = matches!(head.method, Method::GET | Method::HEAD);
     match (head.uri.path(), is_look) {
@@ -176,11 +180,12 @@ fn cancel(state: &ServerState) -> Response<String> {
 
 fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
     let mut done = PrefetchResult::default();
-    // Each call puts its file in front of all others, so the first file comes last.
+    // Each call moves its file to the front of the plan, so iterate in reverse to keep the order of the files.
     for file in files.iter().rev() {
         done.files += 1;
         done.missing_bytes += state.view.components().fetcher.plan_first(file.id());
     }
+
     tracing::info!(
         event = "prefetch_requested",
         path,
@@ -198,6 +203,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
         );
     };
     tracing::info!(event = "eviction_requested", path, "evicting files, as requested by an operator");
+
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
     let (mut done, mut kept) = (EvictResult::default(), Vec::new());
@@ -218,6 +224,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
         };
         kept.push(escape_control(&format!("{}: {why}", file.name())));
     }
+
     if kept.is_empty() {
         return json_response(&done);
     }
@@ -239,14 +246,16 @@ fn is_at_or_below(name: &str, path: &str) -> bool {
 
 /// Whether the request names this machine by an address or a name that no foreign DNS server controls.
 fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
+    // Require exactly one `Host` header.
     let mut hosts = headers.get_all(HOST).iter();
     let (Some(Ok(host)), None) = (hosts.next().map(|host| host.to_str()), hosts.next()) else { return false };
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),
     };
-    // A name may end with the dot of the root.
+    // A fully qualified name may end with a dot.
     let name = name.strip_suffix('.').unwrap_or(name);
+
     name.parse::<IpAddr>().is_ok()
         || name.eq_ignore_ascii_case("localhost")
         || own.iter().any(|own| name.eq_ignore_ascii_case(own))
@@ -272,6 +281,7 @@ fn text_response(status: StatusCode, text: &str) -> Response<String> {
 fn response(status: StatusCode, kind: &'static str, body: String) -> Response<String> {
     let mut reply = Response::new(body);
     *reply.status_mut() = status;
+
     for (name, value) in [
         (CONTENT_TYPE, kind),
         (CACHE_CONTROL, "no-store"),
@@ -302,8 +312,11 @@ fn names_of(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
     if host.is_empty() {
         return Vec::new();
     }
+
     let short = host.split('.').next().unwrap_or(host);
     let mut names = vec![host.to_owned(), short.to_owned()];
+
+    // Add the other names on each line of the hosts file that lists this host.
     for line in hosts.lines() {
         let line = line.split('#').next().unwrap_or_default();
         let aliases: Vec<&str> = line.split_whitespace().skip(1).collect();
@@ -311,6 +324,8 @@ fn names_of(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
             names.extend(aliases.into_iter().map(str::to_owned));
         }
     }
+
+    // Add the short name within each search domain.
     for mut words in resolver.lines().map(str::split_whitespace) {
         if let Some("search" | "domain") = words.next() {
             names.extend(words.map(|domain| format!("{short}.{}", domain.trim_end_matches('.'))));

@@ -23,9 +23,9 @@ use ossc_http::with_timeout;
 use ossc_modeldir::ConnectOutcome;
 use ossc_sys::unix_socket;
 
-/// An agent answers within milliseconds, even on a machine that is busy.
+/// Timeout of a request. An agent normally responds within milliseconds, even on a busy machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest response, in bytes: a hundred times the status of a large model.
+/// Maximum size of a response in bytes: a hundred times the status of a large model.
 const MAX_REPLY: usize = 64 << 20;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -63,7 +63,7 @@ pub enum Error {
     /// The signal cannot be sent.
     #[error("cannot stop the download into {}; run this command in its container", .0.display())]
     Signal(PathBuf, #[source] Errno),
-    /// The agent has another version of the status.
+    /// The agent uses another version of the status format.
     #[error(
         "the agent has version {0} of the status, but this program reads version {VERSION}: use the version of \
          ossc-agent that the agent has"
@@ -78,16 +78,16 @@ pub struct Client {
     reach: Reach,
 }
 
-/// The loads that a client asks.
+/// The load that a client queries.
 #[derive(Debug)]
 enum Reach {
     /// The agent of the directory, once its files are visible.
     Agent,
-    /// Its download, or else its agent, also while that unpacks layers.
+    /// The download into the directory, or else its agent, even while the agent unpacks layers.
     AnyLoad,
     /// One load of this user.
     Address(Address),
-    /// The load of a known process, whichever user it has.
+    /// The load of a known process, which may belong to any user.
     Process(Address),
 }
 
@@ -104,7 +104,7 @@ impl Client {
         Self { model_dir: model_dir.to_owned(), reach: Reach::AnyLoad }
     }
 
-    /// Creates a client for the load of this process, if it has one.
+    /// Creates a client for the load of the process `pid`, if that process runs one.
     #[must_use]
     pub fn of_process(pid: u32) -> Option<Self> {
         Some(Self { model_dir: PathBuf::new(), reach: Reach::Process(discovery::of_process(pid).pop()?) })
@@ -119,6 +119,7 @@ impl Client {
                 loads.push((Self { model_dir: status.model_dir.clone().into(), ..client }, status));
             }
         }
+
         loads.sort_by(|(a, _), (b, _)| a.model_dir.cmp(&b.model_dir));
         loads
     }
@@ -133,18 +134,19 @@ impl Client {
         self.send(Method::GET, "/metrics", "").await
     }
 
-    /// The status.
+    /// The parsed status.
     pub async fn status(&self) -> Result<Snapshot, Error> {
         let mut status: Value = self.parse(&self.json().await?)?;
         let found = status["version"].as_u64().unwrap_or(0);
         if found != u64::from(VERSION) {
             return Err(Error::Version(found));
         }
+
         old_names::replace(&mut status);
         serde_json::from_value(status).map_err(|error| self.no_response(error))
     }
 
-    /// Ends the load, as SIGINT does.
+    /// Cancels the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
         let Some(download) = self.discover(SocketKind::Download) else {
             return self.send(Method::POST, "/cancel", "").await.map(drop);
@@ -172,7 +174,7 @@ impl Client {
         serde_json::from_slice(text).map_err(|error| self.no_response(error))
     }
 
-    /// Connects to the abstract socket of a load of this kind, if this client asks any load.
+    /// Connects to the abstract socket of a load of this kind, if the target is [`Target::AnyLoad`].
     fn discover(&self, kind: SocketKind) -> Option<UnixStream> {
         match self.reach {
             Reach::AnyLoad => discovery::connect(kind, &self.model_dir),
@@ -180,6 +182,7 @@ impl Client {
         }
     }
 
+    /// Connects to the target, for a request with this method.
     fn connect(&self, method: &Method) -> Result<UnixStream, Error> {
         let model_dir = || self.model_dir.clone();
         if let Reach::Address(address) | Reach::Process(address) = &self.reach {
@@ -208,10 +211,12 @@ impl Client {
         Ok(socket)
     }
 
+    /// Sends a request to the target, and returns the body of the response.
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
         if let Some(socket) = self.discover(SocketKind::UnpackingAgent) {
             match self.exchange(socket, method.clone(), path, body).await {
-                // The agent has just shown its files, or this process is not its administrator.
+                // The agent just finished unpacking, or this process is not its administrator. Fall back to the other
+                // sockets.
                 Err(Error::NoResponse(..)) => {}
                 answer => return answer,
             }
@@ -219,6 +224,7 @@ impl Client {
         self.exchange(self.connect(&method)?, method, path, body).await
     }
 
+    /// Sends one request over `socket`, and returns the body of the response.
     async fn exchange(
         &self,
         socket: UnixStream,

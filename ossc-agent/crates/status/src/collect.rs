@@ -1,5 +1,7 @@
-//! Collects the state of a running load into a [`Snapshot`]. It reads counters and copies of the state, and changes
-//! nothing. The status server requests the snapshots, and has the speeds sampled once a second.
+//! Collects the state of a running load into a [`Snapshot`].
+//!
+//! The collector reads counters and copies of the state, and changes nothing. The status server requests the snapshots,
+//! and triggers a sample of the speeds once per second.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,20 +25,20 @@ use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
 use ossc_telemetry::metrics;
 
-/// Most refused files in the status. Programs that wait for the load compare their number with that of the
-/// missing files.
+/// Maximum number of refused files in the status. Programs that wait for the load compare the number of refused files
+/// with the number of missing files.
 const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Samples kept: five minutes.
+/// Number of samples in the history: five minutes.
 const MAX_SAMPLES: usize = 300;
-/// Samples over which the current speed is averaged: with fewer it jumps, with more it lags behind.
+/// Number of samples over which the current speed is averaged. With fewer it jumps, and with more it lags.
 const SPEED_SAMPLES: usize = 5;
-/// Most other nodes in the list.
+/// Maximum number of other nodes in the status.
 const MAX_NODES: usize = 256;
-/// Most readers in a list; their total number is always reported.
+/// Maximum number of waiting readers, and of displaced files, in the status. The total of readers is always reported.
 const MAX_LISTED: usize = 64;
-/// Most files in the list. A million entries once a second would be of no use.
+/// Maximum number of files in the status. A million entries once per second would be useless.
 const MAX_FILES: usize = 4096;
 
 /// Fixed facts about a load.
@@ -50,7 +52,7 @@ pub struct LoadInfo {
     pub model_dir: String,
     /// Time without use after which complete files are evicted.
     pub expire: Option<Duration>,
-    /// Most bytes of memory that the files may take.
+    /// Maximum memory that the files may take, in bytes.
     pub budget: Option<u64>,
 }
 
@@ -69,12 +71,12 @@ pub struct LoadComponents {
     pub evictions: metrics::EvictionMetrics,
     /// Last positions of readers.
     pub positions: Arc<PositionTracker>,
-    /// Sharing with other nodes, if it is on.
+    /// Sharing with other nodes, if it is enabled.
     pub peers: Option<Peers>,
 }
 
 impl LoadComponents {
-    /// The parts of a load that has neither readers nor peers.
+    /// Creates the parts of a load without readers or peers.
     #[must_use]
     pub fn new(model: &Arc<ModelFiles>, fetcher: &Fetcher, requests: &metrics::RequestMetrics) -> Self {
         Self {
@@ -98,7 +100,7 @@ pub struct StatusCollector {
     at_start: u64,
     started: (SystemTime, Instant),
     samples: Mutex<VecDeque<ThroughputSample>>,
-    /// How readers are held, and the lock of incomplete files. Empty until the load needs a gate.
+    /// Empty until the load needs a gate.
     gate: OnceLock<(String, LockState)>,
     /// The readers that wait at the gate, or in the preloaded library.
     readers: OnceLock<ossc_gate::GateMetrics>,
@@ -133,7 +135,7 @@ struct ThroughputSample {
 }
 
 impl ThroughputSample {
-    /// Bytes per second of the source at `place`, which has sent `bytes` in all at the time `end`.
+    /// Bytes received from the source at `index`; 0 if that source appeared after this sample.
     fn speed_until(&self, end: Instant, place: usize, bytes: u64) -> u64 {
         per_second(bytes.saturating_sub(self.received.get(place).copied().unwrap_or(0)), end - self.at)
     }
@@ -219,8 +221,7 @@ impl StatusCollector {
         samples.push_back(ThroughputSample { at: Instant::now(), received });
     }
 
-    /// Bytes received by each source: the NICs with their names, then the peers, then the copy on a disk, once it has
-    /// delivered something.
+    /// Bytes received from each source: first the NICs, then the peers, then the copy on a disk once it is in use.
     fn received(&self) -> Vec<(&'static str, Option<String>, u64)> {
         let nics = self.components.requests.received_by_nic();
         let mut all: Vec<_> = nics.map(|(name, bytes)| ("oss", Some(name.to_owned()), bytes)).collect();
@@ -234,7 +235,7 @@ impl StatusCollector {
         all
     }
 
-    /// The status at this moment. The files and the history take longest, and are only included if `is_whole`.
+    /// Returns the current status.
     pub(super) fn snapshot(&self, is_whole: bool) -> Snapshot {
         let LoadComponents { model, fetcher, .. } = &self.components;
         let (progress, network) = (fetcher.progress(), fetcher.connection_stats());
@@ -413,6 +414,7 @@ impl StatusCollector {
                     blocks.get_mut(requested.start as usize..requested.end as usize).unwrap_or_default();
                 requested.iter_mut().filter(|letter| **letter == b'-').for_each(|letter| *letter = b'h');
             }
+
             FileStatus {
                 name: file.name().clone(),
                 state: match state {
@@ -431,13 +433,14 @@ impl StatusCollector {
     }
 }
 
-/// Exchange of blocks with other nodes.
+/// Total size of the evicted files.
 fn sharing(peers: &Peers) -> PeerSharing {
     let ((members, quarantined), PeerStats { bytes, requests }) = (peers.peer_counts(), peers.stats());
     let mut nodes = peers.peer_summaries();
     let exchanged = |node: &PeerSummary| node.received_bytes.saturating_add(node.served_bytes);
     nodes.sort_by_cached_key(|node| (std::cmp::Reverse(exchanged(node)), node.name.clone()));
     nodes.truncate(MAX_NODES);
+
     let same_name = peers.name_conflicts().iter().map(ToString::to_string).collect();
     PeerSharing { members, quarantined, bytes, requests, same_name, nodes }
 }
@@ -472,7 +475,7 @@ fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
     there.map(|(block, _)| layout.range_of(block).len()).sum()
 }
 
-/// `aaab` as `a3b1`.
+/// Encodes `aaab` as `a3b1`.
 fn run_length_encode(letters: &[u8]) -> String {
     let runs = letters.chunk_by(|a, b| a == b);
     runs.filter_map(|run| Some(format!("{}{}", char::from(*run.first()?), run.len()))).collect()
@@ -483,11 +486,13 @@ fn process_name(pid: u32) -> String {
     printable(&procfs::name_of(pid).unwrap_or_default())
 }
 
+/// Estimates the seconds until the `missing` bytes arrive, at `speed` bytes per second.
 fn eta(missing: u64, speed: f64, is_complete: bool) -> Option<f64> {
     if is_complete {
         return Some(0.0);
     }
-    // Below a kilobyte a second the result would be years.
+
+    // Below one kilobyte per second, the estimate would be years.
     (speed >= 1024.0).then(|| as_f64(missing) / speed)
 }
 

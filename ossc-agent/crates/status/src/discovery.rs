@@ -1,7 +1,8 @@
 //! Finds the running loads of this machine by their abstract Unix sockets.
 //!
-//! Such a socket needs no writable folder, and goes with its process, also after a kill (unix(7)). Its name has the identity of the
-//! model directory. Any process can take such a name, so the name has a random end, and both sides check the user at the other end.
+//! An abstract socket needs no writable folder, and disappears with its process, even after a kill (unix(7)). Its name
+//! contains the device and inode of the model directory. Any process can bind such a name, so the name ends with a
+//! random suffix, and both sides check the user at the other end.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::AsFd as _;
@@ -15,17 +16,19 @@ use nix::unistd::geteuid;
 
 use ossc_sys::unix_socket;
 
-/// The Unix sockets of this network namespace. The name is the last word of a line, and begins with `@` if it is abstract (proc_net(5)).
+/// Lists the Unix sockets of this network namespace. The name is the last word of a line, and begins with `@` if the
+/// socket is abstract (proc_net(5)).
 const SOCKET_TABLE: &str = "/proc/net/unix";
 const PREFIX: &str = "ossc-status/";
 
-/// The kind of a load, as the name of its socket has it.
+/// The kind of a load. The name of the variant is part of the socket's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SocketKind {
     /// An agent whose files are visible.
     Agent,
     /// An agent that unpacks layers. It has no socket in its state directory yet.
     UnpackingAgent,
+    /// A download, which runs without an agent.
     Download,
 }
 
@@ -33,13 +36,13 @@ pub(super) enum SocketKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(String);
 
-/// The beginning of the names of all loads of this kind into this directory.
+/// The common prefix of the socket names of all loads of this kind into this directory.
 fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
     let directory = model_dir.metadata()?;
     Ok(format!("{PREFIX}{kind:?}/{:x}:{:x}/", directory.dev(), directory.ino()))
 }
 
-/// Makes a load known until the listener is dropped.
+/// Makes a load discoverable until the listener is dropped.
 pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
     let name = format!("{}{:x}", prefix_of(kind, model_dir)?, RandomState::new().hash_one(()));
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
@@ -57,7 +60,7 @@ pub(super) fn of_process(pid: u32) -> Vec<Address> {
     with_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
 }
 
-/// The loads whose socket has a wanted inode number, which is the word before its name.
+/// The loads whose socket's inode number satisfies `is_wanted`.
 fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
@@ -74,8 +77,8 @@ fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     all
 }
 
-/// Connects to the load of this kind into this directory, if this user has one. Root reaches the downloads of all
-/// users.
+/// Connects to this user's load of this kind into this directory, if there is one. Root can connect to the downloads of
+/// all users.
 pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
     let prefix = prefix_of(kind, model_dir).ok()?;
     let of_any_user = kind == SocketKind::Download && geteuid().is_root();
@@ -86,7 +89,7 @@ pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> 
 }
 
 impl Address {
-    /// `None` if the load has ended, or is that of another user and not `of_any_user`.
+    /// Connects to the load. Returns `None` if the load has ended, or if its user does not match `owner`.
     pub(super) fn connect(&self, of_any_user: bool) -> Option<UnixStream> {
         let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(&self.0).ok()?).ok()?;
         (of_any_user || unix_socket::peer_uid(socket.as_fd()).ok()? == geteuid().as_raw()).then_some(socket)

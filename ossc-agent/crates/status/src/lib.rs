@@ -1,6 +1,8 @@
-//! Progress reporting and status server of a running load. Progress goes to a terminal or a log. The server shows one
-//! snapshot as text, as JSON, as a web page and as metrics. This module reads counters and changes nothing, except what
-//! an operator requests over a socket. An agent or a download drives it; `cli` queries the server of another process.
+//! Progress reporting and status server of a running load.
+//!
+//! Progress goes to a terminal or a log. The server shows one snapshot as text, as JSON, as a web page and as metrics.
+//! This crate reads counters and changes nothing, except what an operator requests over a socket. An agent or a
+//! download drives it; `cli` queries the server of another process.
 
 mod answer;
 mod client;

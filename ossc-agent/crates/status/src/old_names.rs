@@ -1,8 +1,11 @@
-//! Released names of fields in the JSON of a load's status. They stay beside the names that replaced them.
+//! Old field names in the JSON of a load's status.
+//!
+//! These names were released, so the JSON contains them beside the names that replaced them.
 
 use serde_json::Value;
 
-/// Path of an object (`*` stands for each element of a list), the name of one of its fields, and the released name.
+/// Each entry is the path of an object (`*` stands for each element of a list), the current name of one of its fields,
+/// and the old name.
 const FIELDS: [(&str, &str, &str); 11] = [
     ("priorities/*", "priority", "lane"),
     ("", "priorities", "lanes"),
@@ -17,19 +20,20 @@ const FIELDS: [(&str, &str, &str); 11] = [
     ("peers/bytes", "refetch", "again"),
 ];
 
-/// Adds the released names.
+/// Adds the old names.
 pub(super) fn add(status: &mut Value) {
     FIELDS.iter().for_each(|(path, name, old)| copy(status, path, name, old));
 }
 
-/// Adds the current names to the status of an agent that has only the released ones.
+/// Adds the current names to the status of an agent that reports only the old ones.
 pub(super) fn replace(status: &mut Value) {
     FIELDS.iter().rev().for_each(|(path, name, old)| copy(status, path, old, name));
 }
 
-/// Copies the field `from` of the objects at `path` to the field `to`, if there is none.
+/// Copies the field `from` of the objects at `path` to the field `to`, unless that field exists.
 fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
+
     match value {
         Value::Array(elements) if name == "*" => {
             elements.iter_mut().for_each(|element| copy(element, rest, from, to));

@@ -1,6 +1,7 @@
-//! Progress reporter for the terminal and the log. It draws a progress bar if standard error is a terminal, and
-//! otherwise logs a line from time to time. The agent calls [`ProgressReporter::update`] on its tick and
-//! [`ProgressReporter::finish`] at the end.
+//! Progress reporter for the terminal and the log.
+//!
+//! It draws a progress bar if standard error is a terminal, and otherwise logs a line periodically. The agent calls
+//! [`ProgressReporter::update`] on each tick and [`ProgressReporter::finish`] at the end.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use ossc_sys::standard_error;
 
 /// Interval between two log lines: short enough to see a stall, long enough for a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Least progress for a line. Less than this is the small files of a model, whose rate says nothing.
+/// Minimum progress for a log line. Less than this comes from the small files of a model, whose rate is meaningless.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Shows progress until it is finished.
@@ -35,11 +36,12 @@ impl ProgressReporter {
             bar.set_position(progress.ready);
             bar.reset_eta();
         }
+
         let now = Instant::now();
         Self { bar, last_line: now, last_received: progress.received(), start: (now, progress.ready) }
     }
 
-    /// Shows the progress as it stands; cheap enough for several calls a second.
+    /// Shows the current progress. Cheap enough for several calls per second.
     pub fn update(&mut self, progress: &LoadProgress) {
         let dropped = standard_error::take_dropped_lines();
         if dropped > 0 {
@@ -82,6 +84,7 @@ impl ProgressReporter {
             held = progress.held,
             "loading"
         );
+
         self.last_line = Instant::now();
         self.last_received = progress.received();
     }

@@ -1,5 +1,7 @@
-//! Exports the metrics in the OpenMetrics text format, for Prometheus. It exports the numbers of a [`Snapshot`], and in
-//! addition labelled metrics and histograms of durations. docs/reference/monitoring.md lists them, and which names are old.
+//! Exports the metrics in the OpenMetrics text format, for Prometheus.
+//!
+//! The metrics are the numbers of a [`Snapshot`], plus labelled metrics and histograms of durations. Some are exported
+//! under an old name as well. docs/reference/monitoring.md lists all names, and marks the old ones.
 
 use std::fmt;
 
@@ -50,8 +52,10 @@ fn load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     let build: Family<Labels<1>, Gauge> = Family::default();
     build.get_or_create(&[("version", snapshot.agent.version.clone())]).set(1);
     registry.register("build_info", "The agent's version, as a label", build);
+
     let start = ConstGauge::new(started);
     registry.register_with_unit("start_time", "When the agent started, since 1970", Unit::Seconds, start);
+
     let bytes = &snapshot.bytes;
     for (name, help, value) in [
         ("model", "Bytes of all files of the model", bytes.total),
@@ -60,6 +64,7 @@ fn load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     ] {
         registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
     }
+
     for (name, help, value) in [
         (
             "unpacking",
@@ -88,6 +93,7 @@ fn evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollecto
     }
     let help = "Evictions of complete files, by cause";
     registry.register("evictions", help, metrics.evictions.clone());
+
     let help = "Bytes that evictions freed, by cause";
     registry.register_with_unit("evicted", help, Unit::Bytes, metrics.freed.clone());
 }
@@ -104,10 +110,12 @@ fn network(registry: &mut Registry, snapshot: &Snapshot) {
             up.get_or_create(&[("nic", nic)]).set((*is_up).into());
         }
     }
+
     let help = "Bytes of objects received, by source (oss, peer or copy) and NIC";
     registry.register_with_unit("received", help, Unit::Bytes, received);
     registry.register("connections", "Active connections to the store, by NIC", connections);
     registry.register("nic_up", "0 while a NIC is not used because requests through it failed", up);
+
     for name in ["connections_active", "connections_at_work"] {
         let active = gauge(snapshot.connections.active.into());
         registry.register(name, "Connections to the store that may be active now", active);
@@ -133,6 +141,7 @@ fn peers(registry: &mut Registry, sharing: &PeerSharing) {
             counters(label, reasons.into_iter().zip(counts)),
         );
     }
+
     let help = "Bytes of blocks sent to peers";
     registry.register_with_unit("peer_served", help, Unit::Bytes, counter(bytes.served));
     let asked = &sharing.requests;
@@ -156,8 +165,10 @@ fn requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector
                 and error code";
     registry.register("requests", help, requests.completed.clone());
     registry.register("request_retries", "Requests to the store that were retries", requests.retries.clone());
+
     let help = "Duration of requests to the store up to their last byte";
     registry.register_with_unit("request_duration", help, Unit::Seconds, requests.durations.clone());
+
     let help = "Time from the start of ranged requests to the head of their response";
     registry.register_with_unit(
         "request_first_byte",
@@ -165,6 +176,7 @@ fn requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector
         Unit::Seconds,
         requests.time_to_first_byte.clone(),
     );
+
     let counts = &snapshot.requests;
     for name in ["throttled", "slow_downs"] {
         registry.register(
@@ -185,6 +197,7 @@ fn priorities(registry: &mut Registry, snapshot: &Snapshot) {
             started.get_or_create(&labels).inc_by(counts.begun_blocks);
             queued.get_or_create(&labels).set(i64::try_from(counts.queued_blocks).unwrap_or(i64::MAX));
         }
+
         let help =
             "Blocks whose fetch has started, by priority: demand (a reader waits), planned, background";
         registry.register(format!("{name}_blocks"), help, started);
@@ -196,19 +209,25 @@ fn priorities(registry: &mut Registry, snapshot: &Snapshot) {
 fn readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
     let readers = &snapshot.readers;
     registry.register("readers_held", "Readers that wait for bytes now", gauge(readers.held));
+
     let longest = ConstGauge::new(readers.longest_hold_seconds);
     let help = "Longest time that a reader held now has waited";
     registry.register_with_unit("longest_hold", help, Unit::Seconds, longest);
+
     let help = "Time that readers were held";
     registry.register_with_unit("reader_hold", help, Unit::Seconds, view.gate().hold_times());
+
     let help = "Calls of readers that got an error instead of bytes";
     registry.register("readers_denied", help, counter(readers.denied_total));
+
     let help =
         "1 if the gate no longer receives events from the kernel: readers wait until the agent is restarted";
     registry.register("gate_broken", help, gauge(snapshot.gate_broken.into()));
+
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));
+
     let accesses = counters("result", [("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)]);
     let help =
         "First accesses of readers to blocks: hit if the bytes were ready, miss if the reader had to wait";

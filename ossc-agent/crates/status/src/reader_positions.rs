@@ -1,12 +1,13 @@
-//! Tracks the last positions of readers, for the status page. The threads of the gate and of the probes write each
-//! access, which takes a short lock and allocates nothing.
+//! Tracks the last positions of readers, for the status page.
+//!
+//! The threads of the gate and of the probes record each access, which takes a short lock and allocates nothing.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ossc_base::{Access, ByteRange, FileId, lock};
 
-/// Most positions, one for each process and file: on the page, more would cover each other.
+/// Maximum number of positions, one per process and file. More would overlap on the status page.
 const MAX_POSITIONS: usize = 32;
 
 /// A reader without an access for this long is not reading at the moment.
@@ -47,7 +48,7 @@ impl PositionTracker {
         }
     }
 
-    /// Positions of readers in the last seconds: file and offset of the last access.
+    /// Returns the file and offset of each position that was accessed in the last few seconds.
     #[must_use]
     pub fn recent(&self) -> Vec<(FileId, u64)> {
         let all = lock(&self.0);
@@ -57,7 +58,7 @@ impl PositionTracker {
             .collect()
     }
 
-    /// Processes that have read the model, the latest ones.
+    /// Returns the processes that read the model most recently.
     #[must_use]
     pub fn readers(&self) -> Vec<u32> {
         self.all().iter().map(|seen| seen.pid).collect()

@@ -1,13 +1,14 @@
 //! HTTP server for the status of a running load.
 //!
-//! It listens on an abstract socket (`discovery`) and, if configured, on a TCP port, which only answers queries. An agent also has a
-//! socket in its state directory, which tells other loads that all files are visible. Only there does it accept changes, from clients that
-//! may write in the directory. While it unpacks layers it lacks that socket, and its administrator may cancel it on the
-//! abstract one. A separate thread without any privileges parses the requests, so that neither the load nor its readers
-//! depend on it.
+//! The server listens on an abstract socket (`discovery`) and, if configured, on a TCP port that only answers queries.
 //!
-//! Limits: a fixed number of connections at a time, one request for each, within some seconds; heads and bodies of a
-//! few KiB.
+//! An agent also listens on a socket in its state directory, which tells other loads that all files are visible. The
+//! agent accepts changes only on that socket, and only from clients that may write to the directory. The socket does
+//! not exist while the agent unpacks layers; during that time, its administrator may cancel it on the abstract socket.
+//!
+//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on it.
+//! It limits the number of concurrent connections, serves one request per connection within a timeout, and accepts
+//! headers and bodies of a few KiB.
 
 use std::convert::Infallible;
 use std::io;
@@ -33,23 +34,23 @@ use super::discovery::{self, SocketKind};
 use super::snapshot::LoaderKind;
 use ossc_sys::{privileges, procfs, unix_socket};
 
-/// Most connections of each listener at a time; further ones are closed at once.
+/// Maximum number of concurrent connections per listener. Further connections are closed immediately.
 const MAX_CONNECTIONS: usize = 32;
-/// Longest time of a connection.
+/// Timeout for a whole connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for the head of the request.
+/// Timeout for reading the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest head of a request, bytes; hyper takes no less than 8 KiB.
+/// Maximum size of the request headers in bytes. hyper requires at least 8 KiB.
 const MAX_HEADER_BYTES: usize = 16 << 10;
-/// Pause after a connection could not be accepted, most likely because no descriptor is free.
+/// Delay before retrying a failed accept, whose most likely cause is that no descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The server of one load. Dropping it removes the socket and ends the thread, which has files of the model open.
+/// The server of one load. Dropping it removes the socket and stops the thread, which keeps files of the model open.
 #[derive(Debug)]
 pub struct Server {
-    /// The directory of an agent, which has its socket.
+    /// The model directory that contains the control socket; `None` if this load has no such socket.
     model_dir: Option<PathBuf>,
-    /// Dropped to end the thread.
+    /// Dropped to stop the thread.
     shutdown: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -86,6 +87,7 @@ impl Server {
             let outcome = runtime.block_on(async {
                 tokio::select! { outcome = serve => outcome, _ = ended => Ok(()) }
             });
+
             if let Err(error) = outcome {
                 tracing::error!(
                     event = "status_server_stopped",
@@ -107,6 +109,7 @@ impl Drop for Server {
                 "cannot remove the status socket; the next agent replaces it"
             );
         }
+
         drop(self.shutdown.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!(
@@ -117,7 +120,7 @@ impl Drop for Server {
     }
 }
 
-/// A listening socket, and what each of its clients of root or of this user may do. `None`: nothing.
+/// Returns what a client that runs as root or as this user may do, or `None` if it may do nothing.
 type Socket = (UnixListener, Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>);
 
 fn control_socket(model_dir: &Path) -> io::Result<Socket> {
@@ -128,7 +131,8 @@ fn control_socket(model_dir: &Path) -> io::Result<Socket> {
     Ok((CONTROL_SOCKET.listen(model_dir)?.into(), Box::new(rights)))
 }
 
-/// Root in each container that shares the network reaches this socket, so an agent answers only its administrator there.
+/// Opens the abstract socket. Root in any container that shares the network namespace can connect to it, so an agent
+/// answers only its administrator there.
 fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
     let rights = move |client: BorrowedFd<'_>| {
         let is_administrator = || procfs::is_local_administrator(unix_socket::peer_pid(client).ok()?).ok();
@@ -171,6 +175,7 @@ async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpLi
             }
         }));
     }
+
     if let Some(port) = port {
         port.set_nonblocking(true)?;
         let (port, state) = (tokio::net::TcpListener::from_std(port)?, Arc::clone(&state));
@@ -182,6 +187,7 @@ async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpLi
             }
         }));
     }
+
     let mut tick = interval(SAMPLE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -206,7 +212,7 @@ async fn accepted_or_delay<T>(accepted: io::Result<T>) -> Option<T> {
     }
 }
 
-/// Answers one request of a connection, in a task of its own.
+/// Answers one request on a connection, in a separate task. Closes the connection if no slot is free.
 fn serve_connection(
     state: &Arc<ServerState>,
     listener: Listener,
@@ -214,17 +220,20 @@ fn serve_connection(
     slots: &Arc<Semaphore>,
 ) {
     let Ok(slot) = Arc::clone(slots).try_acquire_owned() else { return };
+
     let state = Arc::clone(state);
     let answer = service_fn(move |request| {
         let state = Arc::clone(&state);
         async move { Ok::<_, Infallible>(answer::handle(&state, listener, request).await) }
     });
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .keep_alive(false)
         .max_buf_size(MAX_HEADER_BYTES);
     let connection = http.serve_connection(TokioIo::new(stream), answer);
+
     drop(tokio::spawn(async move {
         let _slot = slot;
         let problem = match timeout(CONNECTION_TIMEOUT, connection).await {

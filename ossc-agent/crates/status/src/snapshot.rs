@@ -1,7 +1,8 @@
-//! Snapshot of a running load, for people and programs. The terminal, the JSON, the web page and the metrics are all
-//! made from this one value, so that they cannot contradict each other. docs/reference/monitoring.md describes the JSON, which also has
-//! released names (`old_names`). [`VERSION`] is raised when a field is removed or changes its meaning, but not when one is
-//! added.
+//! Snapshot of a running load, for people and programs.
+//!
+//! The terminal output, the JSON, the web page and the metrics are all derived from this one value, so that they cannot
+//! contradict each other. docs/reference/monitoring.md describes the JSON, which also contains old field names
+//! (`old_names`). [`VERSION`] is incremented when a field is removed or changes its meaning, but not when one is added.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,8 @@ pub struct Snapshot {
     pub gate: Option<String>,
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.
     pub gate_broken: bool,
-    /// The lock that fails readers of incomplete files if agent and keeper are both killed; `None` while no file needs it.
+    /// The lock that fails reads of incomplete files if agent and keeper are both killed; `None` while no file needs
+    /// it.
     pub kernel_lock: Option<KernelLock>,
     /// Bytes of all files.
     pub bytes: ByteProgress,
@@ -45,21 +47,21 @@ pub struct Snapshot {
     /// Existing files that are being compared with their objects.
     #[serde(default)]
     pub files_comparing: u64,
-    /// Complete files whose store has no checksum to compare them with.
+    /// Complete files whose store provides no checksum to compare them with.
     #[serde(default)]
     pub files_unverified: u64,
-    /// Files that only the programs of `run` can read, because the model directory has placeholders for them.
+    /// Files that only the programs of `run` can read, because the model directory contains placeholders for them.
     #[serde(default)]
     pub files_in_memory: u64,
     /// Files of the model.
     pub files_total: u64,
-    /// Files that other programs deleted, replaced or cut while the agent runs; if there are very many, the first ones.
+    /// Files that other programs deleted, replaced or truncated while the agent runs. A long list is cut off.
     #[serde(default)]
     pub displaced: Vec<DisplacedFile>,
-    /// Files that the store refuses, or whose fetch failed permanently; if there are very many, the first ones.
+    /// Files that the store refuses, or whose fetch failed permanently. A long list is cut off.
     #[serde(default)]
     pub refused: Vec<RefusedFile>,
-    /// The disk, if it limits the speed of the load, and not the network.
+    /// Set if the disk, rather than the network, limits the speed of the load.
     pub disk: Option<DiskBottleneck>,
     /// Names of files in the model directory that do not belong to the model; the first hundred.
     #[serde(default)]
@@ -69,7 +71,7 @@ pub struct Snapshot {
     pub eviction: EvictionStats,
     /// Complete files that are read from the disk ahead of readers; `None` if there were none, or if this is disabled.
     pub warming: Option<WarmupStats>,
-    /// Time until the load is complete, at the speed of the last seconds; `None` if that speed says nothing.
+    /// Time until the load is complete, at the speed of the last few seconds; `None` if that speed is too low.
     pub eta_seconds: Option<f64>,
     /// Sources of the bytes: each NIC, then the peers and the copy on a disk, if there are any.
     pub sources: Vec<SourceStats>,
@@ -88,16 +90,16 @@ pub struct Snapshot {
     pub prefetch: PrefetchStats,
     /// Speeds of the last minutes.
     pub history: ThroughputHistory,
-    /// The files in the order of their names; if there are very many, the first ones.
+    /// The files in the order of their names. A long list is cut off.
     pub files: Vec<FileStatus>,
 }
 
 /// The lock of incomplete files in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelLock {
-    /// Whether it holds.
+    /// Whether the lock is attached.
     pub attached: bool,
-    /// Why not; `None` if it holds.
+    /// Why the lock could not be attached; `None` if it is attached.
     pub error: Option<String>,
 }
 
@@ -105,10 +107,10 @@ pub struct KernelLock {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoaderKind {
-    /// It has privileges, and shows all files at once.
+    /// The privileged agent, which makes all files visible at once.
     #[default]
     Agent,
-    /// `download`, or a downloader of `run`. It shows each file when that is complete.
+    /// `download`, or a downloader of `run`. It makes each file visible once the file is complete.
     Download,
 }
 
@@ -136,9 +138,9 @@ pub enum LoadState {
     Loading,
     /// Every file is complete, or was complete and is evicted now.
     Complete,
-    /// Only of a file: it cannot be fetched, and its readers get errors.
+    /// The file cannot be fetched, and reading it fails. Not used for a whole load.
     Lost,
-    /// Only of a file: it is evicted, and fetched again for the next reader.
+    /// The file is evicted, and is fetched again for the next reader. Not used for a whole load.
     Evicted,
 }
 
@@ -151,8 +153,9 @@ pub struct DisplacedFile {
     pub what: String,
 }
 
-/// A file that the store refuses, which the agent requests again from time to time, or a file that failed permanently, which is
-/// loaded again only after a restart of the agent.
+/// A file that the store refuses, or that failed permanently.
+///
+/// The agent retries a refused file periodically. It loads a failed file again only after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedFile {
     /// Its name below the model directory.
@@ -177,7 +180,7 @@ pub struct DiskBottleneck {
 pub struct ByteProgress {
     /// All bytes.
     pub total: u64,
-    /// Bytes that readers get without waiting.
+    /// Bytes that can be read without waiting.
     pub ready: u64,
     /// Bytes that were ready when the agent started.
     pub at_start: u64,
@@ -205,7 +208,7 @@ pub struct WarmupStats {
 pub struct EvictionStats {
     /// Seconds without use after which a file is evicted; `None` if there is no such limit.
     pub expire_seconds: Option<u64>,
-    /// Most bytes of memory that files may take; `None` without a limit.
+    /// Maximum memory that files may take, in bytes; `None` without a limit.
     pub budget_bytes: Option<u64>,
     /// Bytes of memory that files take; `None` if nothing limits them.
     pub memory_bytes: Option<u64>,
@@ -255,7 +258,7 @@ pub struct PeerSharing {
     /// Addresses at which other nodes answer under the name of this one. No blocks are shared with them.
     #[serde(default)]
     pub same_name: Vec<String>,
-    /// The other nodes; if there are very many, those with the most exchanged bytes.
+    /// The other nodes. A long list is cut off, and keeps the nodes that exchanged the most bytes.
     #[serde(default)]
     pub nodes: Vec<PeerSummary>,
 }
@@ -265,18 +268,18 @@ pub struct PeerSharing {
 pub struct Connections {
     /// Connections that may be active now.
     pub active: u32,
-    /// Most connections that may ever be active.
+    /// Upper limit of `active`.
     pub most: u32,
 }
 
 /// Requests to the store in this run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStats {
-    /// Requests that have ended.
+    /// Completed requests.
     pub total: u64,
-    /// Requests without a response, or with a status of 400 and more that is not the answer to a HEAD.
+    /// Requests without a response, or with a status of 400 or higher that is not the expected answer to a HEAD.
     pub failed: u64,
-    /// Requests that the agent cancelled, usually because they stalled and their rest was requested on another
+    /// Requests that the agent cancelled, usually because they stalled and the remainder was requested on another
     /// connection.
     pub given_up: u64,
     /// Requests that were retries.
@@ -305,7 +308,7 @@ pub struct Readers {
     pub held: u64,
     /// Readers held so far, including these.
     pub held_total: u64,
-    /// Calls that got an error instead of bytes.
+    /// Calls that returned an error instead of data.
     pub denied_total: u64,
     /// Longest time that a reader held now has waited, in seconds.
     pub longest_hold_seconds: f64,
@@ -372,14 +375,21 @@ pub struct FileStatus {
     pub name: String,
     /// State of the file.
     pub state: LoadState,
-    /// Its bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Bytes that readers get without waiting.
+    /// Bytes that can be read without waiting.
     pub ready: u64,
-    /// Bytes of a block.
+    /// Size of a block in bytes.
     pub block_size: u64,
-    /// Runs of blocks in the order of the file, each a letter and a count: `-` missing, `h` missing and a held reader
-    /// waits for it, `f` being fetched, `c` ready at the start, `o` from the store, `p` from a peer, `d` from the copy on a disk.
+    /// The states of the blocks in file order, run-length encoded as pairs of a letter and a count:
+    ///
+    /// - `-`: missing
+    /// - `h`: missing, and a held reader waits for it
+    /// - `f`: being fetched
+    /// - `c`: ready at the start
+    /// - `o`: fetched from the store
+    /// - `p`: fetched from a peer
+    /// - `d`: read from the copy on a disk
     pub blocks: String,
 }
 

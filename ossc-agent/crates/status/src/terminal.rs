@@ -1,5 +1,7 @@
-//! The progress bar on standard error, and a log writer that keeps it intact. A process has only one bar. `cli` gives
-//! the writer to tracing, and [`super::ProgressReporter`] draws the bar.
+//! The progress bar on standard error, and a log writer that keeps it intact.
+//!
+//! There is only one bar per process. `cli` passes the writer to tracing, and [`super::ProgressReporter`] draws the
+//! bar.
 
 use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::OnceLock;
@@ -12,12 +14,13 @@ use ossc_sys::standard_error;
 static BAR: OnceLock<ProgressBar> = OnceLock::new();
 static IS_SHARED: AtomicBool = AtomicBool::new(false);
 
-/// Writer to standard error, which lifts the bar while it writes. The bar exists only if standard error is a terminal.
+/// Writer to standard error, which hides the bar while it writes. The bar exists only if standard error is a terminal.
 #[derive(Debug)]
 pub struct Terminal;
 
 impl Terminal {
-    /// Sets whether another program writes to the terminal. A bar would overwrite its lines, so progress is logged instead.
+    /// Sets whether another program writes to the terminal. A bar would overwrite its lines, so progress is logged
+    /// instead.
     pub fn set_shared(is_shared: bool) {
         IS_SHARED.store(is_shared, Ordering::Relaxed);
     }
@@ -27,6 +30,7 @@ impl Terminal {
         if !stderr().is_terminal() || IS_SHARED.load(Ordering::Relaxed) {
             return None;
         }
+
         let style = ProgressStyle::with_template(
             "{bar:30} {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta} {msg}",
         )
@@ -38,7 +42,7 @@ impl Terminal {
 impl Write for Terminal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match BAR.get() {
-            // Also draws the bar.
+            // `suspend` redraws the bar afterwards.
             Some(bar) if standard_error::is_writable() => bar.suspend(|| stderr().write(bytes)),
             _ => standard_error::write(bytes),
         }

@@ -9,22 +9,23 @@ use super::snapshot::{
 };
 use ossc_base::text::printable;
 
-/// Most files shown, unless all are requested.
+/// Maximum number of files shown, unless all are requested.
 const MAX_FILES: usize = 20;
-/// Most waiting readers shown.
+/// Maximum number of waiting readers shown.
 const MAX_READERS: usize = 8;
-/// Most files shown that cannot be fetched.
+/// Maximum number of refused files shown.
 const MAX_REFUSED: usize = 10;
-/// Characters of a bar.
+/// Width of a progress bar in characters.
 const BAR_WIDTH: usize = 24;
 
-/// The status as text. With `is_whole`, it lists every file, else only incomplete ones, and no more than fit a screen.
+/// Formats the status as text. With `is_whole`, it lists every file; otherwise only as many incomplete files as fit on
+/// a screen.
 #[must_use]
 pub fn text(snapshot: &Snapshot, is_whole: bool) -> String {
     format_status(snapshot, is_whole, max_files(is_whole))
 }
 
-/// Most files that are shown.
+/// Maximum number of files to list.
 fn max_files(is_whole: bool) -> usize {
     if is_whole { usize::MAX } else { MAX_FILES }
 }
@@ -72,6 +73,7 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
             write!(files, ", {count} {what}")?;
         }
     }
+
     match snapshot.state {
         LoadState::Complete => writeln!(out, "complete: {files}, {total}")?,
         LoadState::Loading | LoadState::Lost | LoadState::Evicted => {
@@ -85,12 +87,14 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         None if snapshot.unpacking => "none, because no file is visible yet",
         None => "none, because all files were complete at the start",
     };
+
     let uptime = format_duration(agent.uptime_seconds);
     let process = format!("{} (process {}), running for {uptime}", printable(&agent.version), agent.pid);
     match agent.kind {
         LoaderKind::Agent => writeln!(out, "agent {process}; gate: {gate}")?,
         LoaderKind::Download => writeln!(out, "download by ossc-agent {process}")?,
     }
+
     writeln!(out, "{} were ready when it started", format_size(bytes.at_start))
 }
 
@@ -100,7 +104,7 @@ fn write_warming(out: &mut String, stats: &WarmupStats) -> fmt::Result {
     writeln!(out, "read ahead from the disk: {read} at {speed}/s, {left} left{why}")
 }
 
-/// What keeps readers from their bytes, and other files in the directory.
+/// Lists the problems that affect readers, and the files in the directory that do not belong to the model.
 fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     if let Some(error) = snapshot.kernel_lock.as_ref().and_then(|lock| lock.error.as_ref()) {
         writeln!(out, "no kernel lock, so readers get zeros if agent and keeper are both killed: {error}")?;
@@ -108,6 +112,7 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     if snapshot.gate_broken {
         writeln!(out, "THE GATE IS BROKEN: readers wait until the agent is started again")?;
     }
+
     for file in &snapshot.displaced {
         let (name, what) = (printable(&file.name), printable(&file.what));
         writeln!(
@@ -116,12 +121,14 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
             what.to_uppercase()
         )?;
     }
+
     for file in snapshot.refused.iter().take(MAX_REFUSED) {
         writeln!(out, "{} cannot be fetched: {}", printable(&file.name), printable(&file.why))?;
     }
     if let more @ 1.. = snapshot.refused.len().saturating_sub(MAX_REFUSED) {
         writeln!(out, "and {more} more files cannot be fetched")?;
     }
+
     if let Some(disk) = &snapshot.disk {
         let (speed, left, memory) =
             (format_size(disk.bytes_per_second), disk.left_seconds, disk.in_memory_seconds);
@@ -131,6 +138,7 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
              whole load takes {memory} s"
         )?;
     }
+
     for name in &snapshot.others {
         writeln!(out, "{} is not part of the model", printable(name))?;
     }
@@ -158,6 +166,7 @@ fn write_requests(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         requests.given_up,
         requests.throttled
     )?;
+
     if !snapshot.priorities.is_empty() {
         let describe = |counts: &PriorityCounts| {
             let PriorityCounts { priority, queued_blocks, begun_blocks } = counts;
@@ -175,6 +184,7 @@ fn write_peers(out: &mut String, peers: &PeerSharing) -> fmt::Result {
         let addresses = printable(&same_name.join(", "));
         writeln!(out, "THE NODE AT {addresses} HAS THE NAME OF THIS ONE: give each its own --peers-node")?;
     }
+
     writeln!(
         out,
         "{members} peers, {quarantined} in quarantine; read from the store as owner {}, in place of owners {}, for other \
@@ -203,6 +213,7 @@ fn write_evictions(out: &mut String, stats: &EvictionStats) -> fmt::Result {
         }
         writeln!(out)?;
     }
+
     if evictions > 0 {
         writeln!(out, "{evictions} evictions have freed {}", format_size(freed_bytes))?;
     }
@@ -219,8 +230,10 @@ fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
             Ok(())
         };
     }
+
     let longest = format_duration(readers.longest_hold_seconds);
     writeln!(out, "\nREADERS THAT WAIT: {}, the longest for {longest}", readers.held)?;
+
     for reader in readers.waiting.iter().take(MAX_READERS) {
         let (program, file, seconds) =
             (printable(&reader.program), printable(&reader.file), format_duration(reader.seconds));
@@ -241,6 +254,7 @@ fn write_files(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files:
     if files.is_empty() {
         return Ok(());
     }
+
     let shown = files.len().min(max_files);
     let width = files.iter().take(shown).map(|file| file.name.chars().count()).max().unwrap_or(0).max(4);
     writeln!(out, "\n{:<width$}  {:>10}  READY", "FILE", "SIZE")?;
@@ -286,7 +300,7 @@ fn percent(part: u64, of: u64) -> String {
     format!("{percent} %")
 }
 
-/// A duration to the second.
+/// Formats a duration in its two largest units, down to seconds.
 fn format_duration(seconds: f64) -> String {
     let seconds = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).as_secs();
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
@@ -299,17 +313,19 @@ fn format_duration(seconds: f64) -> String {
 /// Size of a window in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowSize {
-    /// Lines.
+    /// Number of lines.
     pub rows: usize,
-    /// Characters of a line.
+    /// Number of characters per line.
     pub columns: usize,
 }
 
-/// The status as text that fits into the window. Where it does not, the list of files is shorter, then the last lines
-/// are missing. Long lines are cut.
+/// Formats the status as text that fits into the window.
+///
+/// If the text is too long, the list of files is shortened first, and then the last lines are dropped. Long lines are
+/// truncated.
 #[must_use]
 pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) -> String {
-    // The cursor is in the line after the text.
+    // Leave one row for the cursor, which ends up on the line after the text.
     let rows = size.rows.saturating_sub(1).max(1);
     let most = max_files(is_whole);
     let mut text = format_status(snapshot, is_whole, most);
@@ -319,6 +335,7 @@ pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) ->
         // One more, because a line then says how many files are missing.
         text = format_status(snapshot, is_whole, listed.saturating_sub(excess + 1));
     }
+
     let cut = |line: &str| line.chars().take(size.columns).chain(['\n']).collect::<String>();
     text.lines().take(rows).map(cut).collect()
 }
