@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-use super::collect::StatusCollector;
+use super::collect::{Detail, StatusCollector};
 use super::{old_names, prometheus};
 use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
@@ -105,51 +105,18 @@ where
     }
 
     let (head, body) = request.into_parts();
-    let is_look = matches!(head.method, Method::GET | Method::HEAD);
-    match (head.uri.path(), is_look) {
+    let is_query = matches!(head.method, Method::GET | Method::HEAD);
+    match (head.uri.path(), is_query) {
         ("/", true) => page_response(),
-        ("/status.json", true) => {
-            let mut status = serde_json::to_value(state.view.snapshot(true)).unwrap_or_default();
-            old_names::add(&mut status);
-            json_response(&status)
-        }
+        ("/status.json", true) => status_response(state),
         ("/metrics", true) => match prometheus::text(&state.view) {
             Ok(text) => response(StatusCode::OK, prometheus::CONTENT_TYPE, text),
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         },
-        ("/cancel" | "/evict" | "/prefetch", false)
+        (route @ ("/cancel" | "/evict" | "/prefetch"), false)
             if listener == Listener::Socket && head.method == Method::POST =>
         {
-            let body = match Limited::new(body, MAX_BODY).collect().await {
-                Ok(body) => body.to_bytes(),
-                Err(_) => {
-                    let text = "The body of the request is too long or incomplete.";
-                    return text_response(StatusCode::BAD_REQUEST, text);
-                }
-            };
-            if head.uri.path() == "/cancel" {
-                return cancel(state);
-            }
-            if state.view.is_unpacking() {
-                return text_response(
-                    StatusCode::CONFLICT,
-                    "The model has no files until its layers are unpacked.",
-                );
-            }
-            let Ok(path) = std::str::from_utf8(&body) else {
-                return text_response(
-                    StatusCode::BAD_REQUEST,
-                    "The path is not UTF-8, but the names of all objects are.",
-                );
-            };
-            match &select_files(state, path)[..] {
-                [] => {
-                    let text = format!("The model has no file or directory '{}'.", escape_control(path));
-                    text_response(StatusCode::NOT_FOUND, &text)
-                }
-                files if head.uri.path() == "/evict" => evict(state, path, files).await,
-                files => prefetch(state, path, files),
-            }
+            control(state, route, body).await
         }
         ("/cancel" | "/evict" | "/prefetch", false) if listener == Listener::QuerySocket => text_response(
             StatusCode::FORBIDDEN,
@@ -157,14 +124,47 @@ where
              agent's container, with the agent's version of ossc-agent.",
         ),
         ("/" | "/status.json" | "/metrics" | "/cancel" | "/evict" | "/prefetch", _) => {
-            let text = "Method not allowed. To control the agent, use the commands of ossc-agent.";
-            let mut refusal = text_response(StatusCode::METHOD_NOT_ALLOWED, text);
-            let allowed = if listener == Listener::Socket { "GET, HEAD, POST" } else { "GET, HEAD" };
-            refusal.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
-            refusal
+            method_not_allowed(listener)
         }
         _ => text_response(StatusCode::NOT_FOUND, "Not found. This server has /, /status.json and /metrics."),
     }
+}
+
+/// Handles an authorized POST to `/cancel`, `/evict` or `/prefetch`. For the last two, the body is a path.
+async fn control<B>(state: &ServerState, route: &str, body: B) -> Response<String>
+where
+    B: Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let body = match Limited::new(body, MAX_BODY).collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(_) => {
+            let text = "The body of the request is too long or incomplete.";
+            return text_response(StatusCode::BAD_REQUEST, text);
+        }
+    };
+
+    if route == "/cancel" {
+        return cancel(state);
+    }
+
+    if state.view.is_unpacking() {
+        return text_response(StatusCode::CONFLICT, "The model has no files until its layers are unpacked.");
+    }
+    let Ok(path) = std::str::from_utf8(&body) else {
+        return text_response(
+            StatusCode::BAD_REQUEST,
+            "The path is not UTF-8, but the names of all objects are.",
+        );
+    };
+
+    let files = select_files(state, path);
+    if files.is_empty() {
+        let text = format!("The model has no file or directory '{}'.", escape_control(path));
+        return text_response(StatusCode::NOT_FOUND, &text);
+    }
+
+    if route == "/evict" { evict(state, path, &files).await } else { prefetch(state, path, &files) }
 }
 
 fn cancel(state: &ServerState) -> Response<String> {
@@ -206,23 +206,17 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
 
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
-    let (mut done, mut kept) = (EvictResult::default(), Vec::new());
+
+    let mut done = EvictResult::default();
+    let mut kept = Vec::new();
     for file in files.iter().filter(|file| file.size() > 0 && !is_evicted(file)) {
-        let (reply, outcome) = oneshot::channel();
-        // A request that cannot be sent drops its reply.
-        evict.send(EvictRequest { file: file.id(), reply }).ok();
-        let outcome = outcome.await.unwrap_or_else(|_| Err("the load is ending".to_owned()));
-        let why = match outcome {
-            Ok(EvictOutcome::Freed(bytes)) => {
+        match evict_file(evict, file.id()).await {
+            Ok(freed_bytes) => {
                 done.files += 1;
-                done.freed_bytes += bytes;
-                continue;
+                done.freed_bytes += freed_bytes;
             }
-            Ok(EvictOutcome::InUse) => "a program has it open or mapped (`fuser -v` names it)".to_owned(),
-            Ok(EvictOutcome::NotEvictable) => "it is not complete, or was unpacked from a layer".to_owned(),
-            Err(error) => error,
-        };
-        kept.push(escape_control(&format!("{}: {why}", file.name())));
+            Err(why) => kept.push(escape_control(&format!("{}: {why}", file.name()))),
+        }
     }
 
     if kept.is_empty() {
@@ -230,6 +224,20 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
     }
     let text = format!("{} files were evicted. These were not:\n{}", done.files, kept.join("\n"));
     text_response(StatusCode::CONFLICT, &text)
+}
+
+/// Asks the agent to evict one file. Returns the freed bytes, or why the file was kept.
+async fn evict_file(requests: &UnboundedSender<EvictRequest>, file: FileId) -> Result<u64, String> {
+    let (reply, outcome) = oneshot::channel();
+    // If sending fails, `reply` is dropped, which the receiver below reports.
+    requests.send(EvictRequest { file, reply }).ok();
+    let Ok(outcome) = outcome.await else { return Err("the load is ending".to_owned()) };
+
+    match outcome? {
+        EvictOutcome::Freed(bytes) => Ok(bytes),
+        EvictOutcome::InUse => Err("a program has it open or mapped (`fuser -v` names it)".to_owned()),
+        EvictOutcome::NotEvictable => Err("it is not complete, or was unpacked from a layer".to_owned()),
+    }
 }
 
 /// The files at or below a path.
@@ -248,7 +256,13 @@ fn is_at_or_below(name: &str, path: &str) -> bool {
 fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
     // Require exactly one `Host` header.
     let mut hosts = headers.get_all(HOST).iter();
-    let (Some(Ok(host)), None) = (hosts.next().map(|host| host.to_str()), hosts.next()) else { return false };
+    let Some(host) = hosts.next() else { return false };
+    if hosts.next().is_some() {
+        return false;
+    }
+    let Ok(host) = host.to_str() else { return false };
+
+    // Remove the port, and the brackets of an IPv6 address.
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),
@@ -267,6 +281,21 @@ fn page_response() -> Response<String> {
     page
 }
 
+fn status_response(state: &ServerState) -> Response<String> {
+    let mut status = serde_json::to_value(state.view.snapshot(Detail::Full)).unwrap_or_default();
+    old_names::add(&mut status);
+    json_response(&status)
+}
+
+fn method_not_allowed(listener: Listener) -> Response<String> {
+    let text = "Method not allowed. To control the agent, use the commands of ossc-agent.";
+    let mut refusal = text_response(StatusCode::METHOD_NOT_ALLOWED, text);
+
+    let allowed = if listener == Listener::Socket { "GET, HEAD, POST" } else { "GET, HEAD" };
+    refusal.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    refusal
+}
+
 fn json_response(value: &impl Serialize) -> Response<String> {
     match serde_json::to_string(value) {
         Ok(text) => response(StatusCode::OK, "application/json", text),
@@ -278,12 +307,12 @@ fn text_response(status: StatusCode, text: &str) -> Response<String> {
     response(status, "text/plain; charset=utf-8", format!("{text}\n"))
 }
 
-fn response(status: StatusCode, kind: &'static str, body: String) -> Response<String> {
+fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<String> {
     let mut reply = Response::new(body);
     *reply.status_mut() = status;
 
     for (name, value) in [
-        (CONTENT_TYPE, kind),
+        (CONTENT_TYPE, content_type),
         (CACHE_CONTROL, "no-store"),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),

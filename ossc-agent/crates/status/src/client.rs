@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
-use super::discovery::{self, Address, SocketKind};
+use super::discovery::{self, Address, Owner, SocketKind};
 use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
 use ossc_http::exchange::round_trip;
@@ -75,12 +76,12 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Client {
     model_dir: PathBuf,
-    reach: Reach,
+    target: Target,
 }
 
 /// The load that a client queries.
 #[derive(Debug)]
-enum Reach {
+enum Target {
     /// The agent of the directory, once its files are visible.
     Agent,
     /// The download into the directory, or else its agent, even while the agent unpacks layers.
@@ -95,28 +96,30 @@ impl Client {
     /// Creates a client for the agent of this directory, which shows all files at once; nothing is sent yet.
     #[must_use]
     pub fn new(model_dir: &Path) -> Self {
-        Self { model_dir: model_dir.to_owned(), reach: Reach::Agent }
+        Self { model_dir: model_dir.to_owned(), target: Target::Agent }
     }
 
     /// Creates a client for the download or the agent of this directory.
     #[must_use]
     pub fn of_any_load(model_dir: &Path) -> Self {
-        Self { model_dir: model_dir.to_owned(), reach: Reach::AnyLoad }
+        Self { model_dir: model_dir.to_owned(), target: Target::AnyLoad }
     }
 
     /// Creates a client for the load of the process `pid`, if that process runs one.
     #[must_use]
     pub fn of_process(pid: u32) -> Option<Self> {
-        Some(Self { model_dir: PathBuf::new(), reach: Reach::Process(discovery::of_process(pid).pop()?) })
+        let address = discovery::of_process(pid).pop()?;
+        Some(Self { model_dir: PathBuf::new(), target: Target::Process(address) })
     }
 
     /// The running loads of this user, each with its status, in the order of their directories.
     pub async fn of_this_user() -> Vec<(Self, Snapshot)> {
         let mut loads = Vec::new();
         for address in discovery::all() {
-            let client = Self { model_dir: PathBuf::new(), reach: Reach::Address(address) };
+            let mut client = Self { model_dir: PathBuf::new(), target: Target::Address(address) };
             if let Ok(status) = client.status().await {
-                loads.push((Self { model_dir: status.model_dir.clone().into(), ..client }, status));
+                client.model_dir = status.model_dir.clone().into();
+                loads.push((client, status));
             }
         }
 
@@ -137,9 +140,10 @@ impl Client {
     /// The parsed status.
     pub async fn status(&self) -> Result<Snapshot, Error> {
         let mut status: Value = self.parse(&self.json().await?)?;
-        let found = status["version"].as_u64().unwrap_or(0);
-        if found != u64::from(VERSION) {
-            return Err(Error::Version(found));
+
+        let version = status["version"].as_u64().unwrap_or(0);
+        if version != u64::from(VERSION) {
+            return Err(Error::Version(version));
         }
 
         old_names::replace(&mut status);
@@ -148,14 +152,13 @@ impl Client {
 
     /// Cancels the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        let Some(download) = self.discover(SocketKind::Download) else {
-            return self.send(Method::POST, "/cancel", "").await.map(drop);
-        };
-        // By a signal, so that the kernel checks the permission, and `run` ends as after Ctrl-C.
-        let pid = unix_socket::peer_pid(download.as_fd()).ok().and_then(|pid| i32::try_from(pid).ok());
-        let pid = pid.filter(|pid| *pid > 0).map(Pid::from_raw).ok_or(Errno::ESRCH);
-        pid.and_then(|pid| kill(pid, Signal::SIGINT))
-            .map_err(|errno| Error::Signal(self.model_dir.clone(), errno))
+        // A download is stopped by a signal, so that the kernel checks the permission and `run` exits as after Ctrl-C.
+        if let Some(download) = self.discover(SocketKind::Download) {
+            return interrupt_peer(&download).map_err(|errno| Error::Signal(self.model_dir.clone(), errno));
+        }
+
+        self.send(Method::POST, "/cancel", "").await?;
+        Ok(())
     }
 
     /// Fetches a file, or all files below a directory, before everything that no reader waits for. `path` is relative
@@ -176,36 +179,45 @@ impl Client {
 
     /// Connects to the abstract socket of a load of this kind, if the target is [`Target::AnyLoad`].
     fn discover(&self, kind: SocketKind) -> Option<UnixStream> {
-        match self.reach {
-            Reach::AnyLoad => discovery::connect(kind, &self.model_dir),
-            Reach::Agent | Reach::Address(_) | Reach::Process(_) => None,
+        match self.target {
+            Target::AnyLoad => discovery::connect(kind, &self.model_dir),
+            Target::Agent | Target::Address(_) | Target::Process(_) => None,
         }
     }
 
     /// Connects to the target, for a request with this method.
     fn connect(&self, method: &Method) -> Result<UnixStream, Error> {
-        let model_dir = || self.model_dir.clone();
-        if let Reach::Address(address) | Reach::Process(address) = &self.reach {
-            return address
-                .connect(matches!(self.reach, Reach::Process(_)))
-                .ok_or_else(|| Error::NoAgent(model_dir()));
-        } else if let Some(download) = self.discover(SocketKind::Download) {
-            return Ok(download);
+        let no_agent = || Error::NoAgent(self.model_dir.clone());
+
+        match &self.target {
+            Target::Address(address) => address.connect(Owner::ThisUser).ok_or_else(no_agent),
+            Target::Process(address) => address.connect(Owner::AnyUser).ok_or_else(no_agent),
+            Target::Agent | Target::AnyLoad => match self.discover(SocketKind::Download) {
+                Some(download) => Ok(download),
+                None => self.connect_to_agent(method),
+            },
         }
-        let connect = |error: io::Error| match error.kind() {
+    }
+
+    /// Connects to the socket in the agent's state directory, and checks which user listens on it.
+    fn connect_to_agent(&self, method: &Method) -> Result<UnixStream, Error> {
+        let model_dir = || self.model_dir.clone();
+        let connect_error = |error: io::Error| match error.kind() {
             io::ErrorKind::ReadOnlyFilesystem => Error::ReadOnly(model_dir()),
             _ => Error::Connect(model_dir(), error),
         };
-        let connected = match *method {
+
+        let outcome = match *method {
             Method::GET => CONTROL_SOCKET.connect_to_query(&self.model_dir),
             _ => CONTROL_SOCKET.connect(&self.model_dir),
         };
-        let socket = match connected.map_err(connect)? {
+        let socket = match outcome.map_err(connect_error)? {
             ConnectOutcome::Connected(socket) => UnixStream::from(socket),
             ConnectOutcome::NotFound => return Err(Error::NoAgent(model_dir())),
             ConnectOutcome::Refused => return Err(Error::AgentDied(model_dir())),
         };
-        if let Some(uid) = ossc_modeldir::unauthorized_uid(socket.as_fd()).map_err(connect)? {
+
+        if let Some(uid) = ossc_modeldir::unauthorized_uid(socket.as_fd()).map_err(connect_error)? {
             return Err(Error::UnauthorizedUser(model_dir(), uid));
         }
         Ok(socket)
@@ -218,10 +230,12 @@ impl Client {
                 // The agent just finished unpacking, or this process is not its administrator. Fall back to the other
                 // sockets.
                 Err(Error::NoResponse(..)) => {}
-                answer => return answer,
+                result => return result,
             }
         }
-        self.exchange(self.connect(&method)?, method, path, body).await
+
+        let socket = self.connect(&method)?;
+        self.exchange(socket, method, path, body).await
     }
 
     /// Sends one request over `socket`, and returns the body of the response.
@@ -232,21 +246,36 @@ impl Client {
         path: &str,
         body: &str,
     ) -> Result<Bytes, Error> {
-        let connect = |error| Error::Connect(self.model_dir.clone(), error);
-        socket.set_nonblocking(true).map_err(connect)?;
-        let socket = tokio::net::UnixStream::from_std(socket).map_err(connect)?;
+        let connect_error = |error| Error::Connect(self.model_dir.clone(), error);
+        socket.set_nonblocking(true).map_err(connect_error)?;
+        let socket = tokio::net::UnixStream::from_std(socket).map_err(connect_error)?;
+
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.body(body.to_owned().into()).map_err(|error| self.no_response(error))?;
-        let exchanged =
-            with_timeout(REQUEST_TIMEOUT, round_trip(socket, None, request, MAX_REPLY, &false.into())).await;
-        let (head, body, _) = exchanged.map_err(|error| self.no_response(error))?;
-        if head.status.is_success() {
-            return Ok(Bytes::copy_from_slice(&body));
+
+        let has_head = AtomicBool::new(false);
+        let response =
+            with_timeout(REQUEST_TIMEOUT, round_trip(socket, None, request, MAX_REPLY, &has_head)).await;
+        let (head, body, _) = response.map_err(|error| self.no_response(error))?;
+
+        if !head.status.is_success() {
+            return Err(Error::Rejected(String::from_utf8_lossy(&body).into_owned()));
         }
-        Err(Error::Rejected(String::from_utf8_lossy(&body).into_owned()))
+        Ok(Bytes::copy_from_slice(&body))
     }
 
     fn no_response(&self, error: impl Into<AnyError>) -> Error {
         Error::NoResponse(self.model_dir.clone(), error.into())
+    }
+}
+
+/// Sends SIGINT to the process at the other end of `socket`.
+fn interrupt_peer(socket: &UnixStream) -> Result<(), Errno> {
+    let pid = unix_socket::peer_pid(socket.as_fd()).map_err(|_| Errno::ESRCH)?;
+
+    // The pid is 0 if the process is not visible in this pid namespace. kill(2) would take 0 for this process group.
+    match i32::try_from(pid) {
+        Ok(pid) if pid > 0 => kill(Pid::from_raw(pid), Signal::SIGINT),
+        _ => Err(Errno::ESRCH),
     }
 }

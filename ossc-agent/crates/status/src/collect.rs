@@ -4,6 +4,7 @@
 //! and triggers a sample of the speeds once per second.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -19,7 +20,7 @@ use super::snapshot::{
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock, per_second};
 use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileCounts, FileState, PriorityStats};
-use ossc_modeldir::ModelFiles;
+use ossc_modeldir::{ExternalChange, File, ModelFiles};
 use ossc_peer::{PeerStats, PeerSummary, Peers};
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
@@ -98,10 +99,13 @@ pub struct StatusCollector {
     components: LoadComponents,
     /// Bytes that were ready when the load began.
     at_start: u64,
-    started: (SystemTime, Instant),
+    /// When the agent started, by the wall clock.
+    start_time: SystemTime,
+    /// When the agent started, by the monotonic clock.
+    started: Instant,
     samples: Mutex<VecDeque<ThroughputSample>>,
     /// Empty until the load needs a gate.
-    gate: OnceLock<(String, LockState)>,
+    gate: OnceLock<GateInfo>,
     /// The readers that wait at the gate, or in the preloaded library.
     readers: OnceLock<ossc_gate::GateMetrics>,
     /// Progress of reading complete files into the page cache.
@@ -111,7 +115,32 @@ pub struct StatusCollector {
     disk: Mutex<Option<DiskBottleneck>>,
 }
 
-fn warming(progress: &ossc_warm::WarmupProgress) -> WarmupStats {
+/// How much a [`Snapshot`] includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    /// Leaves out the history and the lists of files, which take longest to collect.
+    Summary,
+    /// Includes everything.
+    Full,
+}
+
+#[derive(Debug)]
+struct GateInfo {
+    /// How readers are held.
+    mode: String,
+    /// State of the kernel lock of incomplete files.
+    lock: LockState,
+}
+
+/// The bytes received from one source so far.
+struct SourceTotal {
+    /// The value of [`SourceStats::source`].
+    source: &'static str,
+    nic: Option<String>,
+    bytes: u64,
+}
+
+fn warmup_stats(progress: &ossc_warm::WarmupProgress) -> WarmupStats {
     WarmupStats {
         total_bytes: progress.total,
         cached_bytes: progress.cached,
@@ -136,8 +165,13 @@ struct ThroughputSample {
 
 impl ThroughputSample {
     /// Bytes received from the source at `index`; 0 if that source appeared after this sample.
-    fn speed_until(&self, end: Instant, place: usize, bytes: u64) -> u64 {
-        per_second(bytes.saturating_sub(self.received.get(place).copied().unwrap_or(0)), end - self.at)
+    fn received_from(&self, index: usize) -> u64 {
+        self.received.get(index).copied().unwrap_or(0)
+    }
+
+    /// Bytes per second of the source at `index`, from this sample until `end`, when its total was `bytes`.
+    fn speed_until(&self, end: Instant, index: usize, bytes: u64) -> u64 {
+        per_second(bytes.saturating_sub(self.received_from(index)), end - self.at)
     }
 }
 
@@ -145,12 +179,13 @@ impl StatusCollector {
     /// Collects the status of a load whose agent started at `started`, when `at_start` bytes were ready.
     #[must_use]
     pub fn new(about: LoadInfo, parts: LoadComponents, at_start: u64, started: Instant) -> Self {
-        let wall = SystemTime::now().checked_sub(started.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
+        let start_time = SystemTime::now().checked_sub(started.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
         Self {
             about,
             components: parts,
             at_start,
-            started: (wall, started),
+            start_time,
+            started,
             samples: Mutex::default(),
             gate: OnceLock::new(),
             readers: OnceLock::new(),
@@ -162,7 +197,7 @@ impl StatusCollector {
 
     /// Sets the gate, once there is one.
     pub fn set_gate(&self, mode: String, numbers: ossc_gate::GateMetrics, lock: LockState) {
-        self.gate.get_or_init(|| (mode, lock));
+        self.gate.get_or_init(|| GateInfo { mode, lock });
         self.set_readers(numbers);
     }
 
@@ -208,12 +243,13 @@ impl StatusCollector {
 
     /// When the agent started, in seconds since 1970.
     pub(super) fn started(&self) -> f64 {
-        self.started.0.duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
+        self.start_time.duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
     }
 
     /// Takes a sample of the speeds. Called every [`SAMPLE_INTERVAL`].
     pub(super) fn sample(&self) {
-        let received = self.received().into_iter().map(|(.., bytes)| bytes).collect();
+        let received = self.received().into_iter().map(|total| total.bytes).collect();
+
         let mut samples = lock(&self.samples);
         if samples.len() > MAX_SAMPLES {
             samples.pop_front();
@@ -222,65 +258,57 @@ impl StatusCollector {
     }
 
     /// Bytes received from each source: first the NICs, then the peers, then the copy on a disk once it is in use.
-    fn received(&self) -> Vec<(&'static str, Option<String>, u64)> {
+    fn received(&self) -> Vec<SourceTotal> {
         let nics = self.components.requests.received_by_nic();
-        let mut all: Vec<_> = nics.map(|(name, bytes)| ("oss", Some(name.to_owned()), bytes)).collect();
+        let mut totals: Vec<_> = nics
+            .map(|(name, bytes)| SourceTotal { source: "oss", nic: Some(name.to_owned()), bytes })
+            .collect();
+
         let counts = self.components.fetcher.progress().counts;
         if self.components.peers.is_some() {
-            all.push(("peer", None, counts.bytes_from_peers));
+            totals.push(SourceTotal { source: "peer", nic: None, bytes: counts.bytes_from_peers });
         }
         if counts.bytes_copied > 0 {
-            all.push(("copy", None, counts.bytes_copied));
+            totals.push(SourceTotal { source: "copy", nic: None, bytes: counts.bytes_copied });
         }
-        all
+        totals
     }
 
     /// Returns the current status.
-    pub(super) fn snapshot(&self, is_whole: bool) -> Snapshot {
+    pub(super) fn snapshot(&self, detail: Detail) -> Snapshot {
         let LoadComponents { model, fetcher, .. } = &self.components;
-        let (progress, network) = (fetcher.progress(), fetcher.connection_stats());
+        let is_full = detail == Detail::Full;
+        let progress = fetcher.progress();
+        let network = fetcher.connection_stats();
+
         let files = model.files();
         let states = fetcher.file_states();
         let file_counts = FileCounts::of(&states);
-        let evicted_files =
-            files.iter().zip(&states).filter(|(_, state)| matches!(state, FileState::Evicted));
-        let evicted_bytes = evicted_files.map(|(file, _)| file.size()).sum();
+        let evicted_bytes = evicted_bytes(files, &states);
         let unpacking = self.is_unpacking();
         let is_complete = file_counts.is_load_complete() && !unpacking;
-        let blocks = files.iter().fold(BlockProgress::default(), |sum, file| BlockProgress {
-            total: sum.total + u64::from(file.layout().block_count()),
-            ready: sum.ready + u64::from(file.ready().count()),
-        });
+        let blocks = block_progress(files);
+
         let sources = self.sources(&network);
         let speed: f64 = sources.iter().map(|source| source.bytes_per_second).sum();
         let missing = progress.bytes_total.saturating_sub(progress.bytes_ready).saturating_sub(evicted_bytes);
-        let sums = self.components.requests.totals();
-        let counts = &progress.counts;
+
+        let requests = self.components.requests.totals();
         let readers = self.readers();
-        let (refused, disk) = (lock(&self.refused).clone(), *lock(&self.disk));
+        let (refused, disk) = self.problems();
+
         Snapshot {
             refused,
             disk,
             version: VERSION,
-            agent: AgentInfo {
-                kind: self.about.kind,
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-                pid: std::process::id(),
-                started: Timestamp::try_from(self.started.0)
-                    .map_or_else(|_| String::new(), |at| format!("{at:.0}")),
-                uptime_seconds: self.started.1.elapsed().as_secs_f64(),
-            },
+            agent: self.agent_info(),
             source: self.about.source.clone(),
             model_dir: self.about.model_dir.clone(),
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
             unpacking,
-            gate: self.gate.get().map(|(mode, ..)| mode.clone()),
+            gate: self.gate.get().map(|gate| gate.mode.clone()),
             gate_broken: self.gate().snapshot().broken,
-            kernel_lock: self
-                .gate
-                .get()
-                .and_then(|(.., lock)| lock.get())
-                .map(|result| KernelLock { attached: result.is_ok(), error: result.err() }),
+            kernel_lock: self.kernel_lock(),
             bytes: ByteProgress {
                 total: progress.bytes_total,
                 ready: progress.bytes_ready,
@@ -293,40 +321,65 @@ impl StatusCollector {
             files_unverified: files.iter().filter(|file| file.is_unverified()).count() as u64,
             files_in_memory: files.iter().filter(|file| file.is_only_in_memory()).count() as u64,
             files_total: files.len() as u64,
-            displaced: if is_whole { displaced(files) } else { Vec::new() },
-            others: if is_whole && !unpacking { model.foreign_files() } else { Vec::new() },
+            displaced: if is_full { displaced_files(files) } else { Vec::new() },
+            others: if is_full && !unpacking { model.foreign_files() } else { Vec::new() },
             eviction: self.eviction_stats(),
-            warming: self.warming.get().map(|numbers| warming(&numbers.progress())),
+            warming: self.warming.get().map(|handle| warmup_stats(&handle.progress())),
             eta_seconds: eta(missing, speed, is_complete),
             sources,
-            peers: self.components.peers.as_ref().map(sharing),
+            peers: self.components.peers.as_ref().map(peer_sharing),
             connections: Connections { active: network.active, most: network.max },
             requests: RequestStats {
-                total: sums.completed,
-                failed: sums.failed,
-                given_up: sums.given_up,
-                retries: sums.retried,
-                throttled: counts.throttled,
-                blocks_lost: counts.failed_blocks,
+                total: requests.completed,
+                failed: requests.failed,
+                given_up: requests.given_up,
+                retries: requests.retried,
+                throttled: progress.counts.throttled,
+                blocks_lost: progress.counts.failed_blocks,
             },
             priorities: fetcher.priority_stats().into_iter().map(priority_counts).collect(),
             prefetch: PrefetchStats {
                 hits: self.components.prefetch_hits.hits.get(),
                 misses: self.components.prefetch_hits.misses.get(),
             },
-            history: if is_whole { self.history() } else { ThroughputHistory::default() },
-            files: if is_whole { self.files() } else { Vec::new() },
+            history: if is_full { self.history() } else { ThroughputHistory::default() },
+            files: if is_full { self.files() } else { Vec::new() },
             readers,
         }
     }
 
+    /// Returns the refused files and the disk bottleneck, both as of the same moment.
+    fn problems(&self) -> (Vec<RefusedFile>, Option<DiskBottleneck>) {
+        let refused = lock(&self.refused);
+        (refused.clone(), *lock(&self.disk))
+    }
+
+    fn agent_info(&self) -> AgentInfo {
+        AgentInfo {
+            kind: self.about.kind,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            pid: std::process::id(),
+            started: Timestamp::try_from(self.start_time)
+                .map_or_else(|_| String::new(), |at| format!("{at:.0}")),
+            uptime_seconds: self.started.elapsed().as_secs_f64(),
+        }
+    }
+
+    fn kernel_lock(&self) -> Option<KernelLock> {
+        let outcome = self.gate.get()?.lock.get()?;
+        Some(KernelLock { attached: outcome.is_ok(), error: outcome.err() })
+    }
+
     fn eviction_stats(&self) -> EvictionStats {
-        let (metrics, LoadInfo { expire, budget, .. }) = (&self.components.evictions, &self.about);
+        let LoadInfo { expire, budget, .. } = self.about;
+        let is_limited = expire.is_some() || budget.is_some();
+
+        let metrics = &self.components.evictions;
         let (evictions, freed_bytes) = metrics.totals();
         EvictionStats {
             expire_seconds: expire.map(|expire| expire.as_secs()),
-            budget_bytes: *budget,
-            memory_bytes: (expire.is_some() || budget.is_some()).then(|| metrics.memory()),
+            budget_bytes: budget,
+            memory_bytes: is_limited.then(|| metrics.memory()),
             evictions,
             freed_bytes,
         }
@@ -334,69 +387,74 @@ impl StatusCollector {
 
     fn sources(&self, network: &ConnectionStats) -> Vec<SourceStats> {
         let samples = lock(&self.samples);
-        let before = samples.get(samples.len().saturating_sub(SPEED_SAMPLES));
+        let baseline = samples.get(samples.len().saturating_sub(SPEED_SAMPLES));
         let now = Instant::now();
-        let source = |(place, (source, nic, bytes)): (usize, (&str, Option<String>, u64))| {
-            let nic_stats = network.nics.get(place).filter(|_| nic.is_some());
+
+        let source_stats = |(index, total): (usize, SourceTotal)| {
+            let nic_stats = if total.nic.is_some() { network.nics.get(index) } else { None };
+            let speed = baseline.map_or(0, |baseline| baseline.speed_until(now, index, total.bytes));
             SourceStats {
-                source: source.to_owned(),
-                nic,
-                received_bytes: bytes,
-                bytes_per_second: as_f64(before.map_or(0, |before| before.speed_until(now, place, bytes))),
+                source: total.source.to_owned(),
+                nic: total.nic,
+                received_bytes: total.bytes,
+                bytes_per_second: as_f64(speed),
                 connections: nic_stats.map(|nic| nic.connections),
                 up: nic_stats.map(|nic| nic.is_up),
             }
         };
-        self.received().into_iter().enumerate().map(source).collect()
+        self.received().into_iter().enumerate().map(source_stats).collect()
     }
 
     fn history(&self) -> ThroughputHistory {
         let samples = lock(&self.samples);
-        let sources = samples.back().map_or(0, |last| last.received.len());
-        let of_source = |place: usize| {
+        let source_count = samples.back().map_or(0, |last| last.received.len());
+
+        let speeds_of_source = |index: usize| {
             let pairs = samples.iter().zip(samples.iter().skip(1));
-            let between = pairs.map(|(before, after)| {
-                before.speed_until(after.at, place, after.received.get(place).copied().unwrap_or(0))
-            });
-            between.collect()
+            pairs
+                .map(|(before, after)| before.speed_until(after.at, index, after.received_from(index)))
+                .collect()
         };
         ThroughputHistory {
             every_seconds: SAMPLE_INTERVAL.as_secs_f64(),
-            bytes_per_second: (0..sources).map(of_source).collect(),
+            bytes_per_second: (0..source_count).map(speeds_of_source).collect(),
         }
     }
 
     fn readers(&self) -> Readers {
-        let (counts, now) = (self.gate().snapshot(), Instant::now());
+        let counts = self.gate().snapshot();
+        let now = Instant::now();
         let waiting = self.gate().waiting(MAX_LISTED);
-        let name =
-            |id: FileId| self.components.model.file(id).map_or_else(String::new, |file| file.name().clone());
-        let seconds = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
         let positions = self.components.positions.all();
+
+        let file_name =
+            |id: FileId| self.components.model.file(id).map_or_else(String::new, |file| file.name().clone());
+        let seconds_since = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
+
         Readers {
             held: counts.held,
             held_total: counts.held_total,
             denied_total: counts.denied_total,
-            longest_hold_seconds: waiting.first().map_or(0.0, |reader| seconds(reader.since)),
+            longest_hold_seconds: waiting.first().map_or(0.0, |reader| seconds_since(reader.since)),
             waiting: waiting
                 .into_iter()
                 .map(|reader| WaitingReader {
                     pid: reader.pid,
                     program: process_name(reader.pid),
-                    file: name(reader.file),
+                    file: file_name(reader.file),
                     start: reader.range.start(),
                     end: reader.range.end(),
-                    seconds: seconds(reader.since),
+                    seconds: seconds_since(reader.since),
                 })
                 .collect(),
             positions: positions
                 .into_iter()
-                .map(|seen| ReaderPosition {
-                    pid: seen.pid,
-                    file: name(seen.file),
-                    start: seen.range.start(),
-                    end: seen.range.end(),
-                    seconds_ago: seconds(seen.at),
+                .map(|access| ReaderPosition {
+                    pid: access.pid,
+                    file: file_name(access.file),
+                    start: access.range.start(),
+                    end: access.range.end(),
+                    seconds_ago: seconds_since(access.at),
                 })
                 .collect(),
         }
@@ -405,37 +463,47 @@ impl StatusCollector {
     fn files(&self) -> Vec<FileStatus> {
         let LoadComponents { model, fetcher, .. } = &self.components;
         let waiting = self.gate().waiting(MAX_LISTED);
-        let view = |(file, state): (&Arc<ossc_modeldir::File>, FileState)| {
+
+        let file_status = |(file, state): (&Arc<File>, FileState)| {
             let layout = file.layout();
             let mut blocks: Vec<u8> = fetcher.block_states(file.id()).into_iter().map(block_symbol).collect();
             for reader in waiting.iter().filter(|reader| reader.file == file.id()) {
-                let requested = layout.blocks_of(reader.range);
-                let requested =
-                    blocks.get_mut(requested.start as usize..requested.end as usize).unwrap_or_default();
-                requested.iter_mut().filter(|letter| **letter == b'-').for_each(|letter| *letter = b'h');
+                mark_awaited(&mut blocks, layout.blocks_of(reader.range));
             }
 
             FileStatus {
                 name: file.name().clone(),
-                state: match state {
-                    FileState::Complete => LoadState::Complete,
-                    FileState::Evicted => LoadState::Evicted,
-                    FileState::Failed(_) => LoadState::Lost,
-                    FileState::Loading | FileState::Suspended => LoadState::Loading,
-                },
+                state: load_state(&state),
                 size: layout.size(),
                 ready: ready_bytes(layout, &blocks),
                 block_size: layout.block_size().bytes(),
                 blocks: run_length_encode(&blocks),
             }
         };
-        model.files().iter().zip(fetcher.file_states()).take(MAX_FILES).map(view).collect()
+        model.files().iter().zip(fetcher.file_states()).take(MAX_FILES).map(file_status).collect()
     }
 }
 
 /// Total size of the evicted files.
-fn sharing(peers: &Peers) -> PeerSharing {
-    let ((members, quarantined), PeerStats { bytes, requests }) = (peers.peer_counts(), peers.stats());
+fn evicted_bytes(files: &[Arc<File>], states: &[FileState]) -> u64 {
+    let evicted = files.iter().zip(states).filter(|(_, state)| matches!(state, FileState::Evicted));
+    evicted.map(|(file, _)| file.size()).sum()
+}
+
+fn block_progress(files: &[Arc<File>]) -> BlockProgress {
+    let mut blocks = BlockProgress::default();
+    for file in files {
+        blocks.total += u64::from(file.layout().block_count());
+        blocks.ready += u64::from(file.ready().count());
+    }
+    blocks
+}
+
+/// Collects the statistics of the exchange of blocks with other nodes.
+fn peer_sharing(peers: &Peers) -> PeerSharing {
+    let (members, quarantined) = peers.peer_counts();
+    let PeerStats { bytes, requests } = peers.stats();
+
     let mut nodes = peers.peer_summaries();
     let exchanged = |node: &PeerSummary| node.received_bytes.saturating_add(node.served_bytes);
     nodes.sort_by_cached_key(|node| (std::cmp::Reverse(exchanged(node)), node.name.clone()));
@@ -446,18 +514,28 @@ fn sharing(peers: &Peers) -> PeerSharing {
 }
 
 /// Files that other programs deleted, replaced or resized.
-fn displaced(files: &[Arc<ossc_modeldir::File>]) -> Vec<DisplacedFile> {
-    let displaced = |file: &Arc<ossc_modeldir::File>| {
+fn displaced_files(files: &[Arc<File>]) -> Vec<DisplacedFile> {
+    let displaced = |file: &Arc<File>| {
         let what = match file.external_change()? {
-            ossc_modeldir::ExternalChange::Deleted => "deleted",
-            ossc_modeldir::ExternalChange::Replaced => "replaced",
-            ossc_modeldir::ExternalChange::Resized => "resized",
+            ExternalChange::Deleted => "deleted",
+            ExternalChange::Replaced => "replaced",
+            ExternalChange::Resized => "resized",
         };
         Some(DisplacedFile { name: file.name().clone(), what: what.to_owned() })
     };
     files.iter().filter_map(displaced).take(MAX_LISTED).collect()
 }
 
+fn load_state(state: &FileState) -> LoadState {
+    match state {
+        FileState::Complete => LoadState::Complete,
+        FileState::Evicted => LoadState::Evicted,
+        FileState::Failed(_) => LoadState::Lost,
+        FileState::Loading | FileState::Suspended => LoadState::Loading,
+    }
+}
+
+/// The letter of a block in [`FileStatus::blocks`].
 fn block_symbol(state: BlockState) -> u8 {
     match state {
         BlockState::Missing => b'-',
@@ -469,10 +547,20 @@ fn block_symbol(state: BlockState) -> u8 {
     }
 }
 
+/// Changes the letter of each missing block in `awaited` to show that a held reader waits for it.
+fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
+    let Some(letters) = letters.get_mut(awaited.start as usize..awaited.end as usize) else { return };
+    for letter in letters {
+        if *letter == b'-' {
+            *letter = b'h';
+        }
+    }
+}
+
 /// Bytes of the blocks that are ready.
 fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
-    let there = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| b"copd".contains(letter));
-    there.map(|(block, _)| layout.range_of(block).len()).sum()
+    let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| b"copd".contains(letter));
+    ready.map(|(block, _)| layout.range_of(block).len()).sum()
 }
 
 /// Encodes `aaab` as `a3b1`.
@@ -493,7 +581,7 @@ fn eta(missing: u64, speed: f64, is_complete: bool) -> Option<f64> {
     }
 
     // Below one kilobyte per second, the estimate would be years.
-    (speed >= 1024.0).then(|| as_f64(missing) / speed)
+    if speed >= 1024.0 { Some(as_f64(missing) / speed) } else { None }
 }
 
 #[cfg(test)]

@@ -32,6 +32,13 @@ pub(super) enum SocketKind {
     Download,
 }
 
+/// The user whose loads a client may connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    ThisUser,
+    AnyUser,
+}
+
 /// The name of the socket of one load.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(String);
@@ -44,7 +51,9 @@ fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
 
 /// Makes a load discoverable until the listener is dropped.
 pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
-    let name = format!("{}{:x}", prefix_of(kind, model_dir)?, RandomState::new().hash_one(()));
+    let prefix = prefix_of(kind, model_dir)?;
+    let random_suffix = RandomState::new().hash_one(());
+    let name = format!("{}{:x}", prefix, random_suffix);
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
 }
 
@@ -64,34 +73,45 @@ pub(super) fn of_process(pid: u32) -> Vec<Address> {
 fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
-    let names = table.lines().filter_map(|line| line.rsplit_once(" @"));
-    let mut all: Vec<_> = names
-        .filter(|(before, name)| {
-            name.starts_with(PREFIX) && before.rsplit(' ').next().is_some_and(&is_wanted)
-        })
-        .map(|(_, name)| Address(name.to_owned()))
-        .collect();
-    // Each accepted connection has the name, too.
-    all.sort();
-    all.dedup();
-    all
+
+    let mut addresses = Vec::new();
+    for line in table.lines() {
+        let Some((columns, name)) = line.rsplit_once(" @") else { continue };
+        // The inode number is the last column before the name.
+        let inode = columns.rsplit(' ').next();
+        if name.starts_with(PREFIX) && inode.is_some_and(&is_wanted) {
+            addresses.push(Address(name.to_owned()));
+        }
+    }
+
+    // The table lists each accepted connection under the listener's name, too.
+    addresses.sort();
+    addresses.dedup();
+    addresses
 }
 
 /// Connects to this user's load of this kind into this directory, if there is one. Root can connect to the downloads of
 /// all users.
 pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
     let prefix = prefix_of(kind, model_dir).ok()?;
-    let of_any_user = kind == SocketKind::Download && geteuid().is_root();
-    all()
-        .iter()
-        .filter(|address| address.0.starts_with(&prefix))
-        .find_map(|address| address.connect(of_any_user))
+    let owner =
+        if kind == SocketKind::Download && geteuid().is_root() { Owner::AnyUser } else { Owner::ThisUser };
+
+    all().iter().filter(|address| address.0.starts_with(&prefix)).find_map(|address| address.connect(owner))
 }
 
 impl Address {
     /// Connects to the load. Returns `None` if the load has ended, or if its user does not match `owner`.
-    pub(super) fn connect(&self, of_any_user: bool) -> Option<UnixStream> {
-        let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(&self.0).ok()?).ok()?;
-        (of_any_user || unix_socket::peer_uid(socket.as_fd()).ok()? == geteuid().as_raw()).then_some(socket)
+    pub(super) fn connect(&self, owner: Owner) -> Option<UnixStream> {
+        let address = SocketAddr::from_abstract_name(&self.0).ok()?;
+        let socket = UnixStream::connect_addr(&address).ok()?;
+
+        if owner == Owner::ThisUser {
+            let peer_uid = unix_socket::peer_uid(socket.as_fd()).ok()?;
+            if peer_uid != geteuid().as_raw() {
+                return None;
+            }
+        }
+        Some(socket)
     }
 }

@@ -22,12 +22,17 @@ const FIELDS: [(&str, &str, &str); 11] = [
 
 /// Adds the old names.
 pub(super) fn add(status: &mut Value) {
-    FIELDS.iter().for_each(|(path, name, old)| copy(status, path, name, old));
+    for (path, current, old) in FIELDS {
+        copy(status, path, current, old);
+    }
 }
 
 /// Adds the current names to the status of an agent that reports only the old ones.
 pub(super) fn replace(status: &mut Value) {
-    FIELDS.iter().rev().for_each(|(path, name, old)| copy(status, path, old, name));
+    // In reverse, because paths use current names: a parent must be copied before its fields.
+    for (path, current, old) in FIELDS.into_iter().rev() {
+        copy(status, path, old, current);
+    }
 }
 
 /// Copies the field `from` of the objects at `path` to the field `to`, unless that field exists.
@@ -36,10 +41,14 @@ fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
 
     match value {
         Value::Array(elements) if name == "*" => {
-            elements.iter_mut().for_each(|element| copy(element, rest, from, to));
+            for element in elements {
+                copy(element, rest, from, to);
+            }
         }
         Value::Object(fields) if name.is_empty() => {
-            if let Some(field) = fields.get(from).filter(|_| !fields.contains_key(to)).cloned() {
+            if !fields.contains_key(to)
+                && let Some(field) = fields.get(from).cloned()
+            {
                 fields.insert(to.to_owned(), field);
             }
         }

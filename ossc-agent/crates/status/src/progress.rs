@@ -23,8 +23,9 @@ pub struct ProgressReporter {
     bar: Option<&'static ProgressBar>,
     last_line: Instant,
     last_received: u64,
-    /// When the load began, and the bytes that were ready then.
-    start: (Instant, u64),
+    started_at: Instant,
+    /// Bytes that were ready when the load began.
+    ready_at_start: u64,
 }
 
 impl ProgressReporter {
@@ -38,7 +39,13 @@ impl ProgressReporter {
         }
 
         let now = Instant::now();
-        Self { bar, last_line: now, last_received: progress.received(), start: (now, progress.ready) }
+        Self {
+            bar,
+            last_line: now,
+            last_received: progress.received(),
+            started_at: now,
+            ready_at_start: progress.ready,
+        }
     }
 
     /// Shows the current progress. Cheap enough for several calls per second.
@@ -51,27 +58,24 @@ impl ProgressReporter {
                 "standard error was not read, so log lines were dropped"
             );
         }
-        if let Some(bar) = self.bar {
-            if !standard_error::is_writable() {
-                return;
-            }
-            bar.set_position(progress.present());
-            bar.set_message(match progress.held {
-                0 => String::new(),
-                held => format!("{held} readers waiting"),
-            });
-            return;
+
+        match self.bar {
+            Some(bar) => update_bar(bar, progress),
+            None => self.log_if_due(progress),
         }
-        let since = self.last_line.elapsed();
+    }
+
+    /// Logs the progress, if the load is incomplete and enough time and bytes passed since the last line.
+    fn log_if_due(&mut self, progress: &LoadProgress) {
+        let elapsed = self.last_line.elapsed();
         let received = progress.received().saturating_sub(self.last_received);
-        if since < LOG_INTERVAL
-            || received < LOG_STEP_BYTES
-            || progress.files.complete == progress.files.total
-        {
+        let is_complete = progress.files.complete == progress.files.total;
+        if elapsed < LOG_INTERVAL || received < LOG_STEP_BYTES || is_complete {
             return;
         }
-        let rate = ByteSize(per_second(received, since));
-        let left = time_left(progress, self.start.1, self.start.0.elapsed());
+
+        let rate = ByteSize(per_second(received, elapsed));
+        let left = time_left(progress, self.ready_at_start, self.started_at.elapsed());
         tracing::info!(
             event = "load_progressed",
             ready = %ByteSize(progress.present()),
@@ -91,16 +95,36 @@ impl ProgressReporter {
 
     /// Removes the progress bar.
     pub fn finish(&mut self) {
-        if let Some(bar) = self.bar.take().filter(|_| standard_error::is_writable()) {
+        if let Some(bar) = self.bar.take()
+            && standard_error::is_writable()
+        {
             bar.finish_and_clear();
         }
     }
 }
 
-/// The time for the rest at the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
+/// Redraws the bar, unless writing to standard error would block.
+fn update_bar(bar: &ProgressBar, progress: &LoadProgress) {
+    if !standard_error::is_writable() {
+        return;
+    }
+
+    bar.set_position(progress.present());
+    bar.set_message(match progress.held {
+        0 => String::new(),
+        held => format!("{held} readers waiting"),
+    });
+}
+
+/// Estimates the remaining time from the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
 fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
     let rate = per_second(progress.present().saturating_sub(initial), elapsed);
-    (rate > 0).then(|| Duration::from_secs(progress.total.saturating_sub(progress.present()).div_ceil(rate)))
+    if rate == 0 {
+        return None;
+    }
+
+    let missing = progress.total.saturating_sub(progress.present());
+    Some(Duration::from_secs(missing.div_ceil(rate)))
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::collect::StatusCollector;
-use super::snapshot::{PeerSharing, Snapshot, SourceStats};
+use super::collect::{Detail, StatusCollector};
+use super::snapshot::{PeerSharing, Snapshot, WarmupStats};
 use ossc_telemetry::metrics::Labels;
 
 /// Value of `Content-Type` for the metrics.
@@ -20,35 +20,28 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 
 /// All metrics as text.
 pub(super) fn text(view: &StatusCollector) -> Result<String, fmt::Error> {
-    let snapshot = view.snapshot(false);
+    let snapshot = view.snapshot(Detail::Summary);
+
     let mut registry = Registry::with_prefix("ossc");
-    load(&mut registry, &snapshot, view.started());
-    evictions(&mut registry, &snapshot, view);
-    if let Some(warming) = snapshot.warming {
-        for (name, help, value) in [
-            (
-                "warming_read",
-                "Bytes of complete files read from the disk ahead of readers",
-                warming.read_bytes,
-            ),
-            ("warming_left", "Bytes of complete files that are still to be read ahead", warming.left_bytes),
-        ] {
-            registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
-        }
+    register_load(&mut registry, &snapshot, view.started());
+    register_evictions(&mut registry, &snapshot, view);
+    if let Some(warming) = &snapshot.warming {
+        register_warming(&mut registry, warming);
     }
-    network(&mut registry, &snapshot);
+    register_network(&mut registry, &snapshot);
     if let Some(sharing) = &snapshot.peers {
-        peers(&mut registry, sharing);
+        register_peers(&mut registry, sharing);
     }
-    requests(&mut registry, &snapshot, view);
-    priorities(&mut registry, &snapshot);
-    readers(&mut registry, &snapshot, view);
+    register_requests(&mut registry, &snapshot, view);
+    register_priorities(&mut registry, &snapshot);
+    register_readers(&mut registry, &snapshot, view);
+
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
 }
 
-fn load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
+fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     let build: Family<Labels<1>, Gauge> = Family::default();
     build.get_or_create(&[("version", snapshot.agent.version.clone())]).set(1);
     registry.register("build_info", "The agent's version, as a label", build);
@@ -81,8 +74,8 @@ fn load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     }
 }
 
-fn evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
-    let (limits, metrics) = (&snapshot.eviction, &view.components().evictions);
+fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
+    let limits = &snapshot.eviction;
     for (name, help, value) in [
         ("memory", "Bytes of memory that files take, if that is limited", limits.memory_bytes),
         ("memory_budget", "Most bytes of memory that files may take", limits.budget_bytes),
@@ -91,6 +84,8 @@ fn evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollecto
             registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
         }
     }
+
+    let metrics = &view.components().evictions;
     let help = "Evictions of complete files, by cause";
     registry.register("evictions", help, metrics.evictions.clone());
 
@@ -98,16 +93,27 @@ fn evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollecto
     registry.register_with_unit("evicted", help, Unit::Bytes, metrics.freed.clone());
 }
 
-fn network(registry: &mut Registry, snapshot: &Snapshot) {
+fn register_warming(registry: &mut Registry, warming: &WarmupStats) {
+    let help = "Bytes of complete files read from the disk ahead of readers";
+    registry.register_with_unit("warming_read", help, Unit::Bytes, gauge(warming.read_bytes));
+
+    let help = "Bytes of complete files that are still to be read ahead";
+    registry.register_with_unit("warming_left", help, Unit::Bytes, gauge(warming.left_bytes));
+}
+
+fn register_network(registry: &mut Registry, snapshot: &Snapshot) {
     let received: Family<Labels<2>, Counter> = Family::default();
-    let (connections, up): (Family<Labels<1>, Gauge>, Family<Labels<1>, Gauge>) = Default::default();
-    for SourceStats { source, nic, received_bytes, connections: open, up: is_up, .. } in &snapshot.sources {
-        let nic = nic.clone().unwrap_or_default();
-        let labels = [("source", source.clone()), ("nic", nic.clone())];
-        received.get_or_create(&labels).inc_by(*received_bytes);
-        if let (Some(open), Some(is_up)) = (open, is_up) {
-            connections.get_or_create(&[("nic", nic.clone())]).set((*open).into());
-            up.get_or_create(&[("nic", nic)]).set((*is_up).into());
+    let connections: Family<Labels<1>, Gauge> = Family::default();
+    let up: Family<Labels<1>, Gauge> = Family::default();
+
+    for stats in &snapshot.sources {
+        let nic = stats.nic.clone().unwrap_or_default();
+        let labels = [("source", stats.source.clone()), ("nic", nic.clone())];
+        received.get_or_create(&labels).inc_by(stats.received_bytes);
+
+        if let (Some(open), Some(is_up)) = (stats.connections, stats.up) {
+            connections.get_or_create(&[("nic", nic.clone())]).set(open.into());
+            up.get_or_create(&[("nic", nic)]).set(is_up.into());
         }
     }
 
@@ -122,7 +128,7 @@ fn network(registry: &mut Registry, snapshot: &Snapshot) {
     }
 }
 
-fn peers(registry: &mut Registry, sharing: &PeerSharing) {
+fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers", "Other nodes that are reachable", gauge(sharing.members));
     let help = "Nodes whose blocks are no longer accepted because they sent wrong bytes";
     registry.register("peers_quarantined", help, gauge(sharing.quarantined));
@@ -134,32 +140,30 @@ fn peers(registry: &mut Registry, sharing: &PeerSharing) {
         ("peer_origin", "why", ["own", "stand_in", "escape", "alone", "again"]),
     ] {
         let help = "Bytes of blocks that this node requested from the store, by reason";
-        registry.register_with_unit(
-            name,
-            help,
-            Unit::Bytes,
-            counters(label, reasons.into_iter().zip(counts)),
-        );
+        let by_reason = counters(label, reasons.into_iter().zip(counts));
+        registry.register_with_unit(name, help, Unit::Bytes, by_reason);
     }
 
     let help = "Bytes of blocks sent to peers";
     registry.register_with_unit("peer_served", help, Unit::Bytes, counter(bytes.served));
-    let asked = &sharing.requests;
-    let requests = [("owner", asked.owner), ("holder", asked.holder)];
-    registry.register("peer_requests", "Requests to peers for blocks", counters("to", requests));
+
+    let requests = &sharing.requests;
+    let recipients = [("owner", requests.owner), ("holder", requests.holder)];
+    registry.register("peer_requests", "Requests to peers for blocks", counters("to", recipients));
+
     let answers = [
-        ("redirected", asked.redirected),
-        ("not_yet", asked.not_yet),
-        ("not_here", asked.not_here),
-        ("busy", asked.busy),
-        ("failed", asked.failed),
-        ("corrupt", asked.corrupt),
+        ("redirected", requests.redirected),
+        ("not_yet", requests.not_yet),
+        ("not_here", requests.not_here),
+        ("busy", requests.busy),
+        ("failed", requests.failed),
+        ("corrupt", requests.corrupt),
     ];
     let help = "Requests to peers that did not return the block";
     registry.register("peer_misses", help, counters("answer", answers));
 }
 
-fn requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
+fn register_requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
     let requests = &view.components().requests;
     let help = "Requests to the store that have ended, by operation, HTTP status (none without a response, given_up) \
                 and error code";
@@ -188,7 +192,7 @@ fn requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector
     registry.register("blocks_lost", "Blocks that failed after all retries", counter(counts.blocks_lost));
 }
 
-fn priorities(registry: &mut Registry, snapshot: &Snapshot) {
+fn register_priorities(registry: &mut Registry, snapshot: &Snapshot) {
     for name in ["priority", "lane"] {
         let started: Family<Labels<1>, Counter> = Family::default();
         let queued: Family<Labels<1>, Gauge> = Family::default();
@@ -206,7 +210,7 @@ fn priorities(registry: &mut Registry, snapshot: &Snapshot) {
     }
 }
 
-fn readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
+fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
     let readers = &snapshot.readers;
     registry.register("readers_held", "Readers that wait for bytes now", gauge(readers.held));
 

@@ -36,32 +36,34 @@ impl PositionTracker {
     /// Records an access. Called by the agent.
     pub fn record(&self, access: &Access) {
         let Access { pid, file, range, .. } = *access;
-        let seen = LastAccess { pid, file, range, at: Instant::now() };
-        let mut all = lock(&self.0);
-        let has_room = all.len() < MAX_POSITIONS;
-        if let Some(known) = all.iter_mut().find(|known| known.pid == pid && known.file == file) {
-            *known = seen;
+        let latest = LastAccess { pid, file, range, at: Instant::now() };
+
+        let mut positions = lock(&self.0);
+        let has_room = positions.len() < MAX_POSITIONS;
+        if let Some(known) = positions.iter_mut().find(|known| known.pid == pid && known.file == file) {
+            *known = latest;
         } else if has_room {
-            all.push(seen);
-        } else if let Some(oldest) = all.iter_mut().min_by_key(|known| known.at) {
-            *oldest = seen;
+            positions.push(latest);
+        } else if let Some(oldest) = positions.iter_mut().min_by_key(|known| known.at) {
+            *oldest = latest;
         }
     }
 
     /// Returns the file and offset of each position that was accessed in the last few seconds.
     #[must_use]
     pub fn recent(&self) -> Vec<(FileId, u64)> {
-        let all = lock(&self.0);
-        all.iter()
-            .filter(|seen| seen.at.elapsed() < RECENT)
-            .map(|seen| (seen.file, seen.range.start()))
+        let positions = lock(&self.0);
+        positions
+            .iter()
+            .filter(|access| access.at.elapsed() < RECENT)
+            .map(|access| (access.file, access.range.start()))
             .collect()
     }
 
     /// Returns the processes that read the model most recently.
     #[must_use]
     pub fn readers(&self) -> Vec<u32> {
-        self.all().iter().map(|seen| seen.pid).collect()
+        self.all().iter().map(|access| access.pid).collect()
     }
 
     pub(super) fn all(&self) -> Vec<LastAccess> {

@@ -68,24 +68,19 @@ impl Server {
             LoaderKind::Download => SocketKind::Download,
         };
         let socket_dir = (kind == SocketKind::Agent).then_some(model_dir);
-        let failed = |error: &io::Error| {
-            tracing::warn!(
-                event = "status_socket_failed",
-                %error,
-                model_dir = %model_dir.display(),
-                "cannot create the status socket; `ossc-agent status` cannot reach this load"
-            );
-        };
-        let sockets = socket_dir.map(control_socket).into_iter().chain([abstract_socket(kind, model_dir)]);
-        let sockets = sockets.filter_map(|socket| socket.inspect_err(failed).ok()).collect();
-        // If the thread cannot start, a drop within the caller's runtime would panic.
+        let sockets = open_sockets(kind, model_dir, socket_dir);
+
+        // If the thread cannot start, dropping this runtime within the caller's runtime would panic.
         let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
-        let (alive, ended) = oneshot::channel();
+        let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
             let runtime = ManuallyDrop::into_inner(runtime);
             let serve = serve(Arc::new(state), sockets, port);
             let outcome = runtime.block_on(async {
-                tokio::select! { outcome = serve => outcome, _ = ended => Ok(()) }
+                tokio::select! {
+                    outcome = serve => outcome,
+                    _ = shutdown_requested => Ok(()),
+                }
             });
 
             if let Err(error) = outcome {
@@ -96,13 +91,16 @@ impl Server {
                 );
             }
         })?;
-        Ok(Self { model_dir: socket_dir.map(Path::to_owned), shutdown: Some(alive), thread: Some(thread) })
+
+        Ok(Self { model_dir: socket_dir.map(Path::to_owned), shutdown: Some(shutdown), thread: Some(thread) })
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(Err(error)) = self.model_dir.as_ref().map(|dir| CONTROL_SOCKET.unlink(dir)) {
+        if let Some(model_dir) = &self.model_dir
+            && let Err(error) = CONTROL_SOCKET.unlink(model_dir)
+        {
             tracing::debug!(
                 event = "status_socket_remove_failed",
                 %error,
@@ -111,7 +109,9 @@ impl Drop for Server {
         }
 
         drop(self.shutdown.take());
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
             tracing::error!(
                 event = "status_server_panicked",
                 "the thread of the status server panicked; please report this bug"
@@ -121,71 +121,75 @@ impl Drop for Server {
 }
 
 /// Returns what a client that runs as root or as this user may do, or `None` if it may do nothing.
-type Socket = (UnixListener, Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>);
+type Authorize = Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>;
 
+/// A listening Unix socket, with its access rule.
+struct Socket {
+    listener: UnixListener,
+    authorize: Authorize,
+}
+
+/// Opens the control socket in `socket_dir`, if given, and the abstract socket. Failures are only logged.
+fn open_sockets(kind: SocketKind, model_dir: &Path, socket_dir: Option<&Path>) -> Vec<Socket> {
+    let control = socket_dir.map(control_socket);
+    let discoverable = abstract_socket(kind, model_dir);
+
+    let mut sockets = Vec::new();
+    for opened in control.into_iter().chain([discoverable]) {
+        match opened {
+            Ok(socket) => sockets.push(socket),
+            Err(error) => tracing::warn!(
+                event = "status_socket_failed",
+                %error,
+                model_dir = %model_dir.display(),
+                "cannot create the status socket; `ossc-agent status` cannot reach this load"
+            ),
+        }
+    }
+    sockets
+}
+
+/// Opens the socket in the agent's state directory.
 fn control_socket(model_dir: &Path) -> io::Result<Socket> {
     let may_control = CONTROL_SOCKET.authorizer(model_dir)?;
-    let rights = move |client: BorrowedFd<'_>| {
+    let authorize = move |client: BorrowedFd<'_>| {
         Some(if may_control(client) { Listener::Socket } else { Listener::QuerySocket })
     };
-    Ok((CONTROL_SOCKET.listen(model_dir)?.into(), Box::new(rights)))
+
+    Ok(Socket { listener: CONTROL_SOCKET.listen(model_dir)?.into(), authorize: Box::new(authorize) })
 }
 
 /// Opens the abstract socket. Root in any container that shares the network namespace can connect to it, so an agent
 /// answers only its administrator there.
 fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
-    let rights = move |client: BorrowedFd<'_>| {
-        let is_administrator = || procfs::is_local_administrator(unix_socket::peer_pid(client).ok()?).ok();
-        match kind {
-            SocketKind::Download => Some(Listener::Socket),
-            SocketKind::UnpackingAgent => is_administrator()?.then_some(Listener::Socket),
-            SocketKind::Agent => is_administrator()?.then_some(Listener::QuerySocket),
-        }
+    let authorize = move |client: BorrowedFd<'_>| match kind {
+        SocketKind::Download => Some(Listener::Socket),
+        SocketKind::UnpackingAgent if is_administrator(client) => Some(Listener::Socket),
+        SocketKind::Agent if is_administrator(client) => Some(Listener::QuerySocket),
+        SocketKind::UnpackingAgent | SocketKind::Agent => None,
     };
-    Ok((discovery::listen(kind, model_dir)?, Box::new(rights)))
+
+    Ok(Socket { listener: discovery::listen(kind, model_dir)?, authorize: Box::new(authorize) })
 }
 
+/// Whether the client is this agent's administrator. False if that cannot be determined.
+fn is_administrator(client: BorrowedFd<'_>) -> bool {
+    let Ok(pid) = unix_socket::peer_pid(client) else { return false };
+    procfs::is_local_administrator(pid).unwrap_or(false)
+}
+
+/// Accepts connections on all listeners, and samples the throughput. Returns only if a listener cannot be set up.
 async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpListener>) -> io::Result<()> {
-    for (socket, rights) in sockets {
-        socket.set_nonblocking(true)?;
-        let (socket, state) = (tokio::net::UnixListener::from_std(socket)?, Arc::clone(&state));
-        drop(tokio::spawn(async move {
-            // Apart, so that a container cannot occupy those of the administrator.
-            let [slots, query_slots] = [(); 2].map(|()| Arc::new(Semaphore::new(MAX_CONNECTIONS)));
-            loop {
-                let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
-                match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
-                    Ok(None) => match rights(stream.as_fd()) {
-                        Some(Listener::Socket) => serve_connection(&state, Listener::Socket, stream, &slots),
-                        Some(listener) => serve_connection(&state, listener, stream, &query_slots),
-                        None => {}
-                    },
-                    rejected => {
-                        // `status` of each user tries the abstract sockets of all loads.
-                        if socket.local_addr().is_ok_and(|address| address.as_pathname().is_none()) {
-                            continue;
-                        }
-                        tracing::warn!(
-                            event = "status_client_rejected",
-                            stranger = ?rejected,
-                            "rejected a request to the status socket: the client is neither root nor the agent's user"
-                        )
-                    }
-                }
-            }
-        }));
+    for Socket { listener, authorize } in sockets {
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        drop(tokio::spawn(accept_unix(Arc::clone(&state), listener, authorize)));
     }
 
     if let Some(port) = port {
         port.set_nonblocking(true)?;
-        let (port, state) = (tokio::net::TcpListener::from_std(port)?, Arc::clone(&state));
-        drop(tokio::spawn(async move {
-            let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-            loop {
-                let Some((stream, _)) = accepted_or_delay(port.accept().await).await else { continue };
-                serve_connection(&state, Listener::Tcp, stream, &slots);
-            }
-        }));
+        let port = tokio::net::TcpListener::from_std(port)?;
+        drop(tokio::spawn(accept_tcp(Arc::clone(&state), port)));
     }
 
     let mut tick = interval(SAMPLE_INTERVAL);
@@ -196,7 +200,47 @@ async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpLi
     }
 }
 
-/// The accepted connection. After a failure, waits a little and returns `None`.
+/// Accepts connections on a Unix socket, and serves those of authorized clients.
+async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, authorize: Authorize) {
+    // The limits are separate, so that a container cannot occupy the administrator's connections.
+    let control_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let query_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+
+    loop {
+        let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
+
+        match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
+            Ok(None) => match authorize(stream.as_fd()) {
+                Some(Listener::Socket) => serve_connection(&state, Listener::Socket, stream, &control_slots),
+                Some(listener) => serve_connection(&state, listener, stream, &query_slots),
+                None => {}
+            },
+            rejected => {
+                // Other users are expected on an abstract socket, because `status` tries those of all loads.
+                let is_abstract = socket.local_addr().is_ok_and(|address| address.as_pathname().is_none());
+                if !is_abstract {
+                    tracing::warn!(
+                        event = "status_client_rejected",
+                        stranger = ?rejected,
+                        "rejected a request to the status socket: the client is neither root nor the agent's user"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// Accepts and serves connections on the TCP port.
+async fn accept_tcp(state: Arc<ServerState>, port: tokio::net::TcpListener) {
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+
+    loop {
+        let Some((stream, _)) = accepted_or_delay(port.accept().await).await else { continue };
+        serve_connection(&state, Listener::Tcp, stream, &slots);
+    }
+}
+
+/// Returns the accepted connection. After a failure, sleeps for [`ACCEPT_RETRY_DELAY`] and returns `None`.
 async fn accepted_or_delay<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(accepted) => Some(accepted),
@@ -241,6 +285,10 @@ fn serve_connection(
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };
-        tracing::debug!(event = "status_connection_failed", %problem, "a connection to the status server broke off");
+        tracing::debug!(
+            event = "status_connection_failed",
+            %problem,
+            "a connection to the status server broke off"
+        );
     }));
 }

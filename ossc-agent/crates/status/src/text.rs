@@ -44,24 +44,31 @@ fn write(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize
         write_warming(out, warming)?;
     }
     write_problems(out, snapshot)?;
+
+    write_sources(out, &snapshot.sources)?;
     write_requests(out, snapshot)?;
     if let Some(peers) = &snapshot.peers {
         write_peers(out, peers)?;
     }
-    let PrefetchStats { hits, misses } = snapshot.prefetch;
-    if let total @ 1.. = hits + misses {
-        let share = percent(hits, total);
-        writeln!(out, "first accesses to blocks: {share} of {total} found the block ready")?;
-    }
+    write_prefetch(out, snapshot.prefetch)?;
+
     write_readers(out, snapshot)?;
     write_files(out, snapshot, is_whole, max_files)
 }
 
 fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
-    let Snapshot { agent, bytes, .. } = snapshot;
     writeln!(out, "{} from {}", printable(&snapshot.model_dir), printable(&snapshot.source))?;
-    let (ready, total) = (format_size(bytes.ready), format_size(bytes.total));
-    let (activity, items) = if snapshot.unpacking { ("unpacking", "layers") } else { ("loading", "files") };
+    write_progress(out, snapshot)?;
+    write_process(out, snapshot)
+}
+
+fn write_progress(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
+    let bytes = &snapshot.bytes;
+    let ready = format_size(bytes.ready);
+    let total = format_size(bytes.total);
+    let activity = if snapshot.unpacking { "unpacking" } else { "loading" };
+    let items = if snapshot.unpacking { "layers" } else { "files" };
+
     let mut files = format!("{} of {} {items}", snapshot.files_complete, snapshot.files_total);
     for (count, what) in [
         (snapshot.files_evicted, "evicted"),
@@ -75,13 +82,18 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     }
 
     match snapshot.state {
-        LoadState::Complete => writeln!(out, "complete: {files}, {total}")?,
+        LoadState::Complete => writeln!(out, "complete: {files}, {total}"),
         LoadState::Loading | LoadState::Lost | LoadState::Evicted => {
             let eta = snapshot.eta_seconds.map_or_else(|| "unknown".to_owned(), format_duration);
             let percent = percent(bytes.ready, bytes.total);
-            writeln!(out, "{activity}: {ready} of {total} ({percent}), {files}, time left: {eta}")?;
+            writeln!(out, "{activity}: {ready} of {total} ({percent}), {files}, time left: {eta}")
         }
     }
+}
+
+/// Describes the process that loads the model.
+fn write_process(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
+    let Snapshot { agent, bytes, .. } = snapshot;
     let gate = match &snapshot.gate {
         Some(gate) => gate,
         None if snapshot.unpacking => "none, because no file is visible yet",
@@ -99,7 +111,9 @@ fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
 }
 
 fn write_warming(out: &mut String, stats: &WarmupStats) -> fmt::Result {
-    let [read, left, speed] = [stats.read_bytes, stats.left_bytes, stats.bytes_per_second].map(format_size);
+    let read = format_size(stats.read_bytes);
+    let left = format_size(stats.left_bytes);
+    let speed = format_size(stats.bytes_per_second);
     let why = if stats.waits_for_memory { ", waiting for free memory" } else { "" };
     writeln!(out, "read ahead from the disk: {read} at {speed}/s, {left} left{why}")
 }
@@ -114,7 +128,8 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     }
 
     for file in &snapshot.displaced {
-        let (name, what) = (printable(&file.name), printable(&file.what));
+        let name = printable(&file.name);
+        let what = printable(&file.what);
         writeln!(
             out,
             "{name} WAS {} BY ANOTHER PROGRAM: start the agent again to load it again",
@@ -125,13 +140,15 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     for file in snapshot.refused.iter().take(MAX_REFUSED) {
         writeln!(out, "{} cannot be fetched: {}", printable(&file.name), printable(&file.why))?;
     }
-    if let more @ 1.. = snapshot.refused.len().saturating_sub(MAX_REFUSED) {
+    let more = snapshot.refused.len().saturating_sub(MAX_REFUSED);
+    if more > 0 {
         writeln!(out, "and {more} more files cannot be fetched")?;
     }
 
     if let Some(disk) = &snapshot.disk {
-        let (speed, left, memory) =
-            (format_size(disk.bytes_per_second), disk.left_seconds, disk.in_memory_seconds);
+        let speed = format_size(disk.bytes_per_second);
+        let left = disk.left_seconds;
+        let memory = disk.in_memory_seconds;
         writeln!(
             out,
             "the disk writes {speed}/s and is slower than the network: {left} s left; in memory (--in-memory), the \
@@ -145,15 +162,20 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     Ok(())
 }
 
-fn write_requests(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
-    let Snapshot { connections, requests, .. } = snapshot;
+fn write_sources(out: &mut String, sources: &[SourceStats]) -> fmt::Result {
     writeln!(out, "\n{:<24}{:>12}{:>14}{:>13}", "FROM", "RECEIVED", "SPEED", "CONNECTIONS")?;
-    for source in &snapshot.sources {
+    for source in sources {
+        let name = source_label(source);
+        let received = format_size(source.received_bytes);
         let speed = format!("{}/s", format_size(as_u64(source.bytes_per_second)));
         let open = source.connections.map_or_else(|| "-".to_owned(), |open| open.to_string());
-        let (name, received) = (source_label(source), format_size(source.received_bytes));
         writeln!(out, "{name:<24}{received:>12}{speed:>14}{open:>13}")?;
     }
+    Ok(())
+}
+
+fn write_requests(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
+    let Snapshot { connections, requests, .. } = snapshot;
     writeln!(
         out,
         "{} of {} connections active; requests: {}, {} of them retries; {} failed, {} cancelled, {} throttled by \
@@ -201,6 +223,16 @@ fn write_peers(out: &mut String, peers: &PeerSharing) -> fmt::Result {
     )
 }
 
+fn write_prefetch(out: &mut String, stats: PrefetchStats) -> fmt::Result {
+    let total = stats.hits + stats.misses;
+    if total == 0 {
+        return Ok(());
+    }
+
+    let share = percent(stats.hits, total);
+    writeln!(out, "first accesses to blocks: {share} of {total} found the block ready")
+}
+
 fn write_evictions(out: &mut String, stats: &EvictionStats) -> fmt::Result {
     let EvictionStats { expire_seconds, budget_bytes, memory_bytes, evictions, freed_bytes } = *stats;
     if let Some(memory) = memory_bytes {
@@ -224,62 +256,73 @@ fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let readers = &snapshot.readers;
     if readers.held == 0 {
         // A download does not count the clients that wait at the locks of a hub's cache.
-        return if snapshot.agent.kind == LoaderKind::Agent {
-            writeln!(out, "\nno reader waits")
-        } else {
-            Ok(())
-        };
+        if snapshot.agent.kind == LoaderKind::Agent {
+            writeln!(out, "\nno reader waits")?;
+        }
+        return Ok(());
     }
 
     let longest = format_duration(readers.longest_hold_seconds);
     writeln!(out, "\nREADERS THAT WAIT: {}, the longest for {longest}", readers.held)?;
 
     for reader in readers.waiting.iter().take(MAX_READERS) {
-        let (program, file, seconds) =
-            (printable(&reader.program), printable(&reader.file), format_duration(reader.seconds));
-        let (start, length) =
-            (format_size(reader.start), format_size(reader.end.saturating_sub(reader.start)));
+        let program = printable(&reader.program);
+        let file = printable(&reader.file);
+        let seconds = format_duration(reader.seconds);
+        let start = format_size(reader.start);
+        let length = format_size(reader.end.saturating_sub(reader.start));
         writeln!(out, "  {program} ({}) for {seconds}: {file}, {length} at {start}", reader.pid)?;
     }
     Ok(())
 }
 
 /// The files that are listed: all, or the incomplete ones.
-fn files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatus> {
+fn listed_files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatus> {
     snapshot.files.iter().filter(move |file| is_whole || file.state != LoadState::Complete)
 }
 
 fn write_files(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize) -> fmt::Result {
-    let files: Vec<_> = files(snapshot, is_whole).collect();
+    let files: Vec<_> = listed_files(snapshot, is_whole).collect();
     if files.is_empty() {
         return Ok(());
     }
 
     let shown = files.len().min(max_files);
-    let width = files.iter().take(shown).map(|file| file.name.chars().count()).max().unwrap_or(0).max(4);
+    let longest_name = files.iter().take(shown).map(|file| file.name.chars().count()).max().unwrap_or(0);
+    // The column is at least as wide as its heading.
+    let width = longest_name.max(4);
+
     writeln!(out, "\n{:<width$}  {:>10}  READY", "FILE", "SIZE")?;
     for file in files.iter().take(shown) {
-        let filled = usize::try_from(file.ready * BAR_WIDTH as u64 / file.size.max(1)).unwrap_or(0);
-        let bar: String = (0..BAR_WIDTH).map(|at| if at < filled { '#' } else { '.' }).collect();
-        let state = match file.state {
-            LoadState::Complete => " complete",
-            LoadState::Lost => " LOST: its readers get errors, see the log",
-            LoadState::Evicted => " evicted: fetched again for the next reader",
-            LoadState::Loading => "",
-        };
-        let (name, percent) = (printable(&file.name), percent(file.ready, file.size));
-        writeln!(out, "{name:<width$}  {:>10}  {bar} {percent}{state}", format_size(file.size))?;
+        write_file(out, file, width)?;
     }
-    let all = if is_whole {
+
+    let total = if is_whole {
         snapshot.files_total
     } else {
         snapshot.files_total.saturating_sub(snapshot.files_complete)
     };
-    let hidden = all.saturating_sub(shown as u64);
+    let hidden = total.saturating_sub(shown as u64);
     if hidden > 0 {
         writeln!(out, "and {hidden} more")?;
     }
     Ok(())
+}
+
+/// Writes one row of the table of files. `width` is the width of the name column.
+fn write_file(out: &mut String, file: &FileStatus, width: usize) -> fmt::Result {
+    let filled = usize::try_from(file.ready * BAR_WIDTH as u64 / file.size.max(1)).unwrap_or(0);
+    let bar: String = (0..BAR_WIDTH).map(|at| if at < filled { '#' } else { '.' }).collect();
+    let state = match file.state {
+        LoadState::Complete => " complete",
+        LoadState::Lost => " LOST: its readers get errors, see the log",
+        LoadState::Evicted => " evicted: fetched again for the next reader",
+        LoadState::Loading => "",
+    };
+
+    let name = printable(&file.name);
+    let percent = percent(file.ready, file.size);
+    writeln!(out, "{name:<width$}  {:>10}  {bar} {percent}{state}", format_size(file.size))
 }
 
 fn source_label(source: &SourceStats) -> String {
@@ -295,8 +338,8 @@ fn format_size(bytes: u64) -> String {
     ossc_base::ByteSize(bytes).to_string()
 }
 
-fn percent(part: u64, of: u64) -> String {
-    let percent = part.saturating_mul(100).checked_div(of).unwrap_or(100);
+fn percent(part: u64, total: u64) -> String {
+    let percent = part.saturating_mul(100).checked_div(total).unwrap_or(100);
     format!("{percent} %")
 }
 
@@ -327,12 +370,13 @@ pub struct WindowSize {
 pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) -> String {
     // Leave one row for the cursor, which ends up on the line after the text.
     let rows = size.rows.saturating_sub(1).max(1);
-    let most = max_files(is_whole);
-    let mut text = format_status(snapshot, is_whole, most);
+    let file_limit = max_files(is_whole);
+    let mut text = format_status(snapshot, is_whole, file_limit);
+
     let excess = text.lines().count().saturating_sub(rows);
     if excess > 0 {
-        let listed = files(snapshot, is_whole).count().min(most);
-        // One more, because a line then says how many files are missing.
+        let listed = listed_files(snapshot, is_whole).count().min(file_limit);
+        // Drop one more file, to make room for the line that counts the hidden files.
         text = format_status(snapshot, is_whole, listed.saturating_sub(excess + 1));
     }
 
