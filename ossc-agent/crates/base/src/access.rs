@@ -1,5 +1,7 @@
-//! A single access of a reader to a model file. Both sources of accesses, the gate (held calls) and the eBPF probes,
-//! yield this type, so that neither depends on the module that records them.
+//! A single access of a reader to a model file.
+//!
+//! Both sources of accesses, the gate (held calls) and the eBPF probes, yield this type, so that neither depends on the
+//! module that records them.
 
 use super::{ByteRange, FileId};
 

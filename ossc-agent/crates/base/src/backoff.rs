@@ -1,7 +1,8 @@
 //! Exponential backoff for retries, with jitter.
 //!
-//! [`Backoff`] has full jitter, as in the OSS SDKs (alibabacloud_oss_v2/retry: `rand[0,1) * min(base * 2^attempt,
-//! cap)`). [`ThrottleBackoff`] is for throttled requests, whose waits have a limit for their sum.
+//! [`Backoff`] uses full jitter, like the OSS SDKs (alibabacloud_oss_v2/retry:
+//! `rand[0,1) * min(base * 2^attempt, cap)`). [`ThrottleBackoff`] is for throttled requests, and limits their total
+//! wait.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ impl Backoff {
     }
 }
 
-/// Waits of one request after "too many requests" (QPS and bandwidth limits). The jitter changes at most half of each
-/// wait, so that many clients together really send fewer requests, and not all at the same time.
+/// The delays of one request after "too many requests" (QPS and bandwidth limits). Jitter shortens each delay by at
+/// most half, so that many clients together really send fewer requests, and do not retry in step.
 #[derive(Debug, Clone, Copy)]
 pub struct ThrottleBackoff {
     backoff: Backoff,
@@ -54,6 +55,7 @@ impl ThrottleBackoff {
     pub fn next_delay(&mut self, jitter: f64) -> Option<Duration> {
         let left = self.max_total.saturating_sub(self.waited);
         let wait = self.backoff.delay(self.retries, 0.5 + jitter / 2.0).min(left);
+
         self.retries = self.retries.saturating_add(1);
         self.waited += wait;
         (!left.is_zero()).then_some(wait)
@@ -61,7 +63,8 @@ impl ThrottleBackoff {
 }
 
 impl Default for ThrottleBackoff {
-    /// From 1 s on, and 60 s in total, which is the request timeout of ossfs 2 (PhotonLibOS `ecosystem/oss.cpp`).
+    /// Starts at 1 s and waits 60 s in total, which is the request timeout of ossfs 2 (PhotonLibOS
+    /// `ecosystem/oss.cpp`).
     fn default() -> Self {
         let total = Duration::from_secs(60);
         Self::new(Backoff::new(Duration::from_secs(1), total), total)

@@ -65,7 +65,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Bytes of a slice, the smallest part of a block that a reader can get before the rest. A block has at most 128.
+    /// Bytes of a slice, the smallest part of a block that a reader can receive before the rest. A block holds at most
+    /// 128 slices.
     pub const SLICE_BYTES: u64 = BlockSize::MIN_ALLOWED.0 as u64;
 
     /// The layout, unless the file has more than `u32::MAX` blocks (8 PiB at the smallest size).
@@ -111,13 +112,14 @@ impl Layout {
         ByteRange::new(at(blocks.start), at(blocks.end))
     }
 
-    /// The blocks that hold any byte of `range`; bytes behind the end of the file need none.
+    /// The blocks that hold any byte of `range`. Bytes past the end of the file are ignored.
     #[must_use]
     pub fn blocks_of(self, range: ByteRange) -> Range<u32> {
         let range = range.clip(self.size);
         if range.is_empty() {
             return 0..0;
         }
+
         let first = range.start() / self.block_size.bytes();
         let end = range.end().div_ceil(self.block_size.bytes());
         // Both are at most `self.blocks`, which is a u32.
@@ -133,6 +135,7 @@ impl Layout {
         if start >= end {
             return 0;
         }
+
         let slice = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
         u128::MAX << slice(start) & u128::MAX >> (u64::from(u128::BITS) - 1 - slice(end - 1))
     }
@@ -155,7 +158,7 @@ pub struct Extent {
     pub blocks: Range<u32>,
 }
 
-/// Bytes `start..end` of a file; `end` is not part of it. Never has `end < start`.
+/// Bytes `start..end` of a file. `end` is exclusive, and never less than `start`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ByteRange {
     start: u64,
@@ -169,7 +172,7 @@ impl ByteRange {
         Self { start, end: end.max(start) }
     }
 
-    /// `len` bytes from `start` on, or as many as there are offsets.
+    /// `len` bytes starting at `start`. The end saturates at `u64::MAX`.
     #[must_use]
     pub fn at(start: u64, len: u64) -> Self {
         Self::new(start, start.saturating_add(len))
@@ -181,7 +184,7 @@ impl ByteRange {
         self.start
     }
 
-    /// The offset behind the last byte.
+    /// The offset after the last byte.
     #[must_use]
     pub fn end(self) -> u64 {
         self.end

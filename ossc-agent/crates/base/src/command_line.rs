@@ -7,9 +7,9 @@ use std::ffi::OsString;
 /// Where a wrapper starts its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrapper {
-    /// Here, as the same user. These of its options have a value that need not be a number.
+    /// On this machine, as the same user. The listed options take a value that need not be a number.
     Local(&'static [&'static str]),
-    /// Here, as another user, with the same variables but `HOME`.
+    /// On this machine, as another user, with the same environment variables except `HOME`.
     OtherUser,
     /// As a job, here or on another machine of the cluster.
     Scheduler,
@@ -30,7 +30,7 @@ const WRAPPERS: &[(Wrapper, &[&str])] = &[
     (Wrapper::Elsewhere, &["sudo", "setpriv", "ssh"]),
     (Wrapper::Elsewhere, &["docker", "podman", "nerdctl", "crictl", "kubectl"]),
 ];
-/// With these, a line of a shell may have several commands, or words that only the shell knows.
+/// With any of these characters, a shell line may contain several commands, or words that only the shell can expand.
 const SHELL_SYNTAX: &str = "$`;&|<>()~*?\n";
 
 /// The name of a program, without its folder, and without the version in `uvx vllm@latest`.
@@ -83,6 +83,7 @@ pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
     while let Some(word) = words.get(at) {
         let is_number = word.starts_with(|letter: char| letter.is_ascii_digit()) && !word.contains('/');
         if options_with_value.contains(&word.as_str()) {
+            // Skip the option's value as well.
             at += 1;
         } else if let Some((Wrapper::Local(options), _)) = wrapper(&words[at..]) {
             options_with_value = options;
@@ -91,6 +92,7 @@ pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
         }
         at += 1;
     }
+
     words.split_at(at.min(words.len()))
 }
 

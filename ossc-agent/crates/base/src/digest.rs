@@ -1,4 +1,6 @@
-//! Checksums and hashes that sources have for whole objects. `origin` parses them, and the model directory compares them.
+//! Checksums and hashes that sources provide for whole objects.
+//!
+//! `origin` parses them, and the model directory compares them.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -25,7 +27,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// Length of a value.
+    /// The length of a digest in bytes.
     #[must_use]
     pub fn bytes(self) -> usize {
         match self {
@@ -52,7 +54,7 @@ impl fmt::Display for Algorithm {
     }
 }
 
-/// What the bytes of an object must add up to.
+/// The expected checksum or hash of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Digest {
     algorithm: Algorithm,
@@ -67,20 +69,22 @@ pub struct Digest {
 pub enum Certainty {
     /// Bytes with another digest are wrong.
     Known,
-    /// The first and the last part suggest that all but the last are equal. The store can tell the others.
+    /// The first and the last part suggest that all but the last are equal in size. The store can report the other
+    /// sizes.
     Inferred,
-    /// The store does not tell them, and several sizes give their number. Only an equal digest proves anything.
+    /// The store does not report the sizes, and several sizes fit the number of parts. A match proves that the bytes
+    /// are right, but a mismatch proves nothing.
     Guessed,
 }
 
-/// The parts of a composite checksum of S3, which is the digest of their digests.
+/// The parts of a composite checksum of S3, which is the digest of the parts' digests.
 #[derive(Debug, Clone, Eq)]
 struct Parts {
     sizes: PartSizes,
     certainty: Certainty,
 }
 
-/// The certainty changes no value.
+/// Ignores the certainty, which does not affect the digest's value.
 impl PartialEq for Parts {
     fn eq(&self, other: &Self) -> bool {
         self.sizes == other.sizes
@@ -95,13 +99,13 @@ enum PartSizes {
 }
 
 impl Digest {
-    /// The digest of all bytes; None if the value has another length than the algorithm gives.
+    /// Creates a digest of all bytes. Returns `None` if the length of `value` does not fit the algorithm.
     #[must_use]
     pub fn new(algorithm: Algorithm, value: &[u8]) -> Option<Self> {
         (value.len() == algorithm.bytes()).then(|| Self { algorithm, value: value.into(), parts: None })
     }
 
-    /// The same from hexadecimal digits in either case.
+    /// Like [`Self::new`], from hexadecimal digits in either case.
     #[must_use]
     pub fn from_hex(algorithm: Algorithm, digits: &str) -> Option<Self> {
         let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
@@ -134,7 +138,7 @@ impl Digest {
         Self { parts: Some(Box::new(Parts { sizes, certainty: Certainty::Known })), ..self }
     }
 
-    /// A digest of the same kind, with a value that its algorithm has given.
+    /// A digest of the same kind, with another value that the same algorithm produced.
     #[must_use]
     pub fn with_value(self, value: Vec<u8>) -> Self {
         Self { value: value.into(), ..self }
@@ -245,7 +249,7 @@ impl Polynomial {
         let mut bit = u64::BITS;
         while bit > 0 {
             bit -= 1;
-            // Without branches: the bits are random, and a branch that is predicted wrongly costs more than the step.
+            // Avoid branches: the bits are random, and a misprediction costs more than the step.
             product ^= shifted & 0_u64.wrapping_sub(a >> bit & 1);
             shifted = shifted >> 1 ^ self.reflected() & 0_u64.wrapping_sub(shifted & 1);
         }

@@ -3,8 +3,8 @@
 //! Apart from these, the input must be valid JSON. They are replaced by blanks, so that an error names the right line
 //! and column.
 //!
-//! The names of our settings may be spelled in any way, so a file of ossc must not have two spellings of one key. The files of other
-//! tools also have keys that are data, such as host names, and these are compared exactly.
+//! The names of our settings may be spelled in any way, so a file of ossc must not have two spellings of one key. The
+//! files of other tools also have keys that are data, such as host names, and these are compared exactly.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -34,13 +34,14 @@ pub enum Json {
 }
 
 impl Json {
-    /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error. The error has line, column and
-    /// cause, and contains no value.
+    /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error. The error has
+    /// line, column and cause, and contains no value.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         Self::parse_with(text, Keys::Settings)
     }
 
-    /// Parses a document of another tool. Its keys are compared exactly, and the last of equal keys counts, as in Go and Python.
+    /// Parses a document of another tool. Its keys are compared exactly, and the last of equal keys counts, as in Go
+    /// and Python.
     pub fn parse_foreign(text: &str) -> Result<Self, serde_json::Error> {
         Self::parse_with(text, Keys::Foreign)
     }
@@ -78,6 +79,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
     // Position of the last comma, if only blanks came after it.
     let mut comma = None;
     let mut rest = text;
+
     while let Some(c) = rest.chars().next() {
         let length = match c {
             '"' => string_length(rest),
@@ -92,6 +94,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
             strict.extend(piece.chars().map(|c| if c == '\n' { c } else { ' ' }));
             continue;
         }
+
         if matches!(c, ']' | '}')
             && let Some(at) = comma
         {

@@ -1,5 +1,6 @@
-//! Value types that all modules share: objects, ranges, blocks, priorities, backoff. Nothing here does I/O, reads a
-//! clock or uses tokio. All arithmetic between byte offsets and blocks is here.
+//! Value types that all modules share: objects, ranges, blocks, priorities, backoff.
+//!
+//! Nothing here does I/O, reads a clock or uses tokio. All arithmetic between byte offsets and blocks is here.
 
 mod access;
 mod backoff;

@@ -1,6 +1,6 @@
-//! Takes locks, also after another thread panicked with the lock held.
+//! Acquires locks, even after another thread panicked while holding them.
 //!
-//! To be used where such a panic leaves a valid value, which lacks one change at worst.
+//! Use it only where such a panic leaves a valid value, which at worst lacks one change.
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError};
 

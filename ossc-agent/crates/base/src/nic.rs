@@ -1,5 +1,6 @@
-//! Network interfaces for outgoing connections, and samples of these connections. A `Nic` is a pure value:
-//! `sys::socket` binds sockets to it, and `fetch` spreads connections over several.
+//! Network interfaces for outgoing connections, and samples of these connections.
+//!
+//! A `Nic` is a pure value: `sys::socket` binds sockets to it, and `fetch` spreads connections over several.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -33,6 +34,7 @@ impl FromStr for Nic {
         if let Ok(address) = text.parse() {
             return Ok(Self::Address(address));
         }
+
         let is_name = !text.is_empty()
             && text.len() <= MAX_NAME_LEN
             && text != "."
@@ -44,7 +46,7 @@ impl FromStr for Nic {
 }
 
 impl Nic {
-    /// Whether a connection from here can have this destination: both addresses belong to the same family.
+    /// Whether this NIC can connect to `destination`. A source address must belong to the same family.
     #[must_use]
     pub fn can_connect_to(&self, destination: IpAddr) -> bool {
         match self {
@@ -75,16 +77,16 @@ impl<'de> serde::Deserialize<'de> for Nic {
     }
 }
 
-/// What has arrived on a connection since its last sample.
+/// What arrived on a connection since its last sample.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TcpSample {
     /// Shortest round-trip time of the connection.
     pub min_rtt: Duration,
     /// How much longer a round trip takes at present. Pauses of the sender add to it.
     pub queueing_delay: Duration,
-    /// Bytes behind a lost segment count when they arrive. Their number is an estimate.
+    /// Bytes received. Those after a lost segment count when they arrive, and their number is an estimate.
     pub bytes: u64,
-    /// Those of `bytes` that arrived behind a missing segment.
+    /// The part of `bytes` that arrived after a missing segment.
     pub out_of_order_bytes: u64,
 }
 

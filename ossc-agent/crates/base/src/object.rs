@@ -1,5 +1,6 @@
-//! Metadata of one object, as listed by its store. `origin` lists objects, `modeldir` lays out their files, and `fetch`
-//! requests their bytes.
+//! Metadata of one object, as listed by its store.
+//!
+//! `origin` lists objects, `modeldir` lays out their files, and `fetch` requests their bytes.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -19,8 +20,8 @@ pub struct Object {
     pub etag: ETag,
     /// `Last-Modified`, one-second resolution as OSS gives it; becomes the file's mtime.
     pub modified: SystemTime,
-    /// Checksum or hash of the whole object, if known. A hub lists it; a bucket sends it for a HEAD, and OSS with each GET.
-    /// Some objects have none, and cannot be verified.
+    /// Checksum or hash of the whole object, if known. A hub lists it; a bucket sends it for a HEAD, and OSS with each
+    /// GET. Some objects have none, and cannot be verified.
     pub digest: Option<Digest>,
     /// Polynomial of the checksums of the object's blocks.
     pub polynomial: Polynomial,
@@ -29,12 +30,12 @@ pub struct Object {
 }
 
 impl Object {
-    /// Bytes of the largest object of any store: 48.8 TiB (OSS, its limits page). A larger size means a broken response, and its block
-    /// tables could use up the memory.
+    /// Bytes of the largest object of any store: 48.8 TiB (OSS, its limits page). A larger size means a broken
+    /// response, and its block tables could use up the memory.
     pub const MAX_SIZE: u64 = 50_000 << 30;
-    /// Ends the ETag of a layer of a registry that stands for its files, because only unpacking reveals them.
+    /// Suffix of the ETag of a registry layer that stands in for its files, which only unpacking reveals.
     pub const LAYER_MARK: &str = "_layer";
-    /// Is in the ETag of each file of such a layer.
+    /// Marks the ETag of each file in such a layer.
     pub const UNPACKED_MARK: &str = "_unpacked_";
 
     /// Whether it is a layer that has to be unpacked. It never becomes a file itself.
@@ -61,15 +62,17 @@ impl Object {
         self.digest.as_ref().filter(|digest| !self.can_combine(digest))
     }
 
-    /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in order.
+    /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in
+    /// order.
     #[must_use]
     pub fn can_combine(&self, digest: &Digest) -> bool {
         digest.algorithm() == Algorithm::Crc64(self.polynomial) && !digest.is_composite()
     }
 
-    /// Whether one store has made both ETags in the same way, so that both are MD5s or neither is. The ETag of a multipart
-    /// upload ends in `-` and the number of parts, and several stores calculate only those in another way than AWS
-    /// (`useMultipartEtag` in rclone's S3 backend).
+    /// Whether the same store computed both ETags in the same way, so that both are MD5s or neither is.
+    ///
+    /// The ETag of a multipart upload ends in `-` and the number of parts. Several stores differ from AWS only in how
+    /// they compute those (`useMultipartEtag` in rclone's S3 backend).
     #[must_use]
     pub fn has_etag_like(&self, other: &Self) -> bool {
         // MinIO also ends random ETags in `-1`.
@@ -85,7 +88,7 @@ impl Object {
     }
 }
 
-/// Sum of the sizes, which a store may have made up.
+/// The sum of the sizes. It saturates, because a store may report bogus sizes.
 pub fn total_size<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().fold(0, |sum, object| sum.saturating_add(object.size))
 }
@@ -96,6 +99,7 @@ pub fn version_of(objects: &[Object]) -> String {
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
     let mut files: Vec<_> = files.map(|file| (&file.key, file.size, file.etag.as_str())).collect();
     files.sort_unstable();
+
     let mut hasher = blake3::Hasher::new();
     for (key, size, etag) in files {
         hasher.update(format!("{} {key} {size} {} {etag}", key.len(), etag.len()).as_bytes());
@@ -107,15 +111,18 @@ pub fn version_of(objects: &[Object]) -> String {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SourceId(pub u16);
 
-/// An entity tag as on the wire, quotes included. Opaque: compared byte for byte, without the mark of a weak tag, which
-/// proxies add (weak comparison, RFC 9110 8.8.3.2). The letter case of a hexadecimal tag does not matter: some servers list upper
-/// case and answer lower case. [`ETag::ANY_TIME`] matches any time.
+/// An entity tag as on the wire, quotes included.
+///
+/// Tags are opaque and compared byte for byte, with three exceptions. The mark of a weak tag, which proxies add, is
+/// ignored (weak comparison, RFC 9110 8.8.3.2). The letter case of a hexadecimal tag is ignored, because some servers
+/// list upper case and respond with lower case. [`ETag::ANY_TIME`] matches any time.
 #[derive(Debug, Clone, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct ETag(String);
 
 impl ETag {
-    /// Stands in the tag of a file for a time of change that does not count. The tags that release 0.3.0 has recorded all have that time.
+    /// Placeholder in the tag of a file for a modification time that is ignored. All tags recorded by release 0.3.0
+    /// contain the actual time.
     pub const ANY_TIME: &str = "*.*";
 
     /// Takes the tag as received; adds the quotes that some listings leave out.
@@ -151,6 +158,7 @@ impl PartialEq for ETag {
                 .split_once(Self::ANY_TIME)
                 .is_some_and(|(start, end)| tag.starts_with(start) && tag.ends_with(end))
         };
+
         this == other
             || this.eq_ignore_ascii_case(other) && is_hexadecimal()
             || matches(this, other)

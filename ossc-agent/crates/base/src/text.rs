@@ -142,7 +142,7 @@ pub fn error_chain(error: &dyn Error) -> String {
 
 /// Compares two names in natural order. Only equal names are equal.
 ///
-/// Engines such as vLLM read the shards of a model in this order. Some models number them without zeros in front, as in
+/// Engines such as vLLM read the shards of a model in this order. Some models number them without leading zeros, as in
 /// `model-2-of-61.safetensors`.
 #[must_use]
 pub fn natural_order(a: &str, b: &str) -> Ordering {
@@ -159,14 +159,16 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
             return order;
         }
     }
+
     left.len().cmp(&right.len()).then_with(|| a.cmp(b))
 }
 
-/// Takes the digits at the start, and returns them without zeros in front.
+/// Consumes the digits at the start of `text`, and returns them without leading zeros.
 fn take_number<'a>(text: &mut &'a [u8]) -> &'a [u8] {
     let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
     let (digits, rest) = text.split_at(end);
     *text = rest;
+
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     digits.split_at(zeros).1
 }

@@ -18,6 +18,7 @@ impl fmt::Display for ByteSize {
             value /= 1024.0;
             unit += 1;
         }
+
         match unit {
             0 => write!(f, "{} B", self.0),
             _ => write!(f, "{value:.1} {}", UNITS[unit]),
@@ -43,6 +44,7 @@ impl FromStr for ByteSize {
         let fail = || ParseByteSizeError(text.to_owned());
         let trimmed = text.trim();
         let digits = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == ' ');
+
         let shift = match trimmed[digits.len()..].trim().to_ascii_lowercase().as_str() {
             "" | "b" => 0,
             "k" | "kb" | "kib" => 10,
@@ -51,6 +53,7 @@ impl FromStr for ByteSize {
             "t" | "tb" | "tib" => 40,
             _ => return Err(fail()),
         };
+
         let number: u64 = digits.parse().map_err(|_| fail())?;
         number.checked_mul(1 << shift).map(Self).ok_or_else(fail)
     }
@@ -63,6 +66,7 @@ pub fn per_second(bytes: u64, time: Duration) -> u64 {
         .checked_div(time.as_nanos())
         .map_or(0, |rate| rate.try_into().unwrap_or(u64::MAX))
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
