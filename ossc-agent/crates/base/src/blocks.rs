@@ -38,8 +38,8 @@ impl BlockSize {
     #[must_use]
     pub fn new(bytes: u64) -> Option<Self> {
         let bytes = u32::try_from(bytes).ok()?;
-        (bytes.is_power_of_two() && (Self::MIN_ALLOWED.0..=Self::MAX.0).contains(&bytes))
-            .then_some(Self(bytes))
+        let is_allowed = (Self::MIN_ALLOWED.0..=Self::MAX.0).contains(&bytes);
+        if is_allowed && bytes.is_power_of_two() { Some(Self(bytes)) } else { None }
     }
 
     /// The size for a model of `total` bytes: about 4096 blocks, within the limits.
@@ -131,13 +131,16 @@ impl Layout {
     #[must_use]
     pub fn slices_of(self, block: BlockIndex, range: ByteRange) -> u128 {
         let whole = self.range_of(block);
-        let (start, end) = (range.start().max(whole.start()), range.end().min(whole.end()));
+        let start = range.start().max(whole.start());
+        let end = range.end().min(whole.end());
         if start >= end {
             return 0;
         }
 
         let slice = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
-        u128::MAX << slice(start) & u128::MAX >> (u64::from(u128::BITS) - 1 - slice(end - 1))
+        let from_first = u128::MAX << slice(start);
+        let up_to_last = u128::MAX >> (u64::from(u128::BITS) - 1 - slice(end - 1));
+        from_first & up_to_last
     }
 
     /// The bytes of adjacent slices of a block.

@@ -48,46 +48,71 @@ pub fn is_shell(word: &str) -> bool {
 /// The words after `command`, such as `vllm serve`, if they begin with it.
 #[must_use]
 pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [String]> {
-    command.split_whitespace().try_fold(words, |words, name| {
-        words.split_first().filter(|(first, _)| program_name(first) == name).map(|(_, rest)| rest)
-    })
+    let mut remaining = words;
+    for name in command.split_whitespace() {
+        let (first, rest) = remaining.split_first()?;
+        if program_name(first) != name {
+            return None;
+        }
+        remaining = rest;
+    }
+    Some(remaining)
 }
 
 /// The wrapper with which the words begin, with its name.
 #[must_use]
 pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
-    WRAPPERS.iter().find_map(|(wrapper, names)| {
-        Some((*wrapper, *names.iter().find(|name| strip_command(words, name).is_some())?))
-    })
+    for (wrapper, names) in WRAPPERS {
+        if let Some(name) = names.iter().find(|name| strip_command(words, name).is_some()) {
+            return Some((*wrapper, *name));
+        }
+    }
+    None
 }
 
 /// The words of a command. `sh -c LINE` becomes `env` and the words of LINE, if that is one command without expansions.
 #[must_use]
 pub fn words(command: &[OsString]) -> Vec<String> {
     let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let expanded = words.windows(3).enumerate().find_map(|(at, call)| {
-        let [shell, option, line] = call else { return None };
-        let line = line.replace("\\\n", "");
-        let is_simple = is_shell(shell)
-            && option == "-c"
-            && !line.trim().contains(|letter| SHELL_SYNTAX.contains(letter));
-        Some([&words[..at], &["env".to_owned()], &shlex::split(&line).filter(|_| is_simple)?].concat())
-    });
-    expanded.unwrap_or(words)
+    for (at, call) in words.windows(3).enumerate() {
+        if let Some(line_words) = split_shell_call(call) {
+            return [&words[..at], &["env".to_owned()], &line_words].concat();
+        }
+    }
+    words
+}
+
+/// The words of LINE, if `call` is `sh -c LINE` and LINE is one command without expansions.
+fn split_shell_call(call: &[String]) -> Option<Vec<String>> {
+    let [shell, option, line] = call else { return None };
+    if !is_shell(shell) || option != "-c" {
+        return None;
+    }
+
+    let line = line.replace("\\\n", "");
+    if line.trim().contains(|letter| SHELL_SYNTAX.contains(letter)) {
+        return None;
+    }
+    shlex::split(&line)
 }
 
 /// Splits off the assignments and the local wrappers in front of the program, with their options and numbers.
 #[must_use]
 pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
-    let (mut at, mut options_with_value) = (0, &[][..]);
+    let mut at = 0;
+    let mut options_with_value: &[&str] = &[];
+
     while let Some(word) = words.get(at) {
         let is_number = word.starts_with(|letter: char| letter.is_ascii_digit()) && !word.contains('/');
+        let is_assignment = word.contains('=');
+        let is_wrapper_argument = at > 0 && (is_number || word.starts_with('-'));
+
         if options_with_value.contains(&word.as_str()) {
             // Skip the option's value as well.
             at += 1;
         } else if let Some((Wrapper::Local(options), _)) = wrapper(&words[at..]) {
             options_with_value = options;
-        } else if !(word.contains('=') || at > 0 && (is_number || word.starts_with('-'))) {
+        } else if !is_assignment && !is_wrapper_argument {
             break;
         }
         at += 1;

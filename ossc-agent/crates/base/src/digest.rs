@@ -110,7 +110,9 @@ impl Digest {
     pub fn from_hex(algorithm: Algorithm, digits: &str) -> Option<Self> {
         let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
         let byte = |pair: &[u8]| Some(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?);
-        Self::new(algorithm, &digits.as_bytes().chunks(2).map(byte).collect::<Option<Vec<u8>>>()?)
+
+        let value: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
+        Self::new(algorithm, &value)
     }
 
     /// A CRC-64.
@@ -122,20 +124,19 @@ impl Digest {
     /// The same value as a composite checksum. Only the last part may be shorter than `part_size`.
     #[must_use]
     pub fn by_parts(self, part_size: NonZeroU64, certainty: Certainty) -> Self {
-        Self { parts: Some(Box::new(Parts { sizes: PartSizes::Equal(part_size), certainty })), ..self }
+        let parts = Parts { sizes: PartSizes::Equal(part_size), certainty };
+        Self { parts: Some(Box::new(parts)), ..self }
     }
 
     /// The same value as a composite checksum of parts with exactly these sizes.
     #[must_use]
     pub fn by_part_sizes(self, sizes: &[u64]) -> Self {
-        let is_common = |first: &NonZeroU64| {
-            sizes.split_last().is_some_and(|(last, others)| {
-                (1..=first.get()).contains(last) && others.iter().all(|size| *size == first.get())
-            })
+        let sizes = match common_part_size(sizes) {
+            Some(size) => PartSizes::Equal(size),
+            None => PartSizes::Unequal(sizes.into()),
         };
-        let common = sizes.first().copied().and_then(NonZeroU64::new).filter(is_common);
-        let sizes = common.map_or_else(|| PartSizes::Unequal(sizes.into()), PartSizes::Equal);
-        Self { parts: Some(Box::new(Parts { sizes, certainty: Certainty::Known })), ..self }
+        let parts = Parts { sizes, certainty: Certainty::Known };
+        Self { parts: Some(Box::new(parts)), ..self }
     }
 
     /// A digest of the same kind, with another value that the same algorithm produced.
@@ -192,10 +193,13 @@ impl Digest {
                 (0..size.div_ceil(part.get()).max(1)).map(|index| index * part.get()).collect()
             }
             Some(PartSizes::Unequal(sizes)) => {
-                let advance = |start: &mut u64, part: &u64| {
-                    Some(std::mem::replace(start, start.saturating_add(*part).min(size)))
-                };
-                sizes.iter().scan(0, advance).collect()
+                let mut starts = Vec::new();
+                let mut start = 0_u64;
+                for part in sizes {
+                    starts.push(start);
+                    start = start.saturating_add(*part).min(size);
+                }
+                starts
             }
         }
     }
@@ -203,9 +207,19 @@ impl Digest {
     /// The value, if it is a CRC-64.
     #[must_use]
     pub fn crc64(&self) -> Option<u64> {
-        let value = <[u8; 8]>::try_from(self.value()).ok().map(u64::from_be_bytes);
-        value.filter(|_| matches!(self.algorithm, Algorithm::Crc64(_)))
+        let Algorithm::Crc64(_) = self.algorithm else { return None };
+        let bytes = <[u8; 8]>::try_from(self.value()).ok()?;
+        Some(u64::from_be_bytes(bytes))
     }
+}
+
+/// The size that all parts share. Only the last part may be shorter, and no part may be empty.
+fn common_part_size(sizes: &[u64]) -> Option<NonZeroU64> {
+    let first = NonZeroU64::new(*sizes.first()?)?;
+    let (last, others) = sizes.split_last()?;
+
+    let is_common = (1..=first.get()).contains(last) && others.iter().all(|size| *size == first.get());
+    is_common.then_some(first)
 }
 
 /// The value in hexadecimal digits.
@@ -259,7 +273,9 @@ impl Polynomial {
     /// x^`exponent`. The factor for N appended bytes has the exponent 8 N.
     #[must_use]
     pub const fn power(self, exponent: u64) -> u64 {
-        let (mut result, mut square, mut left) = (Self::ONE, Self::ONE >> 1, exponent);
+        let mut result = Self::ONE;
+        let mut square = Self::ONE >> 1;
+        let mut left = exponent;
         while left > 0 {
             if left & 1 == 1 {
                 result = self.multiply(result, square);

@@ -90,7 +90,9 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
         };
         let (piece, after) = rest.split_at(length);
         rest = after;
-        if matches!(c, '#' | '/') && length > 1 {
+
+        let is_comment = matches!(c, '#' | '/') && length > 1;
+        if is_comment {
             strict.extend(piece.chars().map(|c| if c == '\n' { c } else { ' ' }));
             continue;
         }

@@ -160,7 +160,7 @@ impl PartialEq for ETag {
         };
 
         this == other
-            || this.eq_ignore_ascii_case(other) && is_hexadecimal()
+            || (this.eq_ignore_ascii_case(other) && is_hexadecimal())
             || matches(this, other)
             || matches(other, this)
     }
@@ -221,12 +221,16 @@ pub fn validate_object_name(name: &str) -> Result<(), InvalidObjectName> {
     if name.contains('\0') {
         return Err(InvalidObjectName::Nul);
     }
-    name.split('/').try_for_each(|component| match component {
-        "" => Err(InvalidObjectName::EmptyComponent),
-        "." | ".." => Err(InvalidObjectName::Dots),
-        long if long.len() > NAME_MAX => Err(InvalidObjectName::LongComponent),
-        _ => Ok(()),
-    })
+
+    for component in name.split('/') {
+        match component {
+            "" => return Err(InvalidObjectName::EmptyComponent),
+            "." | ".." => return Err(InvalidObjectName::Dots),
+            long if long.len() > NAME_MAX => return Err(InvalidObjectName::LongComponent),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

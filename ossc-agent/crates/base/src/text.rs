@@ -52,9 +52,19 @@ pub fn to_utf_8(bytes: &[u8]) -> Cow<'_, [u8]> {
 fn decode_utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
-    let mut decoded = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)));
-    let is_whole = decoded.try_for_each(|c| c.map(|c| text.push(c))).is_ok() && rest.is_empty();
-    if is_whole { Ok(text) } else { Err(TextDecodeError { line: 1 + text.matches('\n').count() }) }
+    let error_after = |text: &str| TextDecodeError { line: 1 + text.matches('\n').count() };
+
+    for decoded in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
+        match decoded {
+            Ok(c) => text.push(c),
+            Err(_) => return Err(error_after(&text)),
+        }
+    }
+
+    if !rest.is_empty() {
+        return Err(error_after(&text));
+    }
+    Ok(text)
 }
 
 /// The bytes in hexadecimal, as checksums are written.
@@ -146,12 +156,15 @@ pub fn error_chain(error: &dyn Error) -> String {
 /// `model-2-of-61.safetensors`.
 #[must_use]
 pub fn natural_order(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
+    let mut left = a.as_bytes();
+    let mut right = b.as_bytes();
+
     while let (Some(first), Some(second)) = (left.first(), right.first()) {
         let order = if first.is_ascii_digit() && second.is_ascii_digit() {
-            let (x, y) = (take_number(&mut left), take_number(&mut right));
+            let left_number = take_number(&mut left);
+            let right_number = take_number(&mut right);
             // Without leading zeros, the longer number is the larger one.
-            (x.len(), x).cmp(&(y.len(), y))
+            (left_number.len(), left_number).cmp(&(right_number.len(), right_number))
         } else {
             left.split_off_first().cmp(&right.split_off_first())
         };
