@@ -1,6 +1,7 @@
-//! Files in memory that have no name and need no mount (memfd_create(2)).
+//! Anonymous in-memory files, which need no mount (memfd_create(2)).
 //!
-//! The kernel charges the cgroup that fills such a file, and frees it with its last descriptor or mapping.
+//! The kernel charges the cgroup that fills such a file, and frees the file when its last descriptor or mapping is
+//! gone.
 
 use std::fs::File;
 use std::io;
@@ -16,18 +17,20 @@ use super::pages::PIECE_SIZE;
 use super::procfs::fd_path;
 use ossc_base::ByteRange;
 
-/// How /proc begins the path of each of these files (memfd_create(2)).
+/// Prefix of the path that /proc shows for each of these files (memfd_create(2)).
 pub const PATH_IN_PROC: &str = "/memfd:ossc-model";
 
-/// Creates a file of this fixed size, which takes memory as it is written. /proc and `ossc-agent trace` show its `name`, or the
-/// first 200 bytes of that.
+/// Creates a file of a fixed size, which uses memory only as it is written. /proc and `ossc-agent trace` show the first
+/// 200 bytes of `name`.
 pub fn create(name: &str, size: u64) -> io::Result<File> {
     let name = format!("ossc-model/{}", &name[..name.floor_char_boundary(200)]);
     let created =
         File::from(memfd_create(name.as_str(), MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
     created.set_len(size)?;
     fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
-    // The kernel does not count the first description as a writer, and would refuse its lease.
+
+    // Reopen the file: the kernel does not count the first open file description as a writer, and would refuse a lease
+    // on it.
     File::options().read(true).write(true).open(fd_path(&created))
 }
 
@@ -41,7 +44,7 @@ pub fn can_collapse() -> bool {
     *ANSWER
 }
 
-/// Closes `file`, and lets its descriptor lead to `other` in the same step (dup3(2)).
+/// Atomically closes `file` and makes its descriptor refer to `other` (dup3(2)).
 pub fn replace(file: &File, other: &File) -> io::Result<()> {
     // SAFETY: both descriptors are open before and after the call, and each keeps its owner.
     Ok(Errno::result(unsafe { libc::dup3(other.as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) })

@@ -19,9 +19,10 @@ use nix::unistd::{ForkResult, fork, pause, write};
 
 use super::selinux::{self, SHARED_LABEL};
 
-/// Folder with the source below a top of links. The kubelet uses this name in volumes of ConfigMaps.
+/// Name of the directory where the source is mounted when the top level consists of links. The kubelet uses the same
+/// name in ConfigMap volumes.
 pub const DATA: &str = "..data";
-/// include/uapi/linux/mount.h.
+/// Flags from include/uapi/linux/mount.h.
 const OPEN_TREE_CLONE: libc::c_int = 1;
 const MOVE_MOUNT_F_EMPTY_PATH: libc::c_int = 4;
 const NONE: Option<&str> = None;
@@ -29,20 +30,22 @@ const NONE: Option<&str> = None;
 /// How a mount is kept read-only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
-    /// By the flag of the mount, which is enough if the runtime mounts it read-only as well.
+    /// Relies on the mount's read-only flag, which is enough if the runtime also mounts the volume read-only.
     Flag,
-    /// Also against a runtime that clears that flag, as runc does from version 1.2 (github.com/opencontainers/runc/issues/4824).
-    /// The top is then a read-only file system of symbolic links into a mount of the source, whose flag is locked.
+    /// Also resists a runtime that clears the flag, as runc does from version 1.2
+    /// (github.com/opencontainers/runc/issues/4824). The top level is a read-only file system of symbolic links. They
+    /// point into a mount of the source whose flag is locked.
     Locked,
-    /// Against a runtime that clears the flag, without a user namespace: an overlay without an upper layer, whose
-    /// source in the mount table is the path of the files. They must not change any more
+    /// Resists such a runtime without a user namespace, by mounting an overlay with no upper layer. The mount table
+    /// shows the path of the files as the overlay's source. The files must not change afterwards
     /// (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
     Overlay,
 }
 
 /// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
 ///
-/// With `fill`, the source is in the folder [`DATA`], and that function writes what else the read-only top has.
+/// If `fill` is given, the source is mounted in the folder [`DATA`], and `fill` writes the other entries of the
+/// read-only top level.
 ///
 /// # Errors
 /// `Unsupported` if the kernel refuses the user namespace that [`Protection::Locked`] needs.
@@ -57,40 +60,50 @@ pub fn mount_read_only(
         // The namespace belongs to this thread alone, and ends with it.
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
+
         let mount_files = if protection == Protection::Overlay { overlay } else { bind };
         if fill.is_none() && protection != Protection::Locked {
             return mount_files(source, target, masked);
         }
+
         mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
         fs::create_dir(target.join(DATA))?;
         fill.map_or_else(|| link_entries(source, target, masked), |fill| fill())?;
         mount_files(source, &target.join(DATA), masked)?;
-        // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the container.
+
+        // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the
+        // container.
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?;
+
         if protection == Protection::Locked { lock_flags() } else { Ok(()) }
     })
 }
 
-/// Mounts a directory of process 1 read-only at the same path here, and follows its later mounts. Creates it there if it is missing.
-/// Blocks while its file system does not answer.
+/// Mounts a directory of process 1 read-only at the same path in this namespace.
+///
+/// Creates the directory on the host if it is missing. Later mounts below it propagate to this namespace. Blocks while
+/// its file system does not respond.
 pub fn mount_from_host(path: &Path) -> io::Result<()> {
     attach(path, || {
         unshare(CloneFlags::CLONE_FS)?;
         setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
         fs::create_dir_all(path)
     })?;
+
     mount(NONE, path, NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     Ok(mount(NONE, path, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
 }
 
-/// Mounts at `target` what a new thread has there after `prepare`, which moves it to another mount namespace.
+/// Runs `prepare` on a new thread, which it moves to another mount namespace. Then attaches that thread's mounts at
+/// `target` to the same path in this namespace.
 fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
     let build = || prepare().and_then(|()| clone_tree(target));
     let built = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, build).map(|it| it.join())
     });
     let tree = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
+
     let status = target.with_nix_path(|target| {
         let (tree, flags) = (tree.as_raw_fd(), MOVE_MOUNT_F_EMPTY_PATH);
         // SAFETY: both paths end with NUL and outlive the call, which only reads them.
@@ -125,7 +138,8 @@ fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts a new file system. Under SELinux it gets one label for all files, so that the kubelet does not ask for another.
+/// Mounts a new file system. Under SELinux, all its files share one label, so that the kubelet does not ask for
+/// another.
 fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
     let with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
     // A disk keeps its labels when SELinux is turned off.
@@ -136,11 +150,12 @@ fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: 
 }
 
 fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
-    // It needs two layers. Descriptors have no commas or colons in their paths.
+    // An overlay needs two layers, so an empty tmpfs serves as the second.
     mount_new(source, target, "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
     let (files, empty) = (File::open(source)?, File::open(target)?);
     let layers = format!("lowerdir=/proc/self/fd/{}:/proc/self/fd/{}", files.as_raw_fd(), empty.as_raw_fd());
     mount_new(source, target, "overlay", MsFlags::MS_RDONLY, &layers)?;
+
     mask(source, target, masked)
 }
 
@@ -154,10 +169,11 @@ fn link_entries(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves this thread into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the flags of
-/// all mounts in such a copy, and of their clones (mount_namespaces(7), "Restrictions on mount namespaces").
+/// Moves this thread into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the
+/// flags of all mounts in such a copy, and of their clones (mount_namespaces(7), "Restrictions on mount namespaces").
 fn lock_flags() -> io::Result<()> {
     let (mut reader, writer) = io::pipe()?;
+
     // A process with several threads cannot create a user namespace.
     // SAFETY: the child only calls unshare(2), write(2) and pause(2), and allocates nothing.
     let ForkResult::Parent { child } = unsafe { fork() }? else {
@@ -170,23 +186,26 @@ fn lock_flags() -> io::Result<()> {
         }
     };
     drop(writer);
+
     let mut errno = [0; size_of::<i32>()];
     let namespace = reader.read_exact(&mut errno).and_then(|()| match i32::from_ne_bytes(errno) {
         0 => File::open(format!("/proc/{child}/ns/mnt")),
         errno => Err(io::Error::new(io::ErrorKind::Unsupported, Errno::from_raw(errno))),
     });
+
     kill(child, Signal::SIGKILL)?;
     while waitpid(child, None) == Err(Errno::EINTR) {}
     Ok(setns(namespace?, CloneFlags::CLONE_NEWNS)?)
 }
 
-/// A detached copy of the mounts at and below a path.
+/// Returns a detached copy of the mounts at and below a path.
 fn clone_tree(path: &Path) -> io::Result<OwnedFd> {
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_RECURSIVE;
     let status = path.with_nix_path(|path| {
         // SAFETY: the path ends with NUL and outlives the call, which only reads it.
         unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) }
     })?;
+
     let fd = i32::try_from(Errno::result(status)?).map_err(io::Error::other)?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })

@@ -10,7 +10,7 @@ use std::{io, ptr};
 
 use nix::errno::Errno;
 
-/// Commands and kinds of include/uapi/linux/bpf.h.
+/// Commands, program types and attach types from include/uapi/linux/bpf.h.
 const BPF_PROG_LOAD: libc::c_int = 5;
 const BPF_OBJ_PIN: libc::c_int = 6;
 const BPF_RAW_TRACEPOINT_OPEN: libc::c_int = 17;
@@ -23,13 +23,13 @@ const BPF_LSM_MAC: u32 = 27;
 /// Space for the verifier's explanation of a rejected program.
 const LOG_BYTES: usize = 1 << 18;
 
-/// Where a program runs. A function is known by its id in the kernel's BTF.
+/// Where a program runs. A function is identified by its id in the kernel's BTF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachPoint {
-    /// Before a function that may be left out (`security_*`): it does not run if the program returns anything but 0, and
-    /// its caller gets that value.
+    /// Before a function that can be skipped (`security_*`). If the program returns anything but 0, the function does
+    /// not run, and its caller receives that value.
     ModifyReturn(u32),
-    /// At a function of the BPF security module (`bpf_lsm_*`). Its caller gets what the program returns.
+    /// At a function of the BPF security module (`bpf_lsm_*`). Its caller receives the program's return value.
     SecurityModule(u32),
     /// Before any function.
     FunctionEntry(u32),
@@ -37,7 +37,7 @@ pub enum AttachPoint {
     RawTracepoint(&'static CStr),
 }
 
-/// The kernel refuses a program.
+/// The kernel rejected a program.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
 pub struct LoadError {
@@ -73,7 +73,8 @@ struct LoadAttributes {
     attach_function: u32,
 }
 
-/// `union bpf_attr` of `BPF_RAW_TRACEPOINT_OPEN`, and with another meaning of `BPF_OBJ_PIN`: a string, then a descriptor.
+/// `union bpf_attr` of `BPF_RAW_TRACEPOINT_OPEN` and of `BPF_OBJ_PIN`. Both take a string and a descriptor, with
+/// different meanings.
 #[repr(C)]
 struct StringAndFd {
     string: u64,
@@ -84,7 +85,7 @@ struct StringAndFd {
 /// Loads a program. Its instructions are in the form of `struct bpf_insn`.
 ///
 /// # Errors
-/// The kernel refuses the program, or any program: EPERM without the privileges or with functions that must not be traced.
+/// If the kernel rejects the program. EPERM means that privileges are missing, or that the function must not be traced.
 pub fn load(
     name: &str,
     at: AttachPoint,
@@ -106,7 +107,8 @@ pub fn load(
         attach_function,
         ..LoadAttributes::default()
     };
-    // The last byte stays zero.
+
+    // Truncate the name so that the last byte stays zero.
     let room = attributes.name.len() - 1;
     attributes.name.iter_mut().zip(name.bytes().take(room)).for_each(|(to, from)| *to = from);
     // Explained only if it is refused, because that takes the verifier longer.
@@ -114,6 +116,8 @@ pub fn load(
         Ok(fd) => return Ok(own(fd)),
         Err(source) => source,
     };
+
+    // Retry with a log, to learn why the program was rejected.
     let mut log = vec![0_u8; LOG_BYTES];
     (attributes.log, attributes.log_size, attributes.log_level) =
         (address(log.as_mut_ptr()), u32::try_from(LOG_BYTES).unwrap_or(0), 1);
@@ -139,7 +143,7 @@ pub fn attach(program: BorrowedFd<'_>, at: AttachPoint) -> io::Result<OwnedFd> {
     call(BPF_RAW_TRACEPOINT_OPEN, &attributes).map(own)
 }
 
-/// Gives a link a name in a bpf file system, where it outlives this process.
+/// Pins a link at a path in a bpf file system, so that it outlives this process.
 ///
 /// # Errors
 /// The directory is not in a bpf file system, or the name exists.
@@ -154,8 +158,8 @@ fn address<T>(pointer: *const T) -> u64 {
 }
 
 fn call<T>(command: libc::c_int, attributes: &T) -> io::Result<RawFd> {
-    // SAFETY: `T` is one of the structures above, whose size the kernel gets; all addresses in it are of values that live
-    // until the call returns, and the kernel writes only into the log.
+    // SAFETY: `T` is one of the structures above, and its size is passed to the kernel. All addresses in it point to
+    // values that live until the call returns, and the kernel writes only into the log.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
     Ok(RawFd::try_from(Errno::result(result)?).unwrap_or(-1))
 }

@@ -1,8 +1,8 @@
 //! Lets a thread read a mapped file that another program may shorten.
 //!
-//! An access to a page that the file has lost raises SIGBUS (mmap(2)), as does defective memory, and this ends the
-//! process. The handler here puts zeros in place of the missing pages, so that the thread continues, and [`guard`] reports
-//! the loss. Any other bus error has the effect that it had before.
+//! Accessing a page that is no longer in the file raises SIGBUS (mmap(2)), which kills the process. So does defective
+//! memory. The handler in this module replaces the missing pages with zeros, so that the thread continues, and
+//! [`guard`] reports the loss. Any other bus error is left to the previous signal action.
 
 use std::ffi::{c_int, c_void};
 use std::num::NonZeroUsize;
@@ -17,23 +17,23 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use super::pages::page_size;
 
 thread_local! {
-    /// First address that this thread is reading, and the one behind the last.
+    /// Start and exclusive end of the addresses that this thread is reading.
     static GUARDED: [AtomicUsize; 2] = const { [AtomicUsize::new(0), AtomicUsize::new(0)] };
-    /// Whether some of them were missing.
+    /// Whether any page in that range was missing.
     static WAS_LOST: AtomicBool = const { AtomicBool::new(false) };
 }
 
 /// The action of SIGBUS before the first call of [`guard`].
 static PREVIOUS_ACTION: OnceLock<Result<SigAction, Errno>> = OnceLock::new();
 
-/// Calls `read`, which reads these addresses. `None` if pages were missing: they are private memory from then on, and the
-/// mapping must not be used to write them.
+/// Calls `read`, which reads `addresses`. Returns `None` if pages were missing. Those pages are private memory from
+/// then on, so the mapping must not be used to write them.
 ///
 /// # Safety
 /// The addresses are part of a mapping of the caller.
 pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R) -> Option<R> {
     let install = || {
-        // From then on, the handler can call it.
+        // Initialize the cached page size, so that the handler can safely read it.
         page_size();
         let flags = SaFlags::SA_ONSTACK;
         let action = SigAction::new(SigHandler::SigAction(on_bus_error), flags, SigSet::empty());
@@ -41,6 +41,7 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
         unsafe { sigaction(Signal::SIGBUS, &action) }
     };
     PREVIOUS_ACTION.get_or_init(install).as_ref().ok()?;
+
     set_guarded([addresses.start, addresses.end]);
     let result = read();
     set_guarded([0, 0]);
@@ -59,21 +60,23 @@ fn set_guarded(addresses: [usize; 2]) {
 extern "C" fn on_bus_error(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     // SAFETY: the kernel passes the details of the signal to a handler with SA_SIGINFO (sigaction(2)).
     let info = unsafe { info.as_ref() };
-    // SAFETY: those of SIGBUS have an address.
+    // SAFETY: the details of SIGBUS include an address.
     let address = info.map_or(0, |info| unsafe { info.si_addr() }.addr());
+
     let [start, end] = GUARDED.with(|guarded| guarded.each_ref().map(|slot| slot.load(Ordering::Relaxed)));
     if (start..end).contains(&address) && replace_with_zeros(address) {
         WAS_LOST.with(|lost| lost.store(true, Ordering::Relaxed));
         return;
     }
+
     let default = || SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
     let former = PREVIOUS_ACTION.get().and_then(|former| former.ok()).unwrap_or_else(default);
-    // The access is repeated after the return, and then has the former effect.
+    // The CPU retries the access when the handler returns, and the previous action then handles the signal.
     // SAFETY: an action that was installed before, or the default one.
     let _former = unsafe { sigaction(Signal::SIGBUS, &former) };
 }
 
-/// Replaces the page of this address. The pages of a huge page are replaced one by one.
+/// Replaces the page that contains `address` with zeros. A huge page is replaced one small page at a time.
 fn replace_with_zeros(address: usize) -> bool {
     let size = page_size();
     let page = NonZeroUsize::new(address - address % size);

@@ -1,6 +1,8 @@
-//! Runs the program given after `--` as a child process. The program is paused before its first instruction until the
-//! probes watch it. Then the agent forwards signals to it and waits for its exit. Used by `agent`, which starts the
-//! program once the files are visible, and by `trace`. The caller reports the error if the program cannot be started.
+//! Runs the program given after `--` as a child process.
+//!
+//! The program is paused before its first instruction until the probes watch it. The agent then forwards signals to it
+//! and waits for it to exit. Used by `agent`, which starts the program once the files are visible, and by `trace`. The
+//! caller reports the error if the program cannot be started.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,7 +18,7 @@ use super::privileges;
 use super::signals::{OtherSignals, Signals, is_from_terminal};
 use super::spawn::{kill_with_parent, spawn_paused};
 
-/// Exit status of a program that a signal ended: this number plus that of the signal, as in shells.
+/// A program that is killed by a signal exits with this number plus the signal's number, as in shells.
 pub const SIGNAL_STATUS_BASE: i32 = 128;
 
 /// An exit status as a shell reports it.
@@ -26,7 +28,7 @@ pub fn shell_status(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
 }
 
-/// The status of a program that has exited with this code (wait(2)).
+/// The status of a program that exited with this code (wait(2)).
 #[must_use]
 pub fn exit_status(code: u8) -> ExitStatus {
     ExitStatus::from_raw(i32::from(code) << 8)
@@ -35,9 +37,10 @@ pub fn exit_status(code: u8) -> ExitStatus {
 /// What happens to the program if this process is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnParentDeath {
-    /// It runs on.
+    /// The program keeps running.
     Continue,
-    /// It is killed, too, because the caller takes this process for the program. So it also gets the rarer signals of this process. Only the main thread may start it.
+    /// The program is killed too, because the caller treats this process as the program. For the same reason, the less
+    /// common signals are also forwarded. Only the main thread may start such a program.
     Kill,
 }
 
@@ -56,11 +59,11 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts the program in `words`, if there is one, with the environment `variables` and without those in `without`. `watch` is
-    /// called with its pid before it runs.
+    /// Starts the program in `words`, if there is one. Sets the environment variables in `variables`, and removes those
+    /// in `without`. Calls `watch` with the pid before the program runs.
     ///
     /// # Errors
-    /// Those of [`spawn_paused`], and of starting a thread.
+    /// If [`spawn_paused`] fails, or a thread cannot be started.
     pub fn start(
         words: &[OsString],
         variables: &[(&str, OsString)],
@@ -69,6 +72,7 @@ impl ChildProcess {
         watch: impl FnOnce(u32) + Send,
     ) -> io::Result<Option<Self>> {
         let Some((program, arguments)) = words.split_first() else { return Ok(None) };
+
         let mut command = std::process::Command::new(program);
         command.args(arguments).envs(variables.iter().cloned());
         for variable in without {
@@ -77,35 +81,37 @@ impl ChildProcess {
         if on_parent_death == OnParentDeath::Kill {
             kill_with_parent(&mut command);
         }
+
         let other_signals = on_parent_death.listen()?;
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
         Ok(Some(Self { other_signals, ..Self::from_pid(pid, OnParentDeath::Continue)? }))
     }
 
-    /// Takes over a child that this process has started, perhaps before it re-executed itself.
+    /// Takes over a child that this process started, possibly before it re-executed itself.
     ///
     /// # Errors
-    /// Those of starting a thread.
+    /// If a thread cannot be started.
     pub fn from_pid(pid: u32, on_parent_death: OnParentDeath) -> io::Result<Self> {
         Ok(Self { other_signals: on_parent_death.listen()?, ..Self::with_waiter(pid, wait_for_pid)? })
     }
 
-    /// A process whose end `wait` reports. It is called on a thread of its own.
+    /// Tracks a process whose exit `wait` reports. `wait` runs on its own thread.
     ///
     /// # Errors
-    /// Those of starting a thread.
+    /// If a thread cannot be started.
     pub fn with_waiter(pid: u32, wait: fn(Pid) -> io::Result<ExitStatus>) -> io::Result<Self> {
         let pid = Pid::from_raw(i32::try_from(pid).map_err(|_| io::ErrorKind::InvalidData)?);
+
         let (sender, exit_status) = oneshot::channel();
         privileges::spawn("ossc-command", privileges::NONE, move || {
-            // The receiver is gone only when the agent is ending anyway.
+            // The receiver is gone only when the agent is exiting anyway.
             drop(sender.send(wait(pid)));
         })?;
         Ok(Self { pid, exit_status, other_signals: None })
     }
 
-    /// Its process id.
+    /// The program's process id.
     pub fn pid(&self) -> u32 {
         self.pid.as_raw().unsigned_abs()
     }
@@ -120,6 +126,7 @@ impl ChildProcess {
                 waited = exit_status => break waited,
             }
         };
+
         let status = match waited {
             Ok(Ok(status)) => status,
             Ok(Err(error)) => {
@@ -132,11 +139,13 @@ impl ChildProcess {
             }
             Err(_) => return exit_status(u8::MAX),
         };
+
         tracing::info!(event = "command_exited", status = shell_status(status), "command exited");
         status
     }
 
-    /// Waits until the program exits, and forwards signals to it meanwhile. Also returns whether one of them asked it to end.
+    /// Waits until the program exits, and forwards signals to it meanwhile. Also returns whether any of them was a
+    /// shutdown signal.
     pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> (ExitStatus, bool) {
         let mut is_stopped = false;
         loop {
@@ -151,7 +160,7 @@ impl ChildProcess {
         }
     }
 
-    /// Forwards a signal to the program, unless the terminal has sent it to the process group of both.
+    /// Forwards a signal to the program, unless the terminal already sent it to their shared process group.
     pub fn forward_signal(&mut self, signal: Signal) {
         self.forward(signal as libc::c_int);
     }
@@ -160,7 +169,8 @@ impl ChildProcess {
         if is_from_terminal(signal) && getpgid(Some(self.pid)) == Ok(getpgrp()) {
             return;
         }
-        // SAFETY: the call takes only numbers. That of nix knows no real-time signals.
+
+        // SAFETY: the call takes only numbers. nix's wrapper does not support real-time signals.
         if let Err(error) = Errno::result(unsafe { libc::kill(self.pid.as_raw(), signal) }) {
             tracing::debug!(
                 event = "signal_not_forwarded",
@@ -176,7 +186,7 @@ impl ChildProcess {
 fn wait_for_pid(pid: Pid) -> io::Result<ExitStatus> {
     let mut status = 0;
     loop {
-        // Not that of nix, which fails if a real-time signal has ended the child.
+        // nix's `waitpid` fails if a real-time signal killed the child.
         // SAFETY: the call only writes `status`.
         let waited = unsafe { libc::waitpid(pid.as_raw(), &raw mut status, 0) };
         match Errno::result(waited) {

@@ -1,9 +1,12 @@
-//! CRC-64, the checksum that object stores keep of each object. Every byte of a load passes through it. The crate crc-fast
-//! computes it, but only 128 bits at a time on processors that multiply 256 bits at a time and have no AVX-512 (AMD's
-//! Zen 3, Intel's without AVX-512, many virtual machines). On these, most of the work is done in `fold`, twice as fast: the
-//! bytes are folded into a few that leave the same remainder, and crc-fast continues with those. That code is to be
-//! deleted when crc-fast supports that itself (<https://github.com/awesomized/crc-fast-rust/pull/56>). Used by `fetch`,
-//! and by all modules that read models again.
+//! CRC-64, the checksum that object stores keep for each object.
+//!
+//! Every byte of a load passes through it. The crate crc-fast computes it, but only 128 bits at a time on CPUs that can
+//! multiply 256 bits at a time and lack AVX-512 (AMD's Zen 3, Intel's without AVX-512, many virtual machines). On those
+//! CPUs, `fold` does most of the work, twice as fast: it folds the input into a few bytes that leave the same
+//! remainder, and crc-fast continues from there. Delete `fold` when crc-fast supports these CPUs
+//! (<https://github.com/awesomized/crc-fast-rust/pull/56>).
+//!
+//! Used by `fetch`, and by all modules that re-read models.
 
 #[cfg(target_arch = "x86_64")]
 mod fold;

@@ -1,8 +1,8 @@
 //! fanotify groups: marks on inodes, permission events, and responses to them (fanotify(7)).
 //!
 //! Used by `gate`. Several threads can use one `Group`, because the kernel serialises marks, reads and responses. Reads
-//! never block. Behind every `PermissionEvent`, a reader waits in the kernel until `allow` or `deny` is called with
-//! this event. If an event is dropped without a response, its reader keeps waiting, which is the safe side.
+//! never block. Each `PermissionEvent` stands for a reader that waits in the kernel until `allow` or `deny` is called
+//! with that event. If an event is dropped without a response, its reader keeps waiting, which is the safe outcome.
 //!
 //! When the last descriptor of a group is closed, the kernel lets every waiting and later reader through
 //! (`fanotify_release`, fs/notify/fanotify/fanotify_user.c), and the readers see zeros if the file is incomplete. So
@@ -40,7 +40,7 @@ const LEGACY_MASK: u64 = libc::FAN_ACCESS_PERM | libc::FAN_OPEN_EXEC_PERM;
 const FAN_ERRNO_SHIFT: u32 = 24;
 /// `FAN_ERRNO_MASK`: an errno has eight bits.
 const FAN_ERRNO_MASK: u32 = 0xff;
-/// Most events of one read(2): enough to spread the cost of the call, with 3 KiB of buffer.
+/// Maximum number of events per read(2). It amortizes the cost of the call, and needs a buffer of 3 KiB.
 pub const MAX_BATCH_EVENTS: usize = 64;
 /// Bytes of a buffer for [`MAX_BATCH_EVENTS`] events.
 pub const MAX_BATCH_BYTES: usize = MAX_BATCH_EVENTS * RANGE_RECORD_LEN;
@@ -97,7 +97,7 @@ impl Group {
     /// Creates a group, whose events report thread ids (Linux 4.20). Fails without `CAP_SYS_ADMIN` (EPERM), and on
     /// kernels built without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS` (EINVAL) or without fanotify (ENOSYS).
     pub fn new() -> io::Result<Self> {
-        // An unbounded queue, because a full one drops events, and the kernel lets the reader of a dropped event
+        // The queue is unbounded, because a full queue drops events, and the kernel lets the reader of a dropped event
         // through.
         let flags = libc::FAN_CLASS_PRE_CONTENT
             | libc::FAN_UNLIMITED_QUEUE
@@ -112,20 +112,21 @@ impl Group {
         Self::with_flags(libc::FAN_CLASS_PRE_CONTENT, libc::O_RDONLY)
     }
 
-    /// Whether the events report thread ids. Those of a group that was taken over from version 0.1.0 do not.
+    /// Whether the events report thread ids. A group that was taken over from version 0.1.0 reports process ids.
     pub fn reports_threads(&self) -> io::Result<bool> {
         Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
     }
 
-    /// Creates a group that only gets notifications. The kernel asks groups with permission events first.
+    /// Creates a group that only receives notifications. The kernel consults groups with permission events first.
     pub fn for_notifications() -> io::Result<Self> {
         Self::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDONLY)
     }
 
-    /// `event_flags` are those with which the kernel opens the descriptors of the events.
+    /// The kernel opens the descriptor of each event with `event_flags`.
     fn with_flags(flags: libc::c_uint, event_flags: libc::c_int) -> io::Result<Self> {
         let flags = flags | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
         let event_flags = (event_flags | libc::O_LARGEFILE | libc::O_CLOEXEC).cast_unsigned();
+
         // SAFETY: takes two integers, touches no memory of ours.
         let fd = unsafe { libc::fanotify_init(flags, event_flags) };
         let fd = Errno::result(fd)?;
@@ -140,8 +141,9 @@ impl Group {
         Self { fd }
     }
 
-    /// Whether it has a mark. The kernel removes that of a deleted file with the last reference to the file: a descriptor,
-    /// also one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`, fs/dcache.c).
+    /// Whether the group holds any mark. The kernel removes the mark of a deleted file when the last reference to the
+    /// file is gone: a descriptor, even one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`,
+    /// fs/dcache.c).
     pub fn has_marks(&self) -> io::Result<bool> {
         Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| !group.marks.is_empty()))
     }
@@ -158,12 +160,14 @@ impl Group {
         self.change_mark(libc::FAN_MARK_REMOVE, mark.mask() | legacy_mask, file)
     }
 
-    /// Removes all marks from the inode at this path without opening it, which could wait for an answer.
+    /// Removes all marks from the inode at this path. Does not open the file, because open(2) could block on a
+    /// permission event.
     pub fn unmark_path(&self, path: &Path) {
         let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return };
+
         let change = libc::FAN_MARK_REMOVE | libc::FAN_MARK_DONT_FOLLOW;
         for mark in [Mark::OpenAndAccess, Mark::PreAccess] {
-            // Fails if there is no such mark, or if the kernel does not know it.
+            // The result is ignored: the call fails if there is no such mark, or if the kernel does not support it.
             // SAFETY: the group is open and the path ends with a NUL for the length of the call.
             unsafe {
                 libc::fanotify_mark(self.fd.as_raw_fd(), change, mark.mask(), libc::AT_FDCWD, path.as_ptr())
@@ -197,7 +201,7 @@ impl Group {
     /// determines the length of a record. A pre-content record without a range is half as long, so there may be up to
     /// twice `most` events.
     ///
-    /// All events must be taken: the descriptors of the others would stay open.
+    /// The caller must consume all events. Otherwise the descriptors of the remaining events leak.
     pub fn read<'b>(
         &self,
         mark: Mark,
@@ -208,13 +212,15 @@ impl Group {
             Mark::PreAccess | Mark::OpenAndPreAccess => RANGE_RECORD_LEN,
             Mark::Open | Mark::Access | Mark::OpenAndAccess => record::METADATA_LEN,
         };
-        // An earlier agent may have left marks whose events have ranges, and the kernel returns no event that does not fit.
+        // An earlier agent may have left marks whose events have ranges, and the kernel returns no event that does not
+        // fit.
         let len = (most.min(MAX_BATCH_EVENTS) * record).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
         let filled = buffer.fill(&self.fd, len)?.min(len);
+
         Ok(EventRecords::new(&buffer.bytes[..filled]).map(|record| {
             let EventRecord { fd, pid, range, mask } = record?;
-            // SAFETY: the kernel opened this descriptor for the read above, `record` has checked that it is not
-            // negative, and each record is taken once.
+            // SAFETY: the kernel opened this descriptor for the read above, the parser checked that it is not negative,
+            // and each record is consumed once.
             let fd = unsafe { OwnedFd::from_raw_fd(fd) };
             Ok(PermissionEvent { fd, pid, range, is_open: mask & libc::FAN_OPEN_PERM != 0 })
         }))
@@ -233,9 +239,10 @@ impl Group {
         self.deny_fd(event.fd.as_raw_fd(), errno)
     }
 
-    /// Like [`Self::deny`], for an event that is known only by its number: the descriptor that the process which read
-    /// the event had for it. The kernel compares nothing else (`process_access_response`), so the number must not
-    /// belong to a newer event. `NotFound` if no reader waits for this number.
+    /// Like [`Self::deny`], for an event that is known only by its descriptor number in the process that read it.
+    ///
+    /// The kernel compares nothing else (`process_access_response`), so the number must not belong to a newer event.
+    /// Returns `NotFound` if no reader waits for this number.
     pub fn deny_fd(&self, number: RawFd, errno: Errno) -> io::Result<()> {
         let with = |errno: Errno| {
             let code = (errno as i32).cast_unsigned() & FAN_ERRNO_MASK;
@@ -252,8 +259,7 @@ impl Group {
     }
 
     fn respond(&self, number: RawFd, response: u32) -> io::Result<()> {
-        // struct fanotify_response: s32 fd, u32 response. The kernel accepts one per write.
-        // `struct fanotify_response`
+        // `struct fanotify_response`: s32 fd, u32 response. The kernel accepts one per write.
         nix::unistd::write(&self.fd, [number.to_ne_bytes(), response.to_ne_bytes()].as_flattened())?;
         Ok(())
     }
@@ -265,8 +271,8 @@ impl AsFd for Group {
     }
 }
 
-/// Maps a range of `file`, read-only, and unmaps it again without touching it. With this call, the gate's self-test sees how
-/// the kernel reports a mapping. The range begins at a page.
+/// Maps a page-aligned range of `file` read-only, and unmaps it without touching it. The gate's self-test uses this to
+/// see how the kernel reports a mapping.
 pub fn map_and_unmap(file: BorrowedFd<'_>, range: ByteRange) -> io::Result<()> {
     Mapping::new(file, range, ProtFlags::PROT_READ).map(drop)
 }
@@ -286,7 +292,7 @@ pub struct EventBuffer {
 struct SharedBatchArea {
     memory: Arc<SharedMemory>,
     first_word: usize,
-    /// Words that hold records now.
+    /// Number of words that currently hold records.
     used_words: usize,
 }
 
@@ -303,8 +309,8 @@ impl EventBuffer {
         Self { batch_area: Some(SharedBatchArea { memory, first_word: at, used_words: 0 }), ..Self::new() }
     }
 
-    /// Clears the records in shared memory. To be called before the next read, once every event of the batch has its
-    /// response or is recorded elsewhere.
+    /// Clears the records in shared memory. Call it before the next read, once every event of the batch is answered or
+    /// recorded elsewhere.
     pub fn clear(&mut self) {
         if let Some(area) = &mut self.batch_area {
             for word in 0..std::mem::take(&mut area.used_words) {
@@ -317,6 +323,7 @@ impl EventBuffer {
         let Some(area) = &mut self.batch_area else {
             return Ok(nix::unistd::read(from, &mut self.bytes[..len])?);
         };
+
         let filled = area.memory.read_into(from.as_fd(), area.first_word, len)?.min(len);
         area.used_words = filled.div_ceil(WORD_BYTES);
         for (word, bytes) in
@@ -334,7 +341,7 @@ impl Default for EventBuffer {
     }
 }
 
-/// The events that a buffer over `memory` from word `at` on had read and not cleared when its process ended.
+/// The events that a process read into `memory`, starting at word `at`, and did not clear before it exited.
 #[must_use]
 pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
     let bytes: Vec<u8> =
@@ -344,9 +351,10 @@ pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
 
 /// Creates descriptors that send no fanotify events.
 ///
-/// Before Linux 6.14, `FAN_ACCESS_PERM` also asks about reads through descriptors that were opened before the mark. An
-/// agent that reads its own files would wait for its own answer, and for ever when its gate has ended. The kernel makes
-/// silent descriptors only for fanotify events, so `silence` takes its own open(2) as such an event.
+/// Before Linux 6.14, `FAN_ACCESS_PERM` also reports reads through descriptors that were opened before the mark. An
+/// agent that reads its own files would wait for its own response, and would hang forever once its gate stops. The
+/// kernel creates silent descriptors only for fanotify events, so `silence` opens the file itself and takes the
+/// descriptor of the resulting event.
 #[derive(Debug)]
 pub struct Silencer {
     group: Group,
@@ -362,16 +370,20 @@ impl Silencer {
         })
     }
 
-    /// Replaces what is behind the descriptor by a silent one of the same file, for reading and writing. To be called before
-    /// the file is marked in a group with permission events, because this opens it.
+    /// Replaces the descriptor with a silent one for the same file, open for reading and writing. This opens the file,
+    /// so call it before the file is marked in a group with permission events.
     pub fn silence(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
+        // Errors of the open and the read are checked only after the mark is removed again.
         self.group.change_mark(libc::FAN_MARK_ADD, libc::FAN_OPEN, file)?;
         let opened = File::open(fd_path(file));
         let event = self.group.read(Mark::Open, 1, &mut self.buffer).map(|mut batch| batch.next());
         self.group.change_mark(libc::FAN_MARK_REMOVE, libc::FAN_OPEN, file)?;
+
         opened?;
         let event = event?.ok_or_else(|| io::Error::other("no event"))?.map_err(io::Error::other)?;
-        // SAFETY: replaces an open descriptor by another of the same file, in one step, so that its owner still has one.
+
+        // SAFETY: replaces an open descriptor by another of the same file, in one step, so that its owner still has
+        // one.
         let replaced = unsafe { libc::dup3(event.fd.as_fd().as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) };
         Errno::result(replaced)?;
         Ok(())

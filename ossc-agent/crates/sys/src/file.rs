@@ -115,7 +115,8 @@ impl FileSystem {
         matches!(self, Self::Ext4 | Self::Xfs | Self::Btrfs)
     }
 
-    /// Whether other machines can mount the same files. FUSE counts, because the clients of many such file systems use it.
+    /// Whether other machines can mount the same files. FUSE counts, because the clients of many such file systems use
+    /// it.
     #[must_use]
     pub fn is_shared(self) -> bool {
         matches!(self, Self::Other("nfs" | "smb" | "cifs" | "ceph" | "lustre" | "gpfs" | "beegfs" | "fuse"))
@@ -152,7 +153,7 @@ impl FreeSpace {
         std::fs::File::open(folder).and_then(Self::of).ok()?.bytes
     }
 
-    /// Whether these bytes fit there. True if that is not known.
+    /// Whether `bytes` fit in the file system of `folder`. Returns true if the free space is unknown.
     #[must_use]
     pub fn has_room(folder: &Path, bytes: u64) -> bool {
         Self::bytes_in(folder).is_none_or(|free| free >= bytes)
@@ -170,7 +171,7 @@ pub struct FileStat {
     pub size: u64,
     /// Bytes for which the file system has allocated blocks.
     pub allocated: u64,
-    /// Preferred size of a write, bytes (st_blksize): that of a huge page on a tmpfs with huge pages.
+    /// Preferred size of a write in bytes (st_blksize). On a tmpfs with huge pages, it is the huge page size.
     pub write_size: u64,
     /// Permission bits.
     pub mode: u32,
@@ -206,9 +207,10 @@ impl FileStat {
     }
 }
 
-/// The metadata of a file as its server has them. A client of NFS or FUSE keeps them for up to a minute otherwise (statx(2), nfs(5)).
+/// Fetches a file's metadata from its server. An NFS or FUSE client otherwise caches metadata for up to a minute
+/// (statx(2), nfs(5)).
 pub fn current_metadata(file: &File) -> io::Result<fs::Metadata> {
-    /// `AT_STATX_FORCE_SYNC`, `STATX_BASIC_STATS` and the size of `struct statx` (include/uapi/linux/fcntl.h and stat.h).
+    // From include/uapi/linux/fcntl.h and stat.h.
     const STATX: (libc::c_int, libc::c_uint, usize) = (0x2000, 0x7ff, 256);
     let (flags, mut unused) = (libc::AT_EMPTY_PATH | STATX.0, [0_u64; STATX.2 / 8]);
     // SAFETY: the descriptor is open, the path is a C string, and the buffer has the size and alignment of the result.
@@ -226,6 +228,7 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
     // The kernel rejects a mode if no file is created.
     let mode = if flags.contains(OFlag::O_CREAT) { mode } else { Mode::empty() };
     let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve);
+
     match openat2(dir, path, how) {
         Err(Errno::ENOSYS) => Err(io::Error::other(
             "the kernel or sandbox lacks openat2(2); use Linux 5.6 or gVisor 20260831 or later, or allow the call in the seccomp profile",
@@ -234,8 +237,8 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
     }
 }
 
-/// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls `on_created` for
-/// each new one.
+/// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls
+/// `on_created` for each new one.
 pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing: Vec<_> = path.ancestors().take_while(|above| !above.exists()).collect();
@@ -245,9 +248,11 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
             Err(error) => return Err(error),
         }
-        // The owner of the parent may have put a link in its place.
+
+        // Do not follow links: the owner of the parent may have replaced the new directory with one.
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let created = File::from(open(directory, flags, Mode::empty())?);
+
         // A team's directory passes on its set-group-ID bit, and with it the right to write (inode(7)).
         let is_of_team = |above: &Path| above.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
         let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_of_team);
@@ -271,10 +276,11 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
     }
 }
 
-/// Reports whether writing any byte of this file to disk has failed since the file was opened or last checked, or
-/// earlier if no process has received that error yet. Waits only for the first page, whereas fsync(2) would wait for
-/// all pages and flush the disk's cache: file_fdatawait_range() in mm/filemap.c checks the whole file whatever the
-/// range.
+/// Checks whether writing any byte of this file to disk failed.
+///
+/// Reports errors since the file was opened or last checked, and earlier errors that no process has received yet. Waits
+/// only for the first page, whereas fsync(2) would wait for all pages and flush the disk's cache. That is enough,
+/// because file_fdatawait_range() in mm/filemap.c checks the whole file whatever the range.
 pub fn check_writeback(file: &File) -> io::Result<()> {
     // SAFETY: plain numbers and a descriptor that `file` keeps open; no memory is touched.
     let outcome = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
@@ -282,20 +288,21 @@ pub fn check_writeback(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Has the kernel write a range of a file to its disk, and waits for that. To survive a power loss, the file also needs
-/// fsync(2), which has little left to do then.
+/// Writes a range of a file back to its disk, and waits until that is done. To survive a power loss, the file also
+/// needs fsync(2), which then finishes quickly.
 pub fn write_back(file: &File, range: ByteRange) -> io::Result<()> {
     let number = |bytes| i64::try_from(bytes).map_err(|_| Errno::EFBIG);
     let (offset, len) = (number(range.start())?, number(range.len())?);
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+
     // SAFETY: plain numbers and a descriptor that `file` keeps open; no memory is touched.
     Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) })?;
     Ok(())
 }
 
-/// Whether a file has a hole: bytes that were never written, or were freed. Bytes that are only in the page cache count as
-/// written. Moves the position of the descriptor.
+/// Whether a file has a hole: bytes that were never written, or were freed. Bytes that are only in the page cache count
+/// as written. Moves the position of the descriptor.
 pub fn has_hole(file: &File) -> io::Result<bool> {
     match lseek(file, 0, Whence::SeekHole) {
         Ok(hole) => Ok(hole.cast_unsigned() < file.metadata()?.len()),
@@ -325,6 +332,7 @@ pub fn owner_xattr(file: &impl AsFd) -> io::Result<Option<Vec<u8>>> {
     let outcome = unsafe {
         libc::getxattr(link.as_ptr(), OWNER_XATTR.as_ptr(), value.as_mut_ptr().cast(), value.len())
     };
+
     match Errno::result(outcome) {
         Ok(len) => Ok(value.get(..len.unsigned_abs()).map(<[u8]>::to_vec)),
         Err(Errno::ENODATA | Errno::ERANGE | Errno::EOPNOTSUPP) => Ok(None),
@@ -355,8 +363,8 @@ pub const ALIGNMENT: usize = 4096;
 
 /// Memory that begins at a multiple of [`ALIGNMENT`]. Pages that are never used take no memory.
 ///
-/// malloc(3) returns large blocks 16 bytes after the start of a page. The kernel copies to such an address with `rep
-/// movsb`, which on AMD's processors is three times as fast if the address is a multiple of 64.
+/// malloc(3) returns large blocks 16 bytes after the start of a page. The kernel copies into the buffer with
+/// `rep movsb`, which is three times as fast on AMD's CPUs if the address is a multiple of 64.
 #[derive(Debug, Default)]
 pub struct AlignedBuffer {
     bytes: Vec<u8>,
@@ -444,10 +452,11 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
     if size == 0 {
         return Ok(());
     }
+
     Ok(uninterrupted(|| fallocate(file, flags, 0, size))?)
 }
 
-/// The layouts and numbers are those of linux/fiemap.h and linux/fs.h.
+/// The following constants and layouts come from linux/fiemap.h and linux/fs.h.
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 /// Extents that one call returns.
@@ -475,7 +484,7 @@ struct Fiemap {
     extents: [Extent; BATCH],
 }
 
-/// Whether another file has one of its extents, too. False on a file system that does not tell.
+/// Whether the file shares any extent with another file. Returns false if the file system does not report that.
 #[must_use]
 pub fn has_shared_extents(file: &File) -> bool {
     let mut start = 0;
@@ -496,6 +505,7 @@ pub fn has_shared_extents(file: &File) -> bool {
         if extents.iter().any(|extent| extent.flags & FIEMAP_EXTENT_SHARED != 0) {
             return true;
         }
+
         match extents.last().map(|last| last.logical.saturating_add(last.length)) {
             Some(end) if end > start => start = end,
             _ => return false,
@@ -503,14 +513,15 @@ pub fn has_shared_extents(file: &File) -> bool {
     }
 }
 
-/// The result of a removal, which has also succeeded if the file was missing.
+/// Treats the removal of a missing file as a success.
 pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Replaces the file at `path` atomically by the one that `create` makes at the path that it gets.
+/// Atomically replaces the file at `path`. `create` writes the new file to the temporary path that it is given.
 pub fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
+    // Remove any leftover of an earlier process with the same pid. Usually there is none.
     fs::remove_file(&temporary).ok();
     create(&temporary)
         .and_then(|()| fs::rename(&temporary, path))

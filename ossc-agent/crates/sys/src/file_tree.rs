@@ -1,5 +1,6 @@
-//! Finds the regular files below a directory. Symbolic links are followed, because model caches keep their files behind
-//! them.
+//! Finds the regular files below a directory.
+//!
+//! Symbolic links are followed, because model caches keep their files behind links.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -11,9 +12,9 @@ use std::path::{Path, PathBuf};
 /// The files that were found. A file that is reached twice is listed once, under its first name.
 #[derive(Debug, Default)]
 pub struct FileTree {
-    /// Path and metadata of each file, by name within a directory.
+    /// Path and metadata of each file, sorted by name within each directory.
     pub files: Vec<(PathBuf, Metadata)>,
-    /// Device and inode of every file and directory met.
+    /// Device and inode of every file and directory visited.
     visited: HashSet<(u64, u64)>,
     limit: Option<usize>,
 }
@@ -25,7 +26,7 @@ impl FileTree {
         Self { limit: Some(limit), ..Self::default() }
     }
 
-    /// Whether the search has stopped at the limit, so that files may be missing.
+    /// Whether the search stopped at the limit, so that files may be missing.
     #[must_use]
     pub fn exceeds_limit(&self) -> bool {
         self.limit.is_some_and(|limit| self.files.len() > limit)
@@ -45,6 +46,7 @@ impl FileTree {
         if !self.visited.insert((metadata.dev(), metadata.ino())) {
             return Ok(());
         }
+
         if metadata.is_file() {
             self.files.push((path.to_owned(), metadata));
         } else if metadata.is_dir() {

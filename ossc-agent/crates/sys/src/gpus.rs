@@ -1,17 +1,17 @@
-//! Counts the GPUs with memory of their own, from /sys and /dev.
+//! Counts the GPUs with dedicated memory, from /sys and /dev.
 //!
-//! It opens no device, because that can take seconds. A GPU of another maker than NVIDIA and AMD does not count.
+//! No device is opened, because that can take seconds. Only GPUs from NVIDIA and AMD are counted.
 
 use std::fs;
 use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
-/// NVIDIA's number as a vendor, and the beginning of the classes of display controllers (pci.ids).
+/// NVIDIA's vendor id, and the prefix of the classes of display controllers (pci.ids).
 const NVIDIA: &str = "0x10de";
 const DISPLAY_CLASS: &str = "0x03";
-/// Beginnings of the numbers of NVIDIA's devices with unified memory: Jetson Thor has 2b00, and DGX Spark 2e12
-/// (pci.ids). The GPU of an earlier Jetson is no PCI device.
+/// Prefixes of the ids of NVIDIA's devices with unified memory: Jetson Thor is 2b00, and DGX Spark is 2e12 (pci.ids).
+/// The GPU of an earlier Jetson is not a PCI device.
 const UNIFIED_DEVICES: [&str; 2] = ["0x2b0", "0x2e"];
 
 /// The number of such GPUs that this process may open.
@@ -22,18 +22,22 @@ pub fn count_discrete() -> usize {
 
 fn count_below(root: &Path) -> usize {
     let entries = |folder| fs::read_dir(root.join(folder)).into_iter().flatten().flatten();
-    // /sys shows the devices of the whole machine, also in a container. access(2) asks the cgroup of devices, too.
+
+    // /sys shows the devices of the whole machine, even in a container. access(2) also checks the device cgroup.
     let devices = |folder, prefix| {
         let number = move |name: &str| name.strip_prefix(prefix)?.parse::<u32>().ok();
         entries(folder)
             .filter(move |entry| entry.file_name().to_str().and_then(number).is_some())
             .filter(|entry| access(&entry.path(), AccessFlags::R_OK | AccessFlags::W_OK).is_ok())
     };
+
     let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
     let nvidia = devices("dev", "nvidia").zip(cards);
+
     // An APU, such as Strix Halo, lacks this file (`amdgpu_board_attrs_is_visible` in amdgpu_device.c).
     let amd = devices("dev/dri", "renderD")
         .filter(|node| root.join("sys/class/drm").join(node.file_name()).join("device/board_info").exists());
+
     nvidia.count() + amd.count()
 }
 

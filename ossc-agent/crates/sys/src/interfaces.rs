@@ -26,8 +26,8 @@ pub fn interface_of(address: IpAddr) -> Option<String> {
     addresses().into_iter().find(|(_, found)| *found == address).map(|(name, _)| name)
 }
 
-/// Mbit/s of a physical link (Documentation/ABI/testing/sysfs-class-net). A virtual NIC has none, whatever it reports: a veth
-/// says 10 Gbit/s on any host.
+/// Speed of a physical link in Mbit/s (Documentation/ABI/testing/sysfs-class-net). Returns `None` for a virtual NIC,
+/// whatever it reports: a veth claims 10 Gbit/s on any host.
 #[must_use]
 pub fn speed(interface: &str) -> Option<u32> {
     speed_at(&Path::new("/sys/class/net").join(interface))
@@ -38,11 +38,13 @@ fn speed_at(interface: &Path) -> Option<u32> {
     speed.filter(|mbits| (1..u32::MAX).contains(mbits) && is_physical(interface))
 }
 
-/// Whether an interface is hardware, or a bond or VLAN of hardware. The kernel nests at most 8 of them (`MAX_NEST_DEV`).
+/// Whether an interface is hardware, or a bond or VLAN of hardware. The kernel nests at most 8 of them
+/// (`MAX_NEST_DEV`).
 fn is_physical(interface: &Path) -> bool {
     if let Ok(driver) = fs::read_link(interface.join("device/driver")) {
         return !VIRTUAL_DRIVERS.iter().any(|name| driver.ends_with(name));
     }
+
     let entries = fs::read_dir(interface).into_iter().flatten().flatten();
     let mut lower = entries.filter(|it| it.file_name().to_string_lossy().starts_with("lower_")).peekable();
     lower.peek().is_some() && lower.all(|it| is_physical(&it.path()))

@@ -1,5 +1,7 @@
-//! I/O priority of a thread (ioprio_set(2)). The disk scheduler `mq-deadline`, the default for disks with one queue,
-//! respects it from Linux 5.14 on, and BFQ always. NVMe drives usually have no scheduler and need none.
+//! I/O priority of a thread (ioprio_set(2)).
+//!
+//! The disk scheduler `mq-deadline`, the default for disks with one queue, respects the priority since Linux 5.14. BFQ
+//! always does. NVMe drives usually have no scheduler and need none.
 
 use std::io;
 
@@ -12,10 +14,11 @@ const CLASS_SHIFT: u32 = 13;
 /// Scheduling class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum IoPriority {
-    /// That of most programs (`IOPRIO_CLASS_NONE`).
+    /// The default of most programs (`IOPRIO_CLASS_NONE`).
     #[default]
     Normal,
-    /// The disk serves all other requests first. None waits longer than 10 s (`prio_aging_expire` of mq-deadline).
+    /// The disk serves all other requests first. No request waits longer than 10 s (`prio_aging_expire` of
+    /// mq-deadline).
     Idle,
 }
 
@@ -29,6 +32,7 @@ impl IoPriority {
             Self::Normal => 0,
             Self::Idle => 3,
         };
+
         // SAFETY: the call takes only numbers. 0 is the calling thread.
         let outcome = unsafe { libc::syscall(libc::SYS_ioprio_set, WHO_PROCESS, 0, class << CLASS_SHIFT) };
         Ok(Errno::result(outcome).map(drop)?)

@@ -1,9 +1,11 @@
-//! Finds, addresses and removes the kernel locks of incomplete files. `ossc-bpf` makes them of eBPF programs; agent, keeper
-//! and commands use this module.
+//! Finds, queries and removes the kernel locks of incomplete files.
 //!
-//! A lock is a directory in the bpf file system, and works as long as it exists, whatever happens to the processes that
-//! made it. Its name has device and inode number of the model directory. The names in it begin with the lock's id, which
-//! each request must have, so only root can read the directory. The locks of all releases have this form.
+//! `ossc-bpf` builds the locks from eBPF programs. The agent, the keeper and the commands use this module.
+//!
+//! A lock is a directory in the bpf file system. It works as long as it exists, whatever happens to the processes that
+//! created it. Its name contains the device and inode number of the model directory. The names of its entries begin
+//! with the lock's id. Every request must carry that id, so only root can read the directory. All releases use this
+//! layout.
 
 mod search;
 
@@ -24,16 +26,16 @@ use ossc_common::{LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_IS_ABANDONED, LOCK_
 
 /// The bpf file system, with the locks of all model directories.
 const ROOT: &str = "/sys/fs/bpf";
-/// Most locks of one model directory. There are two while an agent replaces one.
+/// Maximum number of locks per model directory. There are two while an agent replaces one.
 const MAX_LOCKS: u32 = 64;
-/// How long a process waits for another one that makes a lock. Attaching the programs takes a fraction of that.
+/// How long to wait for another process that is creating a lock. Attaching the programs takes a fraction of this time.
 const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a request is sent that no program answers. A kernel that preempts may skip programs.
+/// How many times to send a request that no program answers. A preemptive kernel may skip programs.
 const ATTEMPTS: u32 = 4;
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// What an agent says about its lock: whether the kernel has accepted it, or why not; `None` while no file needs one.
+/// The state of an agent's lock: whether the kernel accepted it, or why not. It is `None` while no file needs a lock.
 #[derive(Debug, Clone, Default)]
 pub struct LockState(Arc<Mutex<Option<Result<(), String>>>>);
 
@@ -43,14 +45,14 @@ impl LockState {
         *ossc_base::lock(&self.0) = state;
     }
 
-    /// The present state.
+    /// The current state.
     #[must_use]
     pub fn get(&self) -> Option<Result<(), String>> {
         ossc_base::lock(&self.0).clone()
     }
 }
 
-/// Whether locks have a place: a bpf file system is mounted at `/sys/fs/bpf`.
+/// Whether a bpf file system, which the locks need, is mounted at `/sys/fs/bpf`.
 ///
 /// # Errors
 /// There is no such directory.
@@ -76,6 +78,7 @@ impl PinnedLock {
     pub fn create(model_dir: &Path, id: u64) -> io::Result<Self> {
         let model_dir = DirectoryId::of(model_dir)?;
         let DirectoryId { device, inode } = model_dir;
+
         for number in 0..MAX_LOCKS {
             let path = Path::new(ROOT).join(format!("ossc-{device:x}-{inode:x}-{number}"));
             match DirBuilder::new().mode(0o700).create(&path) {
@@ -86,7 +89,7 @@ impl PinnedLock {
         Err(ErrorKind::AlreadyExists.into())
     }
 
-    /// The lock at a path; `None` if there is something else.
+    /// Opens the lock at a path. Returns `None` if the path is not a lock.
     fn open(path: PathBuf) -> io::Result<Option<Self>> {
         let Some(model_dir) = model_dir_in_name(&path) else { return Ok(None) };
         let about = fs::symlink_metadata(&path)?;
@@ -100,26 +103,26 @@ impl PinnedLock {
         Ok(Some(Self { path, id: id.unwrap_or(0), model_dir, is_own }))
     }
 
-    /// Whether it belongs to the user of this process. Others may have anything in theirs: by default, all users may create
-    /// directories in a bpf file system.
+    /// Whether the lock belongs to the user of this process. The locks of other users may contain anything: by default,
+    /// every user may create directories in a bpf file system.
     #[must_use]
     pub fn is_own(&self) -> bool {
         self.is_own
     }
 
-    /// Its path.
+    /// The path of the lock's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The number that each request has.
+    /// The id that every request must carry.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The model directory for which it was made.
+    /// The model directory that the lock was created for.
     #[must_use]
     pub fn model_dir(&self) -> DirectoryId {
         self.model_dir
@@ -143,10 +146,11 @@ impl PinnedLock {
     /// Sends a request about the file behind `fd`. Needs no privileges.
     ///
     /// # Errors
-    /// The lock does not answer (ENOTTY), or has not carried out the request (ENOSPC).
+    /// The lock does not answer (ENOTTY), or did not carry out the request (ENOSPC).
     pub fn request(&self, fd: BorrowedFd<'_>, request: u32) -> io::Result<()> {
         for _ in 0..ATTEMPTS {
-            // SAFETY: the argument is a number, and no file system takes it for an address, because none knows the request.
+            // SAFETY: the argument is a number, and no file system takes it for an address, because none knows the
+            // request.
             match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
                 -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
                 -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
@@ -156,8 +160,10 @@ impl PinnedLock {
         Err(Errno::ENOTTY.into())
     }
 
-    /// Whether no fanotify group holds the readers of its files. `None` if the lock does not answer, because somebody makes
-    /// or removes it, or was killed at that. It has no files then.
+    /// Whether no fanotify group holds the readers of the lock's files.
+    ///
+    /// Returns `None` if the lock does not answer, because a process is creating or removing it, or was killed while
+    /// doing so. Such a lock covers no files.
     ///
     /// # Errors
     /// The bpf file system cannot be opened.
@@ -168,16 +174,17 @@ impl PinnedLock {
         })
     }
 
-    /// Removes the lock, unless another process has done that. From then on nothing refuses its files. Its programs end with
-    /// the last lock that has them.
+    /// Removes the lock, unless another process already did. Its files are no longer refused afterwards. Its programs
+    /// are unloaded with the last lock that uses them.
     ///
     /// # Errors
     /// The bpf file system is read-only, or the caller is not root.
     pub fn remove(&self) -> io::Result<()> {
         let remove = || {
-            // A lock without all its programs does not answer, and has no files.
+            // Ignore a failure: a lock that lacks some of its programs does not answer, and covers no files.
             self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).unwrap_or_default();
-            // By the id, because a new lock may have the same directory.
+
+            // Remove the entries by id, because a new lock may already use the same directory.
             self.entry_names()?.iter().try_for_each(|name| fs::remove_file(self.entry(name)))?;
             fs::remove_dir(&self.path)
         };
@@ -195,8 +202,8 @@ fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
     Some(DirectoryId { device: next()?, inode: next()? })
 }
 
-/// Keeps other processes from making locks, and from removing unfinished ones, until the result is dropped. `None` if one of
-/// them takes too long.
+/// Keeps other processes from creating locks, and from removing unfinished ones, until the result is dropped. Returns
+/// `None` if waiting for another process times out.
 #[must_use]
 pub fn exclude_others() -> Option<File> {
     let (root, deadline) = (File::open(ROOT).ok()?, Instant::now() + EXCLUSION_TIMEOUT);
@@ -209,7 +216,8 @@ pub fn exclude_others() -> Option<File> {
     }
 }
 
-/// The locks of all model directories; none if the bpf file system does not exist, or is closed to this process.
+/// The locks of all model directories. The list is empty if the bpf file system does not exist, or if this process may
+/// not read it.
 ///
 /// # Errors
 /// The bpf file system cannot be read.
@@ -236,9 +244,10 @@ fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Lets this process open and read the files that earlier agents locked in this model directory. All others stay refused.
-/// Removes a lock that does not answer: its agent was killed before it locked any file. A failure is logged, because a
-/// load may work all the same.
+/// Lets this process open and read the files that earlier agents locked in this model directory.
+///
+/// Other processes are still refused. Removes any lock that does not answer: its agent was killed before it locked a
+/// file. A failure is only logged, because the load may still succeed.
 pub fn exempt(model_dir: &Path) {
     if let Err(error) = try_exempt(model_dir) {
         tracing::warn!(
@@ -260,7 +269,7 @@ fn try_exempt(model_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a lock that has not answered, unless an agent is just making it.
+/// Removes a lock that did not answer, unless an agent is still creating it.
 fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
     let _exclusion = exclude_others();
     match unless_absent(PinnedLock::open(lock.path.clone()))?.flatten() {
@@ -269,9 +278,10 @@ fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
     }
 }
 
-/// Removes the locks of this model directory that belong to this fanotify group. To be called by the last process that has
-/// the group, when the incomplete files are hidden and no process has one of them open. An agent that has just started
-/// keeps its own lock.
+/// Removes the locks of this model directory that belong to this fanotify group.
+///
+/// The last process that holds the group calls this, once the incomplete files are hidden and none of them is open. An
+/// agent that just started keeps its own lock.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`].
@@ -284,8 +294,10 @@ pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<
     Ok(())
 }
 
-/// Removes the locks that killed agents left, unless a process has one of their files open: it would read zeros. To be
-/// called after [`exempt`], when the incomplete files are in the directory `hidden`. Returns whether no such lock is left.
+/// Removes the locks that killed agents left behind, and returns whether all of them are gone.
+///
+/// The locks stay if a process has one of their files open, because it would read zeros. Call this after [`exempt`],
+/// once the incomplete files are in the directory `hidden`.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`], or a hidden file cannot be opened.

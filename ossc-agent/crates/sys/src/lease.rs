@@ -1,5 +1,6 @@
-//! Checks whether a file is open elsewhere, by requesting a lease (fcntl(2), `F_SETLEASE`). Used by `keeper` when no
-//! agent is left, and by `modeldir` before it empties a file.
+//! Checks whether a file is open elsewhere, by requesting a lease (fcntl(2), `F_SETLEASE`).
+//!
+//! Used by `keeper` when no agent is left, and by `modeldir` before it empties a file.
 //!
 //! The kernel grants a write lease only while no other open file description of the inode exists, and a mapping keeps
 //! its description (`check_conflicting_open`, fs/locks.c). The lease is given back at once. Descriptors opened with

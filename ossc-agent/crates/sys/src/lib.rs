@@ -1,5 +1,7 @@
-//! Safe wrappers for system calls and processor instructions. This is the only crate of the agent with `unsafe` code.
-//! Each `unsafe` block contains one operation and has a `SAFETY:` comment.
+//! Safe wrappers for system calls and CPU instructions.
+//!
+//! This is the only crate of the agent with `unsafe` code. Each `unsafe` block contains one operation and carries a
+//! `SAFETY:` comment.
 #![expect(unsafe_code, reason = "only this crate does what has no safe wrapper")]
 
 pub mod anonymous_file;

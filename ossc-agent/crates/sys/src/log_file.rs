@@ -1,9 +1,9 @@
 //! Append-only log file that supports log rotation. Used for the log and the audit log.
 //!
-//! The file is opened with O_APPEND, so that after it was copied and truncated (logrotate(8), `copytruncate`) it
-//! continues at its start without a hole. A file that was renamed is released by [`LogFile::reopen`], which the agent
-//! calls on SIGHUP, or automatically in a process that gets no signal ([`LogFile::open_auto_reopen`]). Each write
-//! consists of whole lines and goes to one file as a whole, so that a rotation neither tears nor loses a line.
+//! The file is opened with O_APPEND, so after it is copied and truncated (logrotate(8), `copytruncate`), writing
+//! continues at its start without a hole. A renamed file is released by [`LogFile::reopen`], which the agent calls on
+//! SIGHUP. A process that receives no signal reopens it automatically ([`LogFile::open_auto_reopen`]). Each write
+//! consists of whole lines and goes to a single file, so a rotation neither tears nor loses a line.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -39,15 +39,16 @@ impl LogFile {
     /// # Errors
     /// Those of mkdir(2) and open(2).
     pub fn open(path: &Path) -> io::Result<Self> {
-        // The working directory may be another one when the file is reopened.
+        // The working directory may change before the file is reopened.
         let path = std::path::absolute(path)?;
+
         // The OSS Connector's config.json names files in /var/log/oss-connector, which only its own package creates.
         path.parent().map(fs::create_dir_all).transpose()?;
         let open = OpenFile { file: open_append(&path)?, has_partial_line: false }.into();
         Ok(Self { path, auto_reopen: false, open })
     }
 
-    /// Like [`Self::open`], for a process that gets no signal when the file is renamed, and writes little.
+    /// Like [`Self::open`], for a process that writes little and receives no signal when the file is renamed.
     ///
     /// # Errors
     /// Those of open(2).
@@ -61,7 +62,7 @@ impl LogFile {
         &self.path
     }
 
-    /// Switches to the file that now has the path, or to a new one. If this fails, the old file stays in use.
+    /// Switches to the file that is currently at the path, or creates one. If this fails, the old file stays in use.
     ///
     /// # Errors
     /// Those of open(2).
@@ -80,11 +81,13 @@ impl LogFile {
         if self.auto_reopen && !self.is_at_path() {
             self.reopen()?;
         }
+
         let mut open = lock(&self.open);
         let OpenFile { file, has_partial_line } = &mut *open;
         if std::mem::take(has_partial_line) {
             file.write_all(b"\n")?;
         }
+
         let written = file.write_all(lines);
         *has_partial_line = written.is_err();
         written
@@ -110,7 +113,8 @@ impl Write for &LogFile {
 }
 
 fn open_append(path: &Path) -> io::Result<File> {
-    // Opened anew, these would have an offset of their own, and would need the permission of their owner.
+    // Duplicate the standard streams. Reopening them would create a separate offset, and would need their owner's
+    // permission.
     let inherited = match path.to_str() {
         Some("/dev/stdout") => io::stdout().as_fd().try_clone_to_owned(),
         Some("/dev/stderr") => io::stderr().as_fd().try_clone_to_owned(),

@@ -1,9 +1,9 @@
 //! A file that several threads write at the same time, through a shared mapping.
 //!
-//! The call pwrite(2) locks the inode, so it lets one thread at a time into a file. A page fault does not. The bytes are
-//! written by recv(2) or process_vm_writev(2). If the file system is full, or another program has shortened the file,
-//! these calls write less, while an access by this process itself would raise SIGBUS (mmap(2)). Only the checksum reads the
-//! mapping itself, protected by `bus_error`.
+//! The call pwrite(2) locks the inode, so it lets one thread at a time into a file. A page fault does not. The bytes
+//! are written by recv(2) or process_vm_writev(2). If the file system is full, or another program has shortened the
+//! file, these calls write less, while an access by this process itself would raise SIGBUS (mmap(2)). Only the checksum
+//! reads the mapping itself, protected by `bus_error`.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -22,7 +22,7 @@ use super::mapping::Mapping;
 use super::pages::{PIECE_SIZE, page_size};
 use ossc_base::ByteRange;
 
-/// Advice of Linux 5.14 and 6.1 (include/uapi/asm-generic/mman-common.h).
+/// madvise(2) values from Linux 5.14 and 6.1, respectively (include/uapi/asm-generic/mman-common.h).
 const MADV_POPULATE_READ: libc::c_int = 22;
 const MADV_COLLAPSE: libc::c_int = 25;
 
@@ -30,7 +30,8 @@ const MADV_COLLAPSE: libc::c_int = 25;
 #[derive(Debug)]
 pub struct MappedFile {
     mapping: Mapping,
-    /// Parts of the file were missing. Then private memory may be in their place, so the mapping is no longer used.
+    /// Set when parts of the file were missing. Private memory may have replaced them, so the mapping must not be used
+    /// again.
     is_lost: AtomicBool,
 }
 
@@ -56,8 +57,8 @@ impl MappedFile {
     /// Receives at most `len` bytes from a socket to this offset, without waiting.
     ///
     /// # Errors
-    /// Those of recv(2). With EFAULT, the file does not take the bytes, and the socket still has them; pwrite(2) then gives
-    /// the reason.
+    /// Those of recv(2). EFAULT means that the file did not accept the bytes, which remain in the socket. pwrite(2)
+    /// then gives the reason.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
         let target = ptr::with_exposed_provenance_mut(self.address_of(offset, len).ok_or(Errno::EFAULT)?);
         // SAFETY: the kernel writes at most `len` bytes, all of them in this mapping.
@@ -65,8 +66,8 @@ impl MappedFile {
         Ok(Errno::result(received)?.cast_unsigned())
     }
 
-    /// Adds bytes of the file to a checksum. Returns false if the file does not have them, because another program has
-    /// shortened it. Then all later calls fail, too.
+    /// Adds bytes of the file to a checksum. Returns false if they are missing because another program truncated the
+    /// file. All later calls then fail, too.
     #[must_use]
     pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
         let Some(start) = self.address_of(offset, len) else { return false };
@@ -75,6 +76,7 @@ impl MappedFile {
             let bytes = unsafe { slice::from_raw_parts(ptr::with_exposed_provenance(start), len) };
             crc64.update(bytes);
         };
+
         // SAFETY: the addresses belong to this mapping.
         let is_complete = unsafe { bus_error::guard(start..start + len, update) }.is_some();
         if !is_complete {
@@ -83,20 +85,22 @@ impl MappedFile {
         is_complete
     }
 
-    /// Removes the pages of a range from the mapping, so that they do not count as memory of this process. The file keeps
-    /// them.
+    /// Removes the pages of a range from the mapping, so that they do not count as memory of this process. The file
+    /// keeps them.
     pub fn release(&self, range: ByteRange) {
+        // After a failure, the pages merely stay mapped.
         self.advise(range, libc::MADV_DONTNEED).ok();
     }
 
-    /// Gives huge pages to a range of a file in memory, which begins at one. This works for any user, also with
-    /// `shmem_enabled=never` (madvise(2), MADV_COLLAPSE).
+    /// Backs a range of an in-memory file with huge pages. The range must start on a huge page boundary. This works for
+    /// any user, even with `shmem_enabled=never` (madvise(2), MADV_COLLAPSE).
     ///
     /// # Errors
     /// EINVAL before Linux 6.1, and ENOMEM if the memory is too fragmented.
     pub fn collapse(&self, range: ByteRange) -> io::Result<()> {
         let whole = ByteRange::at(range.start(), range.len() - range.len() % PIECE_SIZE);
-        // The kernel collapses no range that has no page.
+
+        // The kernel does not collapse a range without pages, so fault in one page of each huge page first.
         let mut seeds = (whole.start() / PIECE_SIZE..whole.end() / PIECE_SIZE).map(seed_offset);
         seeds.try_for_each(|offset| self.advise(ByteRange::at(offset, 1), MADV_POPULATE_READ))?;
         self.advise(whole, MADV_COLLAPSE)
@@ -110,7 +114,7 @@ impl MappedFile {
             .map(drop)?)
     }
 
-    /// Address of `len` bytes at this offset, if the mapping has them.
+    /// The address of `len` bytes at this offset, if they lie in the mapping and the mapping is still usable.
     fn address_of(&self, offset: u64, len: usize) -> Option<usize> {
         let offset = usize::try_from(offset).ok()?;
         let is_inside = offset.checked_add(len).is_some_and(|end| end <= self.mapping.len());
@@ -119,10 +123,11 @@ impl MappedFile {
     }
 }
 
-/// The offset of the first page that the huge page with this index gets.
+/// The offset of the page to fault in first for the huge page with this index.
 ///
-/// A huge page goes to the NUMA node of that page, and the kernel interleaves by a page's index in the file
-/// (`shmem_get_pgoff_policy`). So that index equals the one of the huge page, modulo each usual number of nodes.
+/// The huge page is allocated on the NUMA node of that page, and the kernel interleaves by a page's index in the file
+/// (`shmem_get_pgoff_policy`). So the page is chosen such that its index equals the huge page's index, modulo every
+/// common number of nodes.
 fn seed_offset(huge_page: u64) -> u64 {
     const MULTIPLE_OF_NODES: u64 = 240;
     let pages = PIECE_SIZE / page_size() as u64;

@@ -1,4 +1,4 @@
-//! A shared mapping of a file, which ends when it is dropped.
+//! A shared mapping of a file, which is unmapped on drop.
 //!
 //! This module never accesses the memory, so a file that becomes shorter is harmless here.
 
@@ -13,7 +13,7 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
 use ossc_base::ByteRange;
 
-/// The mapping of a range that begins at a page.
+/// The mapping of a range that starts on a page boundary.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: NonNull<c_void>,
@@ -36,9 +36,12 @@ impl Mapping {
             .ok()
             .and_then(NonZeroUsize::new)
             .ok_or(Errno::EFBIG)?;
+
+        // Find a free address range by mapping it and unmapping it again.
         // SAFETY: a new mapping at an address of the kernel's choice; it replaces nothing.
         let free = unsafe { mmap_anonymous(None, room, ProtFlags::PROT_NONE, MapFlags::MAP_PRIVATE) }?;
         drop(Self { start: free, len: room });
+
         let address = usize::try_from((free.addr().get() as u64).next_multiple_of(alignment)).ok();
         Self::near(address.and_then(NonZeroUsize::new), file, ByteRange::new(0, len), access)
     }
@@ -52,6 +55,7 @@ impl Mapping {
         let len = usize::try_from(range.len()).map_err(|_| Errno::EFBIG)?;
         let len = NonZeroUsize::new(len).ok_or(Errno::EINVAL)?;
         let offset = libc::off_t::try_from(range.start()).map_err(|_| Errno::EFBIG)?;
+
         // SAFETY: without MAP_FIXED, the new mapping replaces nothing.
         let start = unsafe { mmap(hint, len, access, MapFlags::MAP_SHARED, file, offset) }?;
         Ok(Self { start, len })

@@ -1,5 +1,6 @@
-//! Shared memory that outlives the process that writes it. It is a memfd that is mapped shared and used as 64-bit
-//! words.
+//! Shared memory that outlives the process that writes it.
+//!
+//! The memory is a memfd that is mapped shared and accessed as 64-bit words.
 //!
 //! Used by `keeper::PendingEvents`, which defines what the words mean. A process that maps the memory later sees the
 //! stores in the order in which they were made, whenever the writing process was killed. A word out of range reads as
@@ -78,6 +79,7 @@ impl SharedMemory {
         if at >= self.words() {
             return None;
         }
+
         // SAFETY: `at` is below the number of words mapped.
         let word = unsafe { self.memory.start().cast::<u64>().add(at) };
         // SAFETY: it is mapped for as long as `self` lives, aligned, and only used through atomics.

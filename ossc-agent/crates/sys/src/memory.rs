@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 pub use super::procfs::{MEMINFO, meminfo_field};
 use super::procfs::{field, own_cgroups, own_mount_table, parse_cgroup, parse_mounts, read_number};
 
-/// From here on, a cgroup v1 limit means none: the kernel's PAGE_COUNTER_MAX is near 2^63.
+/// A cgroup v1 limit of at least this value means "unlimited": the kernel's PAGE_COUNTER_MAX is near 2^63.
 const NO_LIMIT: u64 = 1 << 60;
 
 /// Bytes that programs can use without swapping.
@@ -36,7 +36,7 @@ impl FreeMemory {
     }
 }
 
-/// Free memory of this machine, or what the memory limits of this process's cgroups leave of it.
+/// Free memory of this machine, capped by the memory limits of this process's cgroups.
 #[must_use]
 pub fn free_memory() -> Option<FreeMemory> {
     let table = fs::read_to_string(MEMINFO).ok()?;
@@ -45,12 +45,15 @@ pub fn free_memory() -> Option<FreeMemory> {
         unused: meminfo_field(&table, "MemFree:")?,
         reclaimable: meminfo_field(&table, "MemAvailable:")?,
     };
+
     let cgroups = limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?);
     Some(cgroups.iter().filter_map(MemoryCgroup::free_memory).fold(machine, FreeMemory::min))
 }
 
-/// Dirty bytes in the page cache from which on writers wait for the disk: the midpoint of the kernel's two thresholds
-/// (`dirty_freerun_ceiling` in mm/page-writeback.c). Their ratios also hold within a cgroup (cgroup-v2.rst, "Writeback").
+/// The number of dirty bytes in the page cache at which writers start to wait for the disk.
+///
+/// This is the midpoint of the kernel's two thresholds (`dirty_freerun_ceiling` in mm/page-writeback.c). Their ratios
+/// also apply within a cgroup (cgroup-v2.rst, "Writeback").
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
     let free = free_memory()?.reclaimable;
@@ -79,18 +82,18 @@ pub fn throttles_writers() -> bool {
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
     limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
         .iter()
-        // A cgroup of version 1 repeats the limits of those above it, and the first of equal ones wins.
+        // A v1 cgroup repeats the limits of its ancestors. Start at the root, because the first of equal limits wins.
         .rev()
         .filter_map(|cgroup| cgroup.limit().map(|(file, limit)| (cgroup.dir.join(file), limit)))
         .min_by_key(|(_, limit)| *limit)
 }
 
-/// The kernel's count of the processes that it has killed for lack of memory.
+/// The kernel's count of the processes that the OOM killer killed.
 #[derive(Debug)]
 pub struct OomCounter(PathBuf);
 
 impl OomCounter {
-    /// The counter of this process's memory cgroup, or else of the machine.
+    /// Finds the counter of this process's memory cgroup. Falls back to the machine's counter.
     #[must_use]
     pub fn find() -> Self {
         let cgroups =
@@ -144,14 +147,15 @@ impl MemoryCgroup {
     /// The lowest limit, and the file that sets it.
     fn limit(&self) -> Option<(&'static str, u64)> {
         let limits = self.files.limits.iter().filter_map(|file| Some((*file, self.number(file)?)));
-        // Version 1 also tells the limits of the cgroups above, which a container does not see.
+
+        // cgroup v1 also reports the limits of the ancestors, which a container cannot see.
         let stat = fs::read_to_string(self.dir.join("memory.stat")).unwrap_or_default();
         let above = field(&stat, "hierarchical_memory_limit ").and_then(|limit| limit.parse().ok());
         let limits = limits.chain(above.map(|limit| ("memory.stat", limit)));
         limits.filter(|(_, limit)| *limit < NO_LIMIT).min_by_key(|(_, limit)| *limit)
     }
 
-    /// What the limit leaves, or `None` without a limit.
+    /// The memory that is left below the limit, or `None` without a limit.
     fn free_memory(&self) -> Option<FreeMemory> {
         let (_, total) = self.limit()?;
         let unused = total.saturating_sub(self.number(self.files.usage)?);
@@ -180,6 +184,7 @@ fn limited_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
             list if list.split(',').any(|name| name == "memory") => ("cgroup", &V1),
             _ => continue,
         };
+
         let Some(root) = cgroup_mount(mounts, kind) else { continue };
         let own = root.join(cgroup.path.trim_start_matches('/'));
         let up = own.ancestors().take_while(|dir| dir.starts_with(root));

@@ -1,7 +1,7 @@
 //! Locks the code of this process in memory.
 //!
-//! A load fills the page cache, so the kernel reclaims other pages, among them the agent's code. The page fault that reads
-//! it again then waits behind the writes of the load, and all held readers with it.
+//! A load fills the page cache, so the kernel evicts other pages, including the agent's code. The page fault that reads
+//! the code back then waits behind the load's writes, and so do all held readers.
 
 use std::io;
 
@@ -9,9 +9,10 @@ use nix::errno::Errno;
 
 use super::procfs::file_mappings;
 
-/// Locks each page of the program and its libraries from its first use on, so the call itself reads nothing
-/// (`MLOCK_ONFAULT`, mlock(2)). To be called before other files are mapped. Not mlockall(2): a locked stack cannot grow
-/// beyond `RLIMIT_MEMLOCK` once the capabilities are dropped.
+/// Locks each page of the program and its libraries when it is first used.
+///
+/// The call itself reads nothing (`MLOCK_ONFAULT`, mlock(2)). Call it before other files are mapped. It avoids
+/// mlockall(2), because a locked stack cannot grow beyond `RLIMIT_MEMLOCK` once the capabilities are dropped.
 ///
 /// # Errors
 /// ENOMEM or EPERM if the process has neither CAP_IPC_LOCK nor a sufficient `RLIMIT_MEMLOCK`.

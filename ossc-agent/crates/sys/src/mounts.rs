@@ -1,8 +1,9 @@
 //! Finds the mount through which a file was opened.
 //!
 //! Used by `gate`. An overlay opens the files of its layers through private mounts, which are in no mount table
-//! (`clone_private_mount`, fs/namespace.c). The tables are read from /proc, which needs neither a privilege nor a system
-//! call that containers forbid. Listing the mount namespaces by ioctl_nsfs(2) works in the initial pid namespace only.
+//! (`clone_private_mount`, fs/namespace.c). The tables are read from /proc, which needs neither a privilege nor a
+//! system call that containers forbid. Listing the mount namespaces by ioctl_nsfs(2) works in the initial pid namespace
+//! only.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -11,10 +12,10 @@ use nix::errno::Errno;
 
 use super::procfs;
 
-/// `STATX_MNT_ID_UNIQUE` (Linux 6.8): an id that is never used again.
+/// `STATX_MNT_ID_UNIQUE` (Linux 6.8): an id that is never reused.
 const STATX_MNT_ID_UNIQUE: libc::c_uint = 0x4000;
 
-/// Id of the mount through which a file was opened. The kernel never uses it again.
+/// Id of the mount through which a file was opened. The kernel never reuses it.
 pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     // SAFETY: all fields are numbers, for which zero is a value.
     let mut facts: libc::statx = unsafe { std::mem::zeroed() };
@@ -23,14 +24,15 @@ pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
         libc::statx(file.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, STATX_MNT_ID_UNIQUE, &raw mut facts)
     };
     Errno::result(status)?;
+
     if facts.stx_mask & STATX_MNT_ID_UNIQUE == 0 {
         return Err(io::ErrorKind::Unsupported.into());
     }
     Ok(facts.stx_mnt_id)
 }
 
-/// Whether the mount of a file is in the mount table of a process, or in that of this one. The tables have no unique
-/// ids, but the open file keeps the mount, and so its id in the tables.
+/// Whether the mount of a file is in the mount table of process `pid` or of this process. The kernel reuses the ids in
+/// these tables, but the open file keeps its mount alive, so that id stays valid.
 pub fn is_in_mount_table(file: BorrowedFd<'_>, pid: u32) -> io::Result<bool> {
     let mount = procfs::mount_id_in_table(file)?;
     let is_in = |table: &str| procfs::parse_mounts(table).any(|known| Some(known.id) == mount);

@@ -1,17 +1,20 @@
-//! Configures name look-ups for statically linked builds. In these, such as the packages (`cargo xtask dist`),
-//! the C library is inside the program and cannot load the machine's plugins for name look-ups. `cli` calls this
-//! module before the first look-up.
+//! Configures name look-ups for statically linked builds.
+//!
+//! In such builds, for example the packages (`cargo xtask dist`), the C library is part of the program and cannot load
+//! the machine's NSS plugins. `cli` calls this module before the first look-up.
 
-/// Restricts look-ups of hosts, users and groups to the files in /etc and DNS. Everything else in /etc/nsswitch.conf is a plugin
-/// of the machine's C library, which crashes a statically linked one. In a dynamically linked program, nothing changes.
+/// Restricts look-ups of hosts, users and groups to the files in /etc and DNS. Everything else in /etc/nsswitch.conf is
+/// a plugin of the machine's C library, which crashes a statically linked one. In a dynamically linked program, nothing
+/// changes.
 pub fn disable_nss_modules() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     {
         use std::ffi::{c_char, c_int};
         unsafe extern "C" {
-            /// Of glibc's <nss.h>.
+            /// Declared in glibc's <nss.h>.
             fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
         }
+
         let accounts = [c"passwd", c"group", c"initgroups"].map(|database| (database, c"files"));
         for (database, services) in accounts.into_iter().chain([(c"hosts", c"files dns")]) {
             // SAFETY: both strings end with a NUL and are only read; no other thread looks names up yet.

@@ -14,22 +14,25 @@ use super::procfs::{self, field, meminfo_field};
 use ossc_base::ByteRange;
 
 const NODES_DIR: &str = "/sys/devices/system/node";
-/// Linux numbers its nodes and processors below this (`NR_CPUS` with `CONFIG_MAXSMP`).
+/// Node and CPU numbers are always below this value (`NR_CPUS` with `CONFIG_MAXSMP`).
 const MAX_NUMBER: usize = 8192;
 /// The fields of a node's `meminfo` that add up to its unused and reclaimable memory.
 const FREE_FIELDS: [&str; 4] = ["MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:"];
 
-/// Some nodes with memory, at least one. They are displayed as a list for the option `mpol` of tmpfs(5).
+/// A non-empty set of nodes with memory. It is displayed as a list for the option `mpol` of tmpfs(5).
 #[derive(Debug)]
 pub struct Nodes(BTreeSet<usize>);
 
 impl Nodes {
-    /// The nodes in the list `named`, or else those of this process's memory policy, or else those of its processors.
-    /// The last leaves out the memory of GPUs and CXL devices. `None` on a machine with one node.
+    /// Chooses the nodes for a model. Returns `None` on a machine with one node.
+    ///
+    /// Prefers the list `named`, then this process's memory policy, then the nodes of its CPUs. The last choice leaves
+    /// out the memory of GPUs and CXL devices.
     #[must_use]
     pub fn for_model(named: Option<&str>) -> Option<Self> {
         let list_in = |file: &str| parse_list(&fs::read_to_string(format!("{NODES_DIR}/{file}")).ok()?);
         let all = list_in("has_memory").filter(|all| all.len() > 1)?;
+
         let status = procfs::read("self", "status").ok()?;
         let allowed = field(&status, "Mems_allowed_list:").and_then(parse_list).unwrap_or(all);
         let processors = parse_list(field(&status, "Cpus_allowed_list:")?)?;
@@ -84,7 +87,7 @@ impl fmt::Display for Nodes {
     }
 }
 
-/// The nodes of the policy that this process has inherited, from a line such as `55d0c000 bind:0-1 file=/a` (numa(7)).
+/// The nodes of this process's inherited memory policy, from a line such as `55d0c000 bind:0-1 file=/a` (numa(7)).
 fn own_policy() -> Option<BTreeSet<usize>> {
     let line = BufReader::new(File::open("/proc/self/numa_maps").ok()?).lines().next()?.ok()?;
     let (_, rest) = line.split(" file=").next()?.split_once(':')?;

@@ -24,7 +24,7 @@ impl OpenWatch {
         Ok(Self { inotify, files: HashMap::new() })
     }
 
-    /// Watches the file behind a descriptor. `ENOSPC`: fs.inotify.max_user_watches is used up.
+    /// Watches the file behind a descriptor. Fails with `ENOSPC` if fs.inotify.max_user_watches is exhausted.
     pub fn add(&mut self, file: BorrowedFd<'_>, number: usize) -> io::Result<()> {
         let link = crate::procfs::fd_path(file);
         let events = AddWatchFlags::IN_OPEN | AddWatchFlags::IN_CLOSE;
@@ -32,7 +32,7 @@ impl OpenWatch {
         Ok(())
     }
 
-    /// The files that were opened or closed since the last call; all files if the kernel's queue has overflowed.
+    /// Returns the files that were opened or closed since the last call, or all files if the kernel's queue overflowed.
     pub fn drain(&self) -> Vec<usize> {
         let mut used = Vec::new();
         loop {

@@ -1,8 +1,8 @@
 //! Reads ranges of files into the page cache. Nothing is copied to this process.
 //!
-//! Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead` in
-//! mm/filemap.c). Where the file system supports large folios (XFS since Linux 5.18, ext4 since 6.16), this takes far less
-//! CPU time than single pages, and programs map the file with few page faults.
+//! Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead`
+//! in mm/filemap.c). Where the file system supports large folios (XFS since Linux 5.18, ext4 since 6.16), this takes
+//! far less CPU time than single pages, and programs map the file with few page faults.
 //!
 //! On older kernels, posix_fadvise(2) with `POSIX_FADV_WILLNEED` starts the reads and returns. Each call reads at most
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and
@@ -35,6 +35,7 @@ const MAX_READAHEAD: u64 = 1 << 20;
 #[must_use]
 pub fn readahead_size(file: &impl AsFd) -> u64 {
     let Ok(stat) = fstat(file) else { return MIN_READAHEAD };
+
     let disk = format!("/sys/dev/block/{}:{}", major(stat.st_dev), minor(stat.st_dev));
     let kib = |name: &str| {
         // A partition has the queue of its disk.
@@ -46,16 +47,18 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
     1 << bytes.ilog2()
 }
 
-/// A mapping in which a page fault reads a huge page and nothing else, if the kernel can.
+/// Maps a range so that a page fault reads one huge page and nothing else, if the kernel supports that.
 fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
     let mapping = Mapping::new(file, range, ProtFlags::PROT_READ).ok()?;
-    // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Larger huge pages would be read far beyond the
-    // range, and with larger pages there are fewer page faults anyway.
+
+    // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Larger huge pages would be read far beyond
+    // the range, and with larger pages there are fewer page faults anyway.
     let is_small = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     for advice in [MmapAdvise::MADV_RANDOM].into_iter().chain(is_small.then_some(MmapAdvise::MADV_HUGEPAGE)) {
         // SAFETY: exactly the mapping just made; the advice changes neither memory nor file.
         unsafe { madvise(mapping.start(), mapping.len(), advice) }.ok()?;
     }
+
     Some(mapping)
 }
 
@@ -75,11 +78,13 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     if range.is_empty() {
         return Ok(());
     }
+
     let mapping = map_huge_pages(file.as_fd(), range);
     if let Some(mapping) = &mapping {
-        // The reads below report an error.
+        // If this fails, the reads below report the error.
         populate_page(mapping, 0).ok();
     }
+
     let offset = |at| libc::off_t::try_from(at).map_err(|_| Errno::EFBIG);
     // What the page fault has read is skipped: everything, or a single page on an old kernel.
     let (last, len) = (offset(range.end() - 1)?, offset(request)?);
@@ -87,15 +92,18 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
         // If the file system does not support this (ESPIPE, EINVAL), only the page of the read below is loaded.
         posix_fadvise(file, offset(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
     }
-    // Unlike pread(2), this does not start to read the next huge page.
+
+    // Wait for the last page. Unlike pread(2), a page fault does not start to read the next huge page.
     if mapping.is_some_and(|mapping| populate_page(&mapping, mapping.len() - 1).is_ok()) {
         return Ok(());
     }
-    // An old kernel, or an error, which pread(2) reports.
+
+    // The kernel is too old, or the read failed. Fall back to pread(2), which reports the error.
     Ok(uninterrupted(|| pread(file, &mut [0], last)).map(drop)?)
 }
 
-/// Opens a regular file that has blocks, so no FIFO, no device and no file of /proc or /sys. Waits for no lease.
+/// Opens a regular file with allocated blocks, and returns it with its size. This excludes FIFOs, devices, and the
+/// files of /proc and /sys. Never waits for a lease.
 pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
     let found = open(path, libc::O_PATH)?;
@@ -103,7 +111,8 @@ pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     Some((open(&fd_path(&found), libc::O_NONBLOCK)?, size))
 }
 
-/// Reads a short range of such a file into the page cache, and returns its length when it is there. Raises no `IN_ACCESS` (inotify(7)).
+/// Reads a short range of a file that [`open_stored`] accepts into the page cache. Returns the range's length once it
+/// is cached. Raises no `IN_ACCESS` (inotify(7)).
 pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
     let ((file, size), advice) = (open_stored(path)?, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
     let (length, page) = (length.min(size.checked_sub(start + 1)? + 1), page_size() as u64);
@@ -121,6 +130,7 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
     if range.is_empty() {
         return Some(0);
     }
+
     let file = file.as_fd();
     let pages =
         cached_bytes_in_range(file, range.start(), range.len()).or_else(|| resident_bytes(file, range))?;
@@ -128,21 +138,25 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
     Some(pages.min(range.len()))
 }
 
-/// Like [`cached_bytes`], by mincore(2), for kernels before 6.5, and for files of other users. The range must begin at a
-/// page. `None` if the kernel calls every page resident, because this process may not write the file
-/// (`can_do_mincore`, mm/mincore.c). Then it says the same of a page far behind the end, which is never cached.
+/// Like [`cached_bytes`], but uses mincore(2), for kernels before 6.5 and for files of other users.
+///
+/// The range must start on a page boundary. If this process may not write the file, the kernel reports every page as
+/// resident (`can_do_mincore`, mm/mincore.c), and the result is `None`. To detect that case, this probes a page far
+/// past the end of the file, which is never cached.
 fn resident_bytes(file: BorrowedFd<'_>, range: ByteRange) -> Option<u64> {
     let size = fstat(file).ok()?.st_size.cast_unsigned();
     let behind = size.next_multiple_of(PIECE_SIZE) + PIECE_SIZE;
     if resident_pages(file, ByteRange::new(behind, behind + 1))? > 0 {
         return None;
     }
+
     Some((resident_pages(file, range)? * page_size()) as u64)
 }
 
 fn resident_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<usize> {
     let mapping = Mapping::new(file, range, ProtFlags::PROT_NONE).ok()?;
     let mut pages = vec![0_u8; mapping.len().div_ceil(page_size())];
+
     // SAFETY: the range is the mapping just made, and there is a byte for each of its pages.
     Errno::result(unsafe { libc::mincore(mapping.start().as_ptr(), mapping.len(), pages.as_mut_ptr()) })
         .ok()?;

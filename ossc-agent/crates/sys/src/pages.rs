@@ -1,16 +1,16 @@
-//! Sizes of memory pages. They depend on the kernel, not only on the processor.
+//! Sizes of memory pages. They depend on the kernel, not only on the CPU.
 //!
-//! x86-64 has pages of 4 KiB and huge pages of 2 MiB. A kernel for arm64 is compiled for pages of 4, 16 or 64 KiB, and its
-//! huge pages have 2, 32 or 512 MiB (Documentation/arch/arm64/hugetlbpage.rst).
+//! x86-64 uses pages of 4 KiB and huge pages of 2 MiB. A kernel for arm64 is compiled for pages of 4, 16 or 64 KiB, and
+//! its huge pages are then 2, 32 or 512 MiB (Documentation/arch/arm64/hugetlbpage.rst).
 //!
-//! All blocks of a model file begin at a page, because the smallest one has 128 KiB.
+//! Every block of a model file starts on a page boundary, because the smallest block is 128 KiB.
 
 use std::sync::OnceLock;
 
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Bytes that are moved at once if memory has huge pages: a whole one of the most frequent size. Larger ones are filled in
-/// several pieces.
+/// Bytes that are moved at once into memory with huge pages: one huge page of the most common size. Larger huge pages
+/// are filled in several pieces.
 pub const PIECE_SIZE: u64 = 2 << 20;
 
 /// The smallest page of any Linux.
@@ -25,8 +25,8 @@ pub fn page_size() -> usize {
     })
 }
 
-/// Size of a huge page if pages have this size. It is what one page table maps: a table fills a page, and its entries have
-/// 8 bytes.
+/// The huge page size for a given page size. A huge page is what one page table maps: a table fills a page, and each
+/// entry takes 8 bytes.
 #[must_use]
 pub const fn huge_page_size(page_size: u64) -> u64 {
     page_size / 8 * page_size

@@ -1,11 +1,13 @@
-//! Drops capabilities that are no longer needed, and hides secrets of the process. Each process or thread gives up its
-//! capabilities as soon as possible (capabilities(7)), and other users can see little of the process.
+//! Drops capabilities that are no longer needed, and hides secrets of the process.
+//!
+//! Each process or thread gives up its capabilities as soon as possible (capabilities(7)), and other users can see
+//! little of the process.
 //!
 //! Called by `cli`, `agent` and `keeper`, and by every module that starts a thread. Capabilities belong to a thread,
 //! and a new thread inherits those of the thread that started it. So [`spawn`] starts each long-lived thread with those
-//! that it needs, and the main threads call [`retain_capabilities`] when their set-up is done. docs/reference/privileges.md explains
-//! what each capability is for. A capability that cannot be dropped is only logged, since the program works the same
-//! with it.
+//! that it needs, and the main threads call [`retain_capabilities`] when their set-up is done.
+//! docs/reference/privileges.md explains what each capability is for. A capability that cannot be dropped is only
+//! logged, since the program works the same with it.
 
 use std::ffi::{CStr, CString};
 use std::thread::{self, JoinHandle};
@@ -19,13 +21,17 @@ use nix::unistd::{Gid, User, getgrouplist};
 
 use super::process::disable_core_files;
 
-/// The agent once readers are held: it marks its own files with a `trusted.` attribute (`SYS_ADMIN`, xattr(7)), the
-/// model directory may belong to another user (`DAC_OVERRIDE`, `FOWNER`), who gets the folders in it if it is in the cache
-/// of a hub's client (`CHOWN`), and so may files whose use it checks (`LEASE`,
-/// fcntl(2)) and a PROGRAM that gets signals (`KILL`),
-/// maps of the probes need a capability before Linux 5.19 (`BPF`), and a restarted keeper asks the OOM killer to spare
-/// it (`SYS_RESOURCE`). Threads that start after that inherit theirs from it: the gate after an eviction
-/// (`SYS_PTRACE`, `DAC_READ_SEARCH`), and further threads that fetch (`DAC_READ_SEARCH`).
+/// The capabilities that the agent keeps once readers are held.
+///
+/// - `SYS_ADMIN`: it marks its own files with a `trusted.` attribute (xattr(7)).
+/// - `DAC_OVERRIDE`, `FOWNER`: the model directory may belong to another user.
+/// - `CHOWN`: in the cache of a hub's client, new folders are handed over to that user.
+/// - `LEASE`: it checks whether files of another user are in use (fcntl(2)).
+/// - `KILL`: it sends signals to a PROGRAM that may run as another user.
+/// - `BPF`: before Linux 5.19, the maps of the probes need a capability.
+/// - `SYS_RESOURCE`: a restarted keeper asks the OOM killer to spare it.
+/// - `SYS_PTRACE`, `DAC_READ_SEARCH`: threads that start later inherit them. The gate needs both after an eviction,
+///   and further fetch threads need `DAC_READ_SEARCH`.
 pub const AGENT: &[Capability] = &[
     Capability::CAP_SYS_ADMIN,
     Capability::CAP_DAC_OVERRIDE,
@@ -46,7 +52,8 @@ pub const KEEPER: &[Capability] = &[
     Capability::CAP_CHOWN,
     Capability::CAP_LEASE,
 ];
-/// A thread that reads files of any user ahead. The kernel tells others not what is in memory (mincore(2)).
+/// A thread that reads ahead in files of any user. Without this capability, mincore(2) does not report which of their
+/// pages are cached.
 pub const WARMUP: &[Capability] = &[Capability::CAP_FOWNER];
 /// A thread that uses the network: credentials files may belong to another user.
 pub const FETCH: &[Capability] = &[Capability::CAP_DAC_READ_SEARCH];
@@ -56,8 +63,8 @@ pub const PROBES: &[Capability] = &[Capability::CAP_BPF];
 pub const NONE: &[Capability] = &[];
 
 /// The gate, which tells a mapping from a read by /proc/PID/syscall. That file needs the right to trace the reader
-/// (proc_pid_syscall(5)), and has mode 0400 and the reader as its owner (fs/proc/base.c). `DAC_OVERRIDE`, which container
-/// runtimes grant by default, is kept only in place of the smaller `DAC_READ_SEARCH`.
+/// (proc_pid_syscall(5)), and has mode 0400 and the reader as its owner (fs/proc/base.c). `DAC_OVERRIDE`, which
+/// container runtimes grant by default, is kept only in place of the smaller `DAC_READ_SEARCH`.
 #[must_use]
 pub fn caller_inspection() -> &'static [Capability] {
     if has(Capability::CAP_DAC_READ_SEARCH) {
@@ -73,15 +80,15 @@ pub fn has(capability: Capability) -> bool {
     caps::has_cap(None, CapSet::Effective, capability).unwrap_or(false)
 }
 
-/// Whether a set-user-ID program such as sudo would get a capability. The defaults of containers forbid that.
+/// Whether a set-user-ID program such as sudo would gain a capability. Containers forbid that by default.
 #[must_use]
 pub fn may_gain(capability: Capability) -> bool {
     prctl::get_no_new_privs() == Ok(false)
         && caps::has_cap(None, CapSet::Bounding, capability).unwrap_or(false)
 }
 
-/// Drops all capabilities of this thread except `kept`. Threads that it starts have no others, either, and neither have
-/// programs, whatever their user or file says (`PR_SET_NO_NEW_PRIVS`).
+/// Drops all capabilities of this thread except `kept`. The threads and programs that it starts cannot gain others,
+/// whatever their user or file capabilities are (`PR_SET_NO_NEW_PRIVS`).
 pub fn retain_capabilities(kept: &[Capability]) {
     if let Err(error) = try_retain_capabilities(kept) {
         tracing::warn!(
@@ -100,9 +107,11 @@ fn try_retain_capabilities(kept: &[Capability]) -> Result<(), caps::errors::Caps
             "cannot set PR_SET_NO_NEW_PRIVS; programs started from here could gain capabilities"
         );
     }
+
     let permitted = caps::read(None, CapSet::Permitted)?;
     let left: CapsHashSet =
         kept.iter().copied().filter(|capability| permitted.contains(capability)).collect();
+
     // Effective capabilities must be permitted at every step.
     caps::set(None, CapSet::Effective, &left)?;
     caps::set(None, CapSet::Permitted, &left)?;
@@ -121,10 +130,10 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Lets this thread, and those that it starts, access files as this user, with the user's further groups.
+/// Makes this thread, and the threads that it starts, access files as `user`, with that user's supplementary groups.
 ///
-/// With `all_ids`, the real and the saved ids change, too. A FUSE mount without `allow_other` needs that (`fuse_allow_current_process()`
-/// in fs/fuse/dir.c), but it lets the user send signals to this process (kill(2)).
+/// With `all_ids`, the real and the saved ids change, too. A FUSE mount without `allow_other` needs that
+/// (`fuse_allow_current_process()` in fs/fuse/dir.c), but it lets the user send signals to this process (kill(2)).
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let of_user =
         || getgrouplist(&CString::new(User::from_uid(user.into()).ok()??.name).ok()?, group.into()).ok();
@@ -133,12 +142,13 @@ pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     // SAFETY: the list has this many groups. The functions of the C library would change all threads.
     Errno::result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
     for (call, id) in [(libc::SYS_setresgid, group), (libc::SYS_setresuid, user)] {
-        // -1 keeps an id (setresuid(2)).
+        // -1 leaves an id unchanged (setresuid(2)).
         let others = if all_ids { id } else { u32::MAX };
         // SAFETY: plain numbers; no memory is touched.
         Errno::result(unsafe { libc::syscall(call, others, id, others) })?;
     }
-    // The change has set this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
+
+    // Changing ids resets this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
     Ok(prctl::set_dumpable(false)?)
 }
 
@@ -151,6 +161,7 @@ fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
             let line = crate::procfs::field(&status, name)?;
             line.split_whitespace().map(|number| number.parse().ok()).collect()
         };
+
         if numbers("Uid:")?.first() == Some(&user) {
             return numbers("Groups:");
         }
@@ -165,8 +176,8 @@ pub fn set_nondumpable() -> io::Result<()> {
     disable_core_files()
 }
 
-/// Overwrites the values of these variables where the kernel shows them (/proc/PID/environ, proc_pid_environ(5)); they
-/// are empty afterwards. To be called after the values were copied, and before any other thread exists.
+/// Erases the values of these environment variables from /proc/PID/environ (proc_pid_environ(5)), and leaves them
+/// empty. Call it after the values are copied, and before any other thread exists.
 pub fn wipe_env_vars(names: &[&CStr]) {
     for name in names {
         // SAFETY: the name ends with a NUL, and no other thread changes the environment.
@@ -174,7 +185,8 @@ pub fn wipe_env_vars(names: &[&CStr]) {
         if value.is_null() {
             continue;
         }
-        // SAFETY: getenv gave a C string.
+
+        // SAFETY: getenv returned a C string.
         let length = unsafe { libc::strlen(value) };
         // SAFETY: exactly the bytes of that string, which lie in the writable block that the kernel made at exec.
         unsafe { ptr::write_bytes(value, 0, length) };

@@ -1,7 +1,7 @@
 //! Limits, descriptors and signals of this process, and the monotonic clock.
 //!
-//! Used by `agent`, `gate`, `keeper` and `trace`. If the kernel refuses a new limit, the old one stays and the caller
-//! gets the error.
+//! Used by `agent`, `gate`, `keeper` and `trace`. If the kernel refuses a new limit, the old one stays and the error is
+//! returned.
 
 use std::io;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
@@ -20,14 +20,14 @@ pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) ->
     std::path::absolute(paths.find(|path| path.is_file())?).ok()
 }
 
-/// Most descriptors that the agent ever has open: the kernel's own default limit (`fs.nr_open`), and the number of
-/// slots in the record of unanswered events, which has one for each descriptor.
+/// Maximum number of descriptors that the agent opens. This is the kernel's default limit (`fs.nr_open`), and also the
+/// number of slots in the record of unanswered events, which holds one per descriptor.
 pub const MAX_OPEN_FILES: usize = 1 << 20;
 
 /// Descriptors for 1,280 connections and some thousand files. Their table takes 64 KiB.
 const RESERVED_FDS: u16 = 8192;
 
-/// A soft limit that programs which this process starts get as it was.
+/// A soft limit that this process changes for itself. The programs that it starts inherit the initial value.
 struct OwnLimit {
     resource: Resource,
     initial: OnceLock<u64>,
@@ -41,6 +41,7 @@ impl OwnLimit {
     fn set(&self, most: u64) -> io::Result<u64> {
         let (soft, hard) = getrlimit(self.resource)?;
         self.initial.get_or_init(|| soft);
+
         let limit = hard.min(most);
         if soft != limit {
             setrlimit(self.resource, limit, hard)?;
@@ -60,15 +61,17 @@ pub fn raise_nofile_limit() -> io::Result<u64> {
     OPEN_FILES.set(MAX_OPEN_FILES as u64)
 }
 
-/// Grows the kernel's table of descriptors to [`RESERVED_FDS`], or to the hard limit. Call it before the first thread starts.
+/// Grows the kernel's table of descriptors to [`RESERVED_FDS`], or to the hard limit. Call it before the first thread
+/// starts.
 ///
-/// The table doubles from 64 entries on. In a process with threads, each doubling waits for an RCU grace period of 10 ms or more,
-/// and so does every thread that opens a file or a socket meanwhile (`expand_fdtable` in Linux's `fs/file.c`). A failure
-/// costs only that time.
+/// The table doubles from 64 entries on. In a process with threads, each doubling waits for an RCU grace period of 10
+/// ms or more, and so does every thread that opens a file or a socket meanwhile (`expand_fdtable` in Linux's
+/// `fs/file.c`). A failure costs only that time.
 pub fn reserve_fd_table() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
     let size = hard.min(RESERVED_FDS.into());
     if setrlimit(Resource::RLIMIT_NOFILE, size, hard).is_ok() {
+        // Opening the highest descriptor makes the kernel grow the table.
         drop(duplicate_fd_from(io::stderr(), RawFd::try_from(size).unwrap_or(0) - 1));
         setrlimit(Resource::RLIMIT_NOFILE, soft, hard).ok();
     }
@@ -79,14 +82,15 @@ pub(crate) fn disable_core_files() -> io::Result<()> {
     CORE_BYTES.set(0).map(drop)
 }
 
-/// Restores the soft limits of open descriptors and core files in a program that is about to start: one that uses select(2)
-/// breaks on descriptors from 1024 on. Calls only getrlimit(2) and setrlimit(2), so it may run between fork and exec.
+/// Restores the soft limits of open descriptors and core files in a program that is about to start: one that uses
+/// select(2) breaks on descriptors from 1024 on. Calls only getrlimit(2) and setrlimit(2), so it may run between fork
+/// and exec.
 pub(crate) fn restore_limits() -> io::Result<()> {
     OPEN_FILES.restore()?;
     CORE_BYTES.restore()
 }
 
-/// Gives the calling thread a tenth of the share of a busy processor that other threads get (nice(2), sched(7)).
+/// Lowers the calling thread's share of a busy CPU to a tenth of that of other threads (nice(2), sched(7)).
 pub fn lower_thread_priority() {
     // SAFETY: the call takes only a number. After a failure, the thread keeps its priority.
     unsafe { libc::nice(10) };
@@ -101,8 +105,8 @@ pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends this process by a signal, as its parent sees it. Returns in the first process of a pid namespace, which the kernel
-/// protects from that (pid_namespaces(7)).
+/// Kills this process with a signal, so that its parent sees that signal. Returns if this is the first process of a pid
+/// namespace, which the kernel protects from such signals (pid_namespaces(7)).
 pub fn end_by_signal(number: i32) {
     // SAFETY: no handler is installed.
     unsafe { libc::signal(number, libc::SIG_DFL) };
@@ -135,24 +139,28 @@ pub fn take_inherited_fds(numbers: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
 
 /// Number of open descriptors of this process.
 pub fn count_open_fds() -> io::Result<usize> {
-    // The directory that is being listed has a descriptor, too.
+    // Do not count the descriptor that lists the directory.
     Ok(std::fs::read_dir("/proc/self/fd")?.count().saturating_sub(1))
 }
 
-/// Executes this program again in the same process, with the same arguments, the environment variables in `set` added
-/// and those in `unset` removed. Threads and close-on-exec descriptors are gone then; children stay. Returns only if it
-/// fails.
+/// Re-executes this program in the same process, with the same arguments. Returns only on failure.
+///
+/// Adds the environment variables in `set`, and removes those in `unset`. Threads and close-on-exec descriptors do not
+/// survive, but child processes do.
 pub fn reexec<'v>(set: impl IntoIterator<Item = (&'v str, &'v str)>, unset: &[&str]) -> io::Error {
     use std::os::unix::process::CommandExt;
     let mut arguments = std::env::args_os();
-    // The running file itself, even if another one has taken its name in the meantime.
+
+    // This path names the running file, even if another file replaced it in the meantime.
     let mut command = std::process::Command::new("/proc/self/exe");
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
+
     for name in unset {
         command.env_remove(name);
     }
+
     command.args(arguments).envs(set).exec()
 }
 
@@ -167,12 +175,15 @@ pub fn monotonic_ns() -> u64 {
     now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned()
 }
 
-/// Lets other programs have the processor first. Only for a process with a session of its own, which the scheduler may treat as one
-/// group (sched(7), "The autogroup feature"), and before it starts threads. It must still be dumpable, because its files in /proc
-/// belong to root otherwise (proc_pid(5)).
+/// Lowers the CPU priority of this process.
+///
+/// Call it only in a process with its own session, which the scheduler may treat as one group (sched(7), "The autogroup
+/// feature"), and before starting threads. The process must still be dumpable, because its files in /proc otherwise
+/// belong to root (proc_pid(5)).
 pub fn lower_priority() {
     // SAFETY: the call takes only numbers.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
+    // Best effort: the kernel may be built without autogroups.
     std::fs::write("/proc/self/autogroup", "10").ok();
 }
 

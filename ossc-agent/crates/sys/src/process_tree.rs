@@ -1,10 +1,10 @@
-//! Follows a process and its descendants by looks at /proc, without privileges.
+//! Tracks a process and its descendants by polling /proc, without privileges.
 
 use std::collections::{BTreeSet, HashSet};
 
 use crate::procfs;
 
-/// A process and its descendants. One whose parent has ended before the next look is missed.
+/// A process and its descendants. A descendant is missed if its parent exits before the next poll.
 #[derive(Debug)]
 pub struct ProcessTree {
     members: BTreeSet<u32>,
@@ -19,7 +19,7 @@ impl ProcessTree {
         Self { members: [root].into(), examined: HashSet::new() }
     }
 
-    /// The members that are alive.
+    /// Polls /proc, and returns the members that are alive.
     pub fn poll(&mut self) -> &BTreeSet<u32> {
         for pid in
             procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))

@@ -1,11 +1,12 @@
-//! The number of processors, and the limits that grow with it.
+//! The number of CPUs, and the limits that grow with it.
 
 use std::sync::LazyLock;
 
-/// Processors up to which limits are fixed. Clouds give such a machine about 25 Gbit/s, and a larger one more in proportion.
+/// Limits are fixed up to this many CPUs. Clouds give such a machine about 25 Gbit/s, and larger ones proportionally
+/// more.
 const BASE: u32 = 48;
 
-/// The processors that this process may use, by its affinity and its cgroup's quota.
+/// The number of CPUs that this process may use, according to its affinity and its cgroup's quota.
 #[must_use]
 pub fn count() -> u32 {
     static COUNT: LazyLock<usize> =
@@ -13,13 +14,13 @@ pub fn count() -> u32 {
     u32::try_from(*COUNT).unwrap_or(1)
 }
 
-/// A `limit` on threads, buffers or requests, in proportion to the processors beyond 48.
+/// Scales a `limit` on threads, buffers or requests with the number of CPUs, if there are more than 48.
 #[must_use]
 pub fn scaled(limit: u32) -> u32 {
     limit * count().max(BASE) / BASE
 }
 
-/// One thread for each processor, up to the [`scaled`] limit.
+/// One thread per CPU, up to the [`scaled`] limit.
 #[must_use]
 pub fn threads(limit: u32) -> u32 {
     count().min(scaled(limit))

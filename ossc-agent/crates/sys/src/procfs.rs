@@ -1,7 +1,7 @@
 //! Reads and parses the files of /proc (proc(5)).
 //!
-//! Every part of the agent that examines processes, mounts or memory uses these functions. Each result is the state at
-//! one moment: the process may have ended since. The parsers skip text that they do not understand.
+//! Every part of the agent that examines processes, mounts or memory uses these functions. Each result is a snapshot:
+//! the process may have exited since. The parsers skip text that they do not understand.
 
 mod activity;
 mod fanotify_group;
@@ -30,7 +30,7 @@ const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Value of [`ptrace_scope`] with which no process may inspect another one, whatever its capabilities.
 pub const NO_PTRACE: u32 = 3;
 
-/// All processes. Some that start or end during the call may be missing.
+/// All processes. Some that start or exit during the call may be missing.
 pub fn process_ids() -> io::Result<Vec<u32>> {
     numeric_entries("/proc")
 }
@@ -45,14 +45,14 @@ fn numeric_entries(dir: impl AsRef<Path>) -> io::Result<Vec<u32>> {
     Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// When a process has started, in clock ticks since the boot (field 22, proc_pid_stat(5)).
+/// The start time of a process, in clock ticks since boot (field 22, proc_pid_stat(5)).
 pub fn start_time(pid: u32) -> io::Result<u64> {
     let stat = read(pid, "stat")?;
     let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
     field.and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Whether a thread is one of this process.
+/// Whether a thread belongs to this process.
 #[must_use]
 pub fn is_own_thread(tid: u32) -> bool {
     fs::metadata(format!("/proc/self/task/{tid}")).is_ok()
@@ -64,7 +64,7 @@ pub fn is_initial_pid_namespace() -> bool {
     fs::read_link("/proc/self/ns/pid").is_ok_and(|namespace| namespace.as_os_str() == INITIAL_PID_NAMESPACE)
 }
 
-/// `kernel.yama.ptrace_scope` (Documentation/admin-guide/LSM/Yama.rst), if the kernel has it.
+/// `kernel.yama.ptrace_scope` (Documentation/admin-guide/LSM/Yama.rst), if the kernel includes Yama.
 #[must_use]
 pub fn ptrace_scope() -> Option<u32> {
     read_number("/proc/sys/kernel/yama/ptrace_scope")
@@ -98,7 +98,7 @@ pub fn parse_cgroup(text: &str) -> impl Iterator<Item = CgroupMembership<'_>> {
     })
 }
 
-/// The text of [`parse_cgroup`] for this process.
+/// Reads the cgroups of this process, as input for [`parse_cgroup`].
 pub fn own_cgroups() -> io::Result<String> {
     read(OWN, "cgroup")
 }
@@ -146,11 +146,12 @@ pub fn is_alive(pid: u32) -> bool {
     read(pid, "status").and_then(|status| parse_field(pid, &status, "State", is_running)).unwrap_or(false)
 }
 
-/// Whether a process has `CAP_SYS_ADMIN`, and is in the pid namespace of this one and not in one below it (`CapEff`, `NSpid`).
+/// Whether a process holds `CAP_SYS_ADMIN` and runs in this pid namespace, not in a nested one (`CapEff`, `NSpid`).
 pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
     let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));
     let status = read(pid, "status")?;
     let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;
+
     // If this process has several ids, /proc belongs to another namespace, and `pid` is another process there.
     Ok(has_one_id(&read(OWN, "status")?)?
         && has_one_id(&status)?
@@ -171,8 +172,8 @@ fn parse_signal_masks(id: u32, status: &str) -> io::Result<SignalMasks> {
     })
 }
 
-/// Parses the line `NAME:<tab>VALUE`. The kernel escapes line feeds in the name of the process, so that this name cannot
-/// look like another field.
+/// Parses the line `NAME:<tab>VALUE`. The kernel escapes line feeds in the name of the process, so that this name
+/// cannot look like another field.
 fn parse_field<T>(
     id: impl Display,
     status: &str,
@@ -183,8 +184,8 @@ fn parse_field<T>(
     field(status, &format!("{name}:")).and_then(parse).ok_or_else(missing)
 }
 
-/// A path that leads to the open file of this descriptor, wherever that has moved (proc_pid_fd(5)). Opening it makes a new
-/// open file description.
+/// A path that leads to the open file of this descriptor, even after a rename (proc_pid_fd(5)). Opening it creates a
+/// new open file description.
 pub fn fd_path(fd: impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd()).into()
 }
@@ -194,6 +195,7 @@ pub fn fd_path(fd: impl AsFd) -> PathBuf {
 pub fn host_name() -> String {
     read("sys", "kernel/hostname").unwrap_or_default().trim().to_owned()
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,8 @@ use std::{io, thread};
 use nix::errno::Errno;
 use nix::sys::prctl;
 
-/// Returns the result of `function`, for which openat(2) fails with ENOENT. `None` if the kernel refuses the thread or the filter.
+/// Calls `function` on a thread where openat(2) fails with ENOENT. Returns `None` if the kernel refuses the thread or
+/// the filter.
 pub fn without_files<T: Send>(function: impl FnOnce() -> T + Send) -> Option<T> {
     thread::scope(|scope| {
         let filtered = || deny_open().ok().map(|()| function());
@@ -27,6 +28,7 @@ fn deny_open() -> io::Result<()> {
         instruction(libc::BPF_RET | libc::BPF_K, 0, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+
     prctl::set_no_new_privs()?;
     let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
     // SAFETY: `program` and its instructions outlive the call, and the kernel only copies them.

@@ -1,6 +1,7 @@
 //! Labels files so that containers may read them under SELinux.
 //!
-//! A container runtime relabels no read-only volume (`Managed` in the kubelet's csi_mounter.go), so the CSI driver does it.
+//! A container runtime relabels no read-only volume (`Managed` in the kubelet's csi_mounter.go), so the CSI driver does
+//! it.
 
 use std::ffi::CStr;
 use std::path::Path;
@@ -13,16 +14,17 @@ use nix::errno::Errno;
 pub(crate) const SHARED_LABEL: &str = "system_u:object_r:container_file_t:s0";
 const XATTR: &CStr = c"security.selinux";
 
-/// Labels a directory and all below it, unless it has that label or none at all. Later files inherit it. Opens no regular file.
+/// Labels a directory tree, unless its root already carries the shared label or no label at all. Files that are created
+/// later inherit the label. No regular file is opened.
 pub fn share_with_containers(directory: &Path) -> io::Result<()> {
     if label(directory).is_none_or(|label| label == SHARED_LABEL) { Ok(()) } else { relabel(directory) }
 }
 
-/// The top comes last, so that an interrupted call is repeated.
+/// Labels the root last, so that an interrupted call is repeated.
 fn relabel(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
-            // A load renames its temporary files.
+            // A running load may rename its temporary files meanwhile.
             crate::file::ignore_missing(relabel(&entry?.path()))?;
         }
     }

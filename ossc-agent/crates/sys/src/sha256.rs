@@ -1,7 +1,7 @@
-//! SHA-256 of files, with vector code for processors that lack the SHA extensions.
+//! SHA-256 of files, with vector code for CPUs that lack the SHA extensions.
 //!
-//! Skylake and Cascade Lake Xeons are such processors, and the hash is the largest cost of their loads from a hub. All
-//! other processors use ring. Keys and signatures never pass through this module.
+//! Skylake and Cascade Lake Xeons lack them, and there the hash is the largest cost of a load from a hub. All other
+//! CPUs use ring. Keys and signatures never pass through this module.
 
 #[cfg(target_arch = "x86_64")]
 mod avx512;

@@ -1,5 +1,7 @@
-//! Receives signals as events of an event loop. It tells which signals end the agent and which are forwarded to the
-//! command. Used by the event loops of `agent` and `trace`.
+//! Receives signals as events of an event loop.
+//!
+//! This module defines which signals stop the agent and which are forwarded to the command. Used by the event loops of
+//! `agent` and `trace`.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::task::Poll;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 
-/// The signals of Ctrl-C and Ctrl-\, and whether the terminal has sent the last one.
+/// The signals of Ctrl-C and Ctrl-\, each with whether the terminal sent its latest instance.
 static KEYS: [(libc::c_int, AtomicBool); 2] =
     [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
 
@@ -18,9 +20,11 @@ pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
     KEYS.iter().any(|(number, is_key)| *number == signal && is_key.load(Ordering::SeqCst))
 }
 
-/// Unblocks all signals for this thread and those it starts. The signal mask is inherited (signal(7)), for example from
-/// a supervisor, and an agent that SIGTERM does not reach never ends. An ignored SIGCHLD is inherited, too, and the kernel would discard the
-/// statuses of children (wait(2)).
+/// Unblocks all signals for this thread and the threads that it starts, and resets SIGCHLD.
+///
+/// The signal mask is inherited (signal(7)), for example from a supervisor, and an agent that SIGTERM cannot reach
+/// never exits. An ignored SIGCHLD is inherited too, and makes the kernel discard the exit statuses of children
+/// (wait(2)).
 pub fn unblock() -> io::Result<()> {
     // SAFETY: no handler is installed.
     unsafe { nix::sys::signal::signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
@@ -38,21 +42,25 @@ pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
     extern "C" fn record(number: libc::c_int) {
         RECEIVED.store(number, Ordering::SeqCst);
     }
+
     let deferring = SigAction::new(SigHandler::Handler(record), SaFlags::SA_RESTART, SigSet::empty());
     // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
     let earlier = unsafe { sigaction(SIGINT, &deferring) }?;
+
     let result = work();
     // SAFETY: this action was in place before.
     unsafe { sigaction(SIGINT, &earlier) }?;
+
     if RECEIVED.swap(0, Ordering::SeqCst) != 0 {
         raise(SIGINT)?;
     }
     result
 }
 
-/// Lets a write beyond the limit of file sizes (`ulimit -f`) fail with EFBIG. Otherwise SIGXFSZ ends the process without a
-/// message (setrlimit(2), `RLIMIT_FSIZE`). To be called in a tokio runtime. Programs that this process starts get the
-/// default action back.
+/// Makes a write beyond the file size limit (`ulimit -f`) fail with EFBIG.
+///
+/// Otherwise SIGXFSZ kills the process without a message (setrlimit(2), `RLIMIT_FSIZE`). Call it inside a tokio
+/// runtime. Programs that this process starts revert to the default action.
 pub fn catch_file_size_signal() -> io::Result<()> {
     signal(SignalKind::from_raw(Signal::SIGXFSZ as i32)).map(drop)
 }
@@ -61,7 +69,7 @@ pub fn catch_file_size_signal() -> io::Result<()> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CaughtSignal(pub Signal);
 
-/// Receives the signals by which a service manager, a terminal or a user ends or reloads a program.
+/// Receives the signals with which a service manager, a terminal or a user stops or reloads a program.
 #[derive(Debug)]
 pub struct Signals(Vec<(Signal, Listener)>);
 
@@ -95,7 +103,8 @@ impl Signals {
     }
 }
 
-/// Receives the other signals that would end a process, if another process has sent them. This one has its own SIGPIPE, SIGIO and SIGXFSZ.
+/// Receives the remaining signals that would kill a process, but only if another process sent them. This process also
+/// causes SIGPIPE, SIGIO and SIGXFSZ itself.
 #[derive(Debug)]
 pub(super) struct OtherSignals(Vec<(libc::c_int, Arc<AtomicU32>, Listener)>);
 
@@ -106,15 +115,18 @@ impl OtherSignals {
         let listen = |number| {
             let pending = Arc::new(AtomicU32::new(0));
             let counted = Arc::clone(&pending);
+
             let count = move |info: &libc::siginfo_t| {
-                // SAFETY: a signal of a process has its sender, and a code below 1 (sigaction(2)).
+                // SAFETY: a signal that a process sent carries the sender's pid, and a code below 1 (sigaction(2)).
                 let is_of_other = info.si_code <= libc::SI_USER && unsafe { info.si_pid() } != own;
                 counted.fetch_add(is_of_other.into(), Ordering::SeqCst);
             };
+
             // SAFETY: the handler only changes an atomic value, which is async-signal-safe.
             unsafe { signal_hook_registry::register_sigaction(number, count) }?;
             Ok((number, pending, signal(SignalKind::from_raw(number))?))
         };
+
         let numbers = [SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ];
         numbers
             .into_iter()
@@ -148,7 +160,7 @@ impl CaughtSignal {
         self.0 == Signal::SIGTERM
     }
 
-    /// Whether this signal ends the agent.
+    /// Whether this signal shuts the agent down.
     pub fn is_shutdown(self) -> bool {
         use Signal::{SIGINT, SIGQUIT, SIGTERM};
         matches!(self.0, SIGTERM | SIGINT | SIGQUIT)

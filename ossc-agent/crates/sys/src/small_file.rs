@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use ossc_base::text;
 
-/// Contents of a file that has at most `limit` bytes. They are wiped when dropped, because they may be secret.
+/// Reads a file of at most `limit` bytes. The contents are wiped when dropped, because they may be secret.
 pub fn read(path: &Path, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     read_open(&File::open(path)?, limit)
 }
@@ -19,10 +19,12 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
 pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let size = file.metadata()?.len().min(limit);
     let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(size).unwrap_or_default() + 1));
+
     let read = file.take(limit + 1).read_to_end(&mut bytes)?;
     if u64::try_from(read).is_ok_and(|read| read <= limit) {
         return Ok(bytes);
     }
+
     let reason =
         format!("the file has more than {limit} bytes, so it must be another kind of file; check the path");
     Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
@@ -33,6 +35,7 @@ pub fn read_text(file: &File, limit: u64) -> io::Result<Zeroizing<String>> {
     let bytes = read_open(file, limit)?;
     Ok(text::decode(&bytes).map_err(io::Error::other)?.into_owned().into())
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

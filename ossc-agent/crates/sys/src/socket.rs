@@ -1,6 +1,7 @@
-//! TCP sockets that are bound to a NIC, their options, and their statistics. [`HappyEyeballs`] connects them. A source
-//! address that no interface of this machine has fails with EADDRNOTAVAIL, and an unknown interface with ENODEV; the
-//! caller adds the name of the NIC.
+//! TCP sockets that are bound to a NIC, their options, and their statistics.
+//!
+//! [`HappyEyeballs`] connects them. Binding fails with EADDRNOTAVAIL if no interface of this machine owns the source
+//! address, and with ENODEV if the interface is unknown. The caller adds the name of the NIC to the error.
 
 mod happy_eyeballs;
 
@@ -34,6 +35,7 @@ fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream>
     let socket = Socket::new(Domain::for_address(remote), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     socket.set_tcp_nodelay(true)?;
+
     match source {
         Some(Nic::Address(address)) => {
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
@@ -70,7 +72,8 @@ pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     )
 }
 
-/// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from growing.
+/// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from
+/// growing.
 pub fn clamp_window(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
     /// RFC 7323, 2.3.
     const MAX_WINDOW: u32 = 65_535 << 14;
@@ -100,13 +103,15 @@ pub struct TcpSampler {
 }
 
 impl TcpSampler {
-    /// What has arrived since the last call. Kernels before 5.4 lack `tcpi_rcv_ooopack`, and report all bytes as in order.
+    /// Reports what arrived since the last call. Kernels before 5.4 lack `tcpi_rcv_ooopack`, and report all bytes as in
+    /// order.
     pub fn sample(&mut self, socket: &impl AsFd) -> io::Result<TcpSample> {
         Ok(self.record(&tcp_info(socket)?))
     }
 
     fn record(&mut self, info: &libc::tcp_info) -> TcpSample {
-        // A packet that the host of a virtio NIC has coalesced counts as one segment (`tcp_segs_in()` in include/net/tcp.h).
+        // A packet that the host of a virtio NIC coalesced counts as one segment (`tcp_segs_in()` in
+        // include/net/tcp.h).
         let mean = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
         let segment = mean.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
         let bytes_since = |last: &mut u32, count: u32| {
@@ -127,6 +132,7 @@ impl TcpSampler {
         self.ahead = (self.ahead + bytes).saturating_sub(in_order);
         // Without timestamps, `tcpi_rcv_rtt` is the time in which a whole window has arrived (`tcp_rcv_rtt_measure()` in net/ipv4/tcp_input.c).
         let rtt = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { info.tcpi_rcv_rtt };
+
         TcpSample {
             min_rtt: Duration::from_micros(min_rtt.into()),
             queueing_delay: Duration::from_micros(rtt.saturating_sub(min_rtt).into()),
@@ -141,7 +147,8 @@ fn tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut length = libc::socklen_t::try_from(size_of_val(&info)).map_err(io::Error::other)?;
     let fd = socket.as_fd().as_raw_fd();
-    // SAFETY: the kernel writes at most `length` bytes, which `info` has.
+
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `info`.
     let outcome = unsafe {
         libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
     };

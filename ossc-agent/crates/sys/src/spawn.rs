@@ -1,6 +1,7 @@
 //! Spawns a program that is paused before its first instruction, or detached from this process.
 //!
-//! In the pause, the probes receive its pid. A program that cannot be executed gives the usual error of a spawn.
+//! The probes receive the program's pid during the pause. A program that cannot be executed fails with the usual spawn
+//! error.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -27,6 +28,7 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
     let (mut pids, mut report) = pipe()?;
     let (mut go, mut release) = pipe()?;
     let mut end = report.try_clone()?;
+
     let hold = move || {
         report.write_all(&std::process::id().to_ne_bytes())?;
         go.read_exact(&mut [0])
@@ -35,6 +37,7 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
     // made before the fork: all are async-signal-safe, and nothing is allocated.
     unsafe { command.pre_exec(hold) };
     super::start_state::restore(command);
+
     std::thread::scope(|scope| {
         let releaser = scope.spawn(move || -> io::Result<()> {
             let mut pid = [0; size_of::<u32>()];
@@ -47,10 +50,12 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
                 }
             }
         });
+
         // Returns only after the child's execve, for which `releaser` must release the child.
         let child = command.spawn();
         // Wakes the releaser if no child did. Otherwise the releaser has closed its end, and this write fails.
         end.write_all(&SPAWN_FAILED.to_ne_bytes()).ok();
+
         match releaser.join() {
             Ok(Ok(())) => child,
             Ok(Err(error)) => Err(error),
@@ -59,7 +64,7 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
     })
 }
 
-/// Has the kernel kill the program of `command` when the thread that spawns it ends (`PR_SET_PDEATHSIG`, prctl(2)).
+/// Makes the kernel kill the program of `command` when the spawning thread exits (`PR_SET_PDEATHSIG`, prctl(2)).
 pub(super) fn kill_with_parent(command: &mut Command) {
     let parent = getpid();
     let arm = move || {
@@ -70,8 +75,8 @@ pub(super) fn kill_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(arm) };
 }
 
-/// Spawns `command` as a daemon (daemon(7)): it is not a child of this process, gets no signals from the terminal, and has no
-/// descriptors but the standard streams.
+/// Spawns `command` as a daemon (daemon(7)). It is not a child of this process, receives no signals from the terminal,
+/// and inherits only the standard streams.
 ///
 /// # Errors
 /// Those of [`Command::spawn`].
@@ -79,23 +84,27 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
     let detach = || {
         // SAFETY: this child has one thread, and both processes only make system calls until they exit or execute.
         if let ForkResult::Parent { .. } = unsafe { fork() }? {
-            // SAFETY: the call ends the process without running any code of it.
+            // SAFETY: the call exits without running any more code of this process.
             unsafe { libc::_exit(0) }
         }
+
         // SAFETY: the call only sets flags of descriptors. Before Linux 5.11 it fails, and they stay open.
         unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
         Ok(setsid().map(drop)?)
     };
     // SAFETY: the closure only makes system calls, and allocates nothing.
     unsafe { command.pre_exec(detach) };
+
     // Fails if SIGCHLD is ignored, which leaves no zombie either.
     command.spawn()?.wait().ok();
     Ok(())
 }
 
-/// [`spawn_detached`] for process 1 of a pid namespace, which adopts every orphan. The program's parent is a child without an exit
-/// signal, which wait(2) does not see (`__WCLONE`). That child sleeps until the namespace ends, so that it becomes no zombie.
-/// Standard output is /dev/null, and so is the input by default. A failure of execve(2) goes unnoticed.
+/// Like [`spawn_detached`], for process 1 of a pid namespace, which adopts every orphan.
+///
+/// The program's parent is an intermediate child without an exit signal, which wait(2) does not see (`__WCLONE`). That
+/// child sleeps until the namespace ends, so it never becomes a zombie. Standard output is /dev/null, and so is
+/// standard input by default. A failure of execve(2) goes unnoticed.
 ///
 /// # Errors
 /// Those of clone(2).
@@ -108,23 +117,28 @@ pub fn spawn_detached_from_init(
     let program = arguments.first().ok_or(io::ErrorKind::InvalidInput)?;
     let (arguments, environment): (Vec<_>, Vec<_>) = (pointers(arguments), pointers(environment));
     let null = File::options().read(true).write(true).open("/dev/null")?;
+
     if !clone_process(0)? {
         return Ok(());
     }
+
     setsid().ok();
     dup2_stdin(input.as_ref().map_or(null.as_fd(), AsFd::as_fd)).and(dup2_stdout(&null)).ok();
     // SAFETY: this child never returns, so it uses none of the descriptors again. Before Linux 5.9 the call fails.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+
     if let Ok(true) = clone_process(libc::SIGCHLD) {
         // SAFETY: both lists end with a null pointer, and their strings are alive.
         unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
-        // SAFETY: the call ends the process without running any code of it.
+        // SAFETY: the call exits without running any more code of this process.
         unsafe { libc::_exit(1) }
     }
+
     for stream in [libc::STDIN_FILENO, libc::STDERR_FILENO] {
         // SAFETY: as for the other descriptors.
         unsafe { libc::close(stream) };
     }
+
     loop {
         if wait() == Err(Errno::ECHILD) {
             pause();
@@ -132,10 +146,11 @@ pub fn spawn_detached_from_init(
     }
 }
 
-/// fork(2) with another exit signal. Returns true in the child, which may only make system calls, and must not return.
+/// Like fork(2), with a custom exit signal. Returns true in the child, which may only make system calls, and must not
+/// return.
 fn clone_process(exit_signal: libc::c_int) -> io::Result<bool> {
-    // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know of it, so the only caller
-    // allocates nothing and takes no lock there.
+    // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know of it, so the
+    // only caller allocates nothing and takes no lock there.
     let pid = unsafe {
         libc::syscall(libc::SYS_clone, libc::c_long::from(exit_signal), 0_usize, 0_usize, 0_usize, 0_usize)
     };

@@ -14,43 +14,45 @@ use nix::sys::stat::fstat;
 use crate::procfs;
 use crate::wait::uninterrupted;
 
-/// How long a line waits, unless an earlier one could not be written.
+/// How long a line waits for the reader. After one timeout, later lines do not wait.
 const WRITE_TIMEOUT_MS: u16 = 1000;
 
 static IS_STALLED: AtomicBool = AtomicBool::new(false);
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// Whether standard error takes a line of up to 4 KiB at once (pipe(7), `PIPE_BUF`).
+/// Whether standard error accepts a line of up to 4 KiB without blocking (pipe(7), `PIPE_BUF`).
 pub fn is_writable() -> bool {
     let timeout = if IS_STALLED.load(Ordering::Relaxed) { 0 } else { WRITE_TIMEOUT_MS };
     let stderr = stderr();
     let mut fds = [PollFd::new(stderr.as_fd(), PollFlags::POLLOUT)];
     let ready = uninterrupted(|| poll(&mut fds, timeout));
+
     let is_writable = ready != Ok(0);
     IS_STALLED.store(!is_writable, Ordering::Relaxed);
     is_writable
 }
 
-/// Whether standard error is this stream, given as `DEVICE:INODE`. systemd sets `JOURNAL_STREAM` so for a service whose
-/// output goes to the journal (systemd.exec(5)).
+/// Whether standard error is this stream, given as `DEVICE:INODE`. systemd sets `JOURNAL_STREAM` in that form for a
+/// service whose output goes to the journal (systemd.exec(5)).
 #[must_use]
 pub fn is_stream(id: &str) -> bool {
     fstat(stderr()).is_ok_and(|stat| id == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
-/// Puts /dev/null in its place, so that a program that reads it sees its end.
+/// Redirects standard error to /dev/null, so that its reader sees the end of the file.
 pub fn close() {
     fs::File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
 }
 
-/// Whether it is a pipe or a socket that only processes of this program still have as their output.
+/// Whether standard error is a pipe or socket that only processes of this program still use as output.
 #[must_use]
 pub fn is_last_writer() -> bool {
     let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
     let (own, name) = (target(std::process::id(), 2), procfs::name_of(std::process::id()).ok());
     let is_other_writer =
         |pid| (target(pid, 1) == own || target(pid, 2) == own) && procfs::name_of(pid).ok() != name;
-    // Their links are `pipe:[INODE]` and `socket:[INODE]` (proc_pid_fd(5)).
+
+    // The links of pipes and sockets look like relative paths: `pipe:[INODE]` and `socket:[INODE]` (proc_pid_fd(5)).
     own.as_ref().is_some_and(|link| link.is_relative())
         && !procfs::process_ids().into_iter().flatten().any(is_other_writer)
 }

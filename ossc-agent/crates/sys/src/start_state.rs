@@ -1,7 +1,7 @@
 //! The signal state and limits with which this process was started.
 //!
-//! A program that the agent starts gets them back, as if the agent were not there. Ignored and blocked signals survive
-//! execve(2) (signal(7)): nohup(1) and systemd rely on that.
+//! They are restored for each program that the agent starts, as if the agent were not there. Ignored and blocked
+//! signals survive execve(2) (signal(7)): nohup(1) and systemd rely on that.
 
 use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt;
@@ -33,13 +33,14 @@ fn is_ignored(signal: Signal) -> bool {
     unsafe { action.assume_init() }.sa_sigaction == libc::SIG_IGN
 }
 
-/// Lets the program of this command start with the signal state and the limits of this process at its start.
+/// Makes the program of `command` start with the initial signal state and limits of this process.
 pub fn restore(command: &mut Command) -> &mut Command {
-    // SAFETY: the function only calls getrlimit(2), setrlimit(2), sigaction(2) and sigprocmask(2), and allocates nothing.
+    // SAFETY: the function only calls getrlimit(2), setrlimit(2), sigaction(2) and sigprocmask(2), and allocates
+    // nothing.
     unsafe { command.pre_exec(restore_now) }
 }
 
-/// Gives these signals the actions that they had at the start, in place of any handler.
+/// Restores the initial actions of these signals, replacing any handler.
 ///
 /// # Errors
 /// For a signal whose action cannot be changed.

@@ -1,6 +1,8 @@
-//! Interface to systemd: service notifications, watchdog and file descriptor store. It reports how far the agent is and
-//! that it is alive. The service manager also keeps copies of descriptors while neither the agent nor the keeper is
-//! alive (sd_notify(3), sd_listen_fds(3), "File Descriptor Store" in systemd's documentation).
+//! Interface to systemd: service notifications, watchdog and file descriptor store.
+//!
+//! The agent reports its progress, and that it is alive. The service manager also keeps copies of descriptors while
+//! neither the agent nor the keeper is running (sd_notify(3), sd_listen_fds(3), "File Descriptor Store" in systemd's
+//! documentation).
 //!
 //! Used by `agent`, which decides what is reported when, and which descriptors are kept under which names. Without a
 //! service manager every call does nothing. The agent never waits for an answer of the manager and does not depend on
@@ -15,11 +17,12 @@ use sd_notify::NotifyState;
 use super::procfs;
 use ossc_base::text::escape_control;
 
-/// Process 1 in the last step of a shutdown (systemd-shutdown(8)), as cut by the kernel. It ends all processes that are
-/// left.
+/// Name of process 1 in the last step of a shutdown (systemd-shutdown(8)), as truncated by the kernel. That program
+/// kills all remaining processes.
 const SHUTDOWN_PROGRAM: &str = "systemd-shutdow";
 
-/// Environment variables that the service manager sets for the agent. Programs that the agent starts must not get them.
+/// Environment variables that the service manager sets for the agent. Programs that the agent starts must not inherit
+/// them.
 pub const ENV_VARS: [&str; 8] = [
     "CREDENTIALS_DIRECTORY",
     "NOTIFY_SOCKET",
@@ -47,17 +50,17 @@ pub fn stopping(within: Duration) {
     notify(&[NotifyState::Stopping, extend_timeout_state(within)]);
 }
 
-/// Extends the time limit of a start or a stop to this long from now.
+/// Extends the start or stop timeout to `within` from now.
 pub fn extend_timeout(within: Duration) {
     notify(&[extend_timeout_state(within)]);
 }
 
-/// Reports that the service is alive; to be called more often than [`watchdog_timeout`] says.
+/// Reports that the service is alive. Call it at intervals shorter than [`watchdog_timeout`].
 pub fn notify_watchdog() {
     notify(&[NotifyState::Watchdog]);
 }
 
-/// Silence after which the manager ends the service; `None` without a watchdog.
+/// How long the manager waits for a notification before it kills the service. Returns `None` without a watchdog.
 #[must_use]
 pub fn watchdog_timeout() -> Option<Duration> {
     sd_notify::watchdog_enabled().filter(|silence| !silence.is_zero())
@@ -92,13 +95,16 @@ pub fn listen_fds() -> std::io::Result<Vec<(RawFd, String)>> {
     Ok(sd_notify::listen_fds_with_names()?.collect())
 }
 
-/// Whether the machine shuts down or restarts. systemd writes that to no file, so `systemctl` asks for it; its limit of a
-/// second keeps a manager that does not answer from holding up the shutdown.
+/// Whether the machine is shutting down or rebooting.
+///
+/// systemd writes that to no file, so this runs `systemctl`. A timeout of one second keeps an unresponsive manager from
+/// delaying the shutdown.
 #[must_use]
 pub fn is_system_stopping() -> bool {
     if procfs::name_of(1).is_ok_and(|name| name == SHUTDOWN_PROGRAM) {
         return true;
     }
+
     let mut systemctl = Command::new("systemctl");
     systemctl.arg("is-system-running").env_clear().env("SYSTEMD_BUS_TIMEOUT", "1s");
     systemctl.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -107,7 +113,7 @@ pub fn is_system_stopping() -> bool {
     state.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")
 }
 
-/// At most a little over an hour, since `sd_notify` has 32 bits for the microseconds.
+/// The timeout is capped at a little over an hour, because `sd_notify` stores the microseconds in 32 bits.
 fn extend_timeout_state(within: Duration) -> NotifyState<'static> {
     NotifyState::ExtendTimeoutUsec(u32::try_from(within.as_micros()).unwrap_or(u32::MAX))
 }

@@ -18,16 +18,19 @@ const SOURCE: &str = "ossc";
 /// Not `noexec`: a model may come with code that its engine maps.
 const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
-/// Mounts a tmpfs of at most `size` bytes; returns its options. Options that the kernel does not know are left out, the
-/// last first: `noswap` came with Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
+/// Mounts a tmpfs of at most `size` bytes, and returns its mount options.
+///
+/// If the kernel rejects the options, this retries without the optional ones, dropping the last one first: `noswap`
+/// needs Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
 pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> {
-    // Programs read as many bytes at once as a huge page has (`st_blksize`). With pages of 64 KiB, Python would read 512 MiB
-    // for the header of a file.
+    // Programs read one huge page at a time (`st_blksize`). With pages of 64 KiB, Python would read 512 MiB for the
+    // header of a file.
     let has_small_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let mut optional = if has_small_pages { vec!["huge=within_size"] } else { Vec::new() };
     let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));
     optional.extend(policy.as_deref());
     optional.push("noswap");
+
     loop {
         let options =
             optional.iter().fold(format!("mode=0755,size={size}"), |all, option| all + "," + option);
@@ -46,7 +49,7 @@ pub fn resize(at: &Path, size: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Unmounts a tmpfs, which deletes its contents. `EBUSY`: a process has one of its files open.
+/// Unmounts a tmpfs, which deletes its contents. Fails with `EBUSY` if one of its files is open.
 pub fn unmount(at: &Path) -> io::Result<()> {
     Ok(umount2(at, MntFlags::UMOUNT_NOFOLLOW)?)
 }
@@ -62,6 +65,7 @@ pub fn is_visible_to_host(at: &Path) -> io::Result<bool> {
     if fs::read_link("/proc/self/ns/mnt")? == fs::read_link("/proc/1/ns/mnt")? {
         return Ok(true);
     }
+
     let at = fs::canonicalize(at)?;
     let table = own_mount_table()?;
     let parent = visible_mount(&table, &at).map(|mount| mount.parent);

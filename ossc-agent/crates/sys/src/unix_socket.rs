@@ -1,5 +1,6 @@
-//! Unix sockets that pass file descriptors between an agent and its keeper. Messages are sent whole, with descriptors
-//! attached (unix(7), `SOCK_SEQPACKET` and `SCM_RIGHTS`).
+//! Unix sockets that pass file descriptors between an agent and its keeper.
+//!
+//! Messages are sent whole, with descriptors attached (unix(7), `SOCK_SEQPACKET` and `SCM_RIGHTS`).
 //!
 //! Used by `keeper`, and by `modeldir` for named sockets. A listening socket has a name in a directory that is given by
 //! its descriptor, so that the length of the path never matters (`sun_path` has 108 bytes). The caller decides what a
@@ -20,7 +21,7 @@ use nix::sys::time::TimeVal;
 
 use crate::wait::uninterrupted;
 
-/// Most descriptors of one message; the kernel accepts 253 (`SCM_MAX_FD`).
+/// Maximum number of descriptors per message. The kernel accepts 253 (`SCM_MAX_FD`).
 pub const MAX_DESCRIPTORS: usize = 250;
 /// Connections that may wait to be accepted: there are few, and each is accepted soon.
 const BACKLOG: i32 = 64;
@@ -62,7 +63,7 @@ pub fn peer_pid(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(getsockopt(&socket, sockopt::PeerCredentials)?.pid().unsigned_abs())
 }
 
-/// Limits the time of each later send and receive.
+/// Sets the timeout of each later send and receive.
 pub fn set_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let time = TimeVal::new(i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX), 0);
     setsockopt(&socket, sockopt::SendTimeout, &time)?;
@@ -86,7 +87,8 @@ pub fn send(
     Ok(uninterrupted(|| sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None)).map(drop)?)
 }
 
-/// Receives one message into `bytes`: its length, 0 if the other end is closed, and its descriptors.
+/// Receives one message into `bytes`, and returns its length and its descriptors. The length is 0 if the other end is
+/// closed.
 pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut control = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let mut parts = [IoSliceMut::new(bytes)];
@@ -98,6 +100,7 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, V
             Err(errno) => return Err(errno.into()),
         }
     };
+
     let mut descriptors = Vec::new();
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(numbers) = control {
@@ -110,17 +113,17 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, V
     Ok((message.bytes, descriptors))
 }
 
-/// Ends both directions, also for the duplicates of the socket (shutdown(2)).
+/// Shuts down both directions, also for the duplicates of the socket (shutdown(2)).
 pub fn shut_down(socket: BorrowedFd<'_>) -> io::Result<()> {
     Ok(shutdown(socket.as_raw_fd(), Shutdown::Both)?)
 }
 
-/// Ends the sending direction: the other end reads the end of the file, and can still send.
+/// Shuts down the sending direction. The other end reads the end of the file, and can still send.
 pub fn shut_down_writing(socket: BorrowedFd<'_>) -> io::Result<()> {
     Ok(shutdown(socket.as_raw_fd(), Shutdown::Write)?)
 }
 
-/// Waits until the other end sends no more. Messages do not end the wait.
+/// Waits until the other end stops sending. Incoming messages do not end the wait.
 pub fn wait_for_end_of_file(socket: BorrowedFd<'_>) {
     let mut fds = [PollFd::new(socket, PollFlags::from_bits_retain(libc::POLLRDHUP))];
     while let Err(Errno::EINTR | Errno::EAGAIN) = poll(&mut fds, PollTimeout::NONE) {}
@@ -129,7 +132,7 @@ pub fn wait_for_end_of_file(socket: BorrowedFd<'_>) {
 /// Waits up to `timeout` until the other end is closed, and returns whether it is.
 #[must_use]
 pub fn wait_closed(socket: BorrowedFd<'_>, timeout: Duration) -> bool {
-    // POLLHUP needs no request (poll(2)).
+    // poll(2) reports POLLHUP even if no event is requested.
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
     uninterrupted(|| poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX))) == Ok(1)
 }

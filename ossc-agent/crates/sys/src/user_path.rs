@@ -1,8 +1,9 @@
-//! Opens files for root by paths that another user may change.
+//! Lets root safely open paths that another user may change.
 //!
-//! Such paths are in home directories: the cache and the token of a hub's client, the files of the AWS command line. Their user can
-//! replace a file by a FIFO, whose open(2) never returns, or by a link to a device or to a secret of root. So the path is resolved
-//! once, to a descriptor that opens nothing, and all checks apply to this descriptor.
+//! Such paths are in home directories: the cache and the token of a hub's client, or the files of the AWS command line.
+//! Their owner can replace a file with a FIFO, whose open(2) never returns, or with a link to a device or to a secret
+//! of root. So the path is resolved once, to an `O_PATH` descriptor that opens nothing, and all checks apply to that
+//! descriptor.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,8 +14,10 @@ use nix::unistd::geteuid;
 
 use crate::procfs::fd_path;
 
-/// Opens a file for reading. What another user provides must be a regular file, and a link of that user must lead to a file that
-/// this user owns or that everybody may read.
+/// Opens a file for reading.
+///
+/// A file that another user provides must be a regular file. A link of that user must lead to a file that the user
+/// owns, or that everybody may read.
 pub fn open(path: &Path) -> io::Result<File> {
     let found = File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
     let about = found.metadata()?;
@@ -26,11 +29,12 @@ pub fn open(path: &Path) -> io::Result<File> {
     if !about.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&about.uid())) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
+
     File::open(fd_path(&found))
 }
 
-/// The user other than root whose link may have led from `path` to `found`. `None` for a process that is not root, because the
-/// kernel checks each of its accesses.
+/// The user other than root whose link may have led from `path` to `found`. `None` for a process that is not root,
+/// because the kernel checks each of its accesses.
 pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);

@@ -8,19 +8,22 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::runtime::{Builder, Runtime};
 
-/// Waits until one of the descriptors is readable, or for the timeout, and says which ones are. A signal or a passing lack of
-/// memory starts the wait again.
+/// Waits until a descriptor is readable or the timeout expires, and returns which descriptors are readable. Retries
+/// after a signal or a temporary lack of memory.
 pub fn readable<const N: usize>(
     sources: [Option<BorrowedFd<'_>>; N],
     timeout: Option<Duration>,
 ) -> io::Result<[bool; N]> {
     let mut fds: Vec<_> = sources.iter().flatten().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)).collect();
     let timeout = timeout.and_then(|timeout| timeout.try_into().ok()).unwrap_or(PollTimeout::NONE);
+
     while let Err(errno) = poll(&mut fds, timeout) {
         if !matches!(errno, Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM) {
             return Err(errno.into());
         }
     }
+
+    // `fds` holds one entry for each source that is present, in the same order.
     Ok(sources.map(|source| source.is_some() && fds.remove(0).any() == Some(true)))
 }
 
@@ -29,7 +32,7 @@ pub fn event_loop() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }
 
-/// Repeats a system call that a signal interrupts.
+/// Retries a system call for as long as signals interrupt it.
 pub(crate) fn uninterrupted<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
     loop {
         match call() {

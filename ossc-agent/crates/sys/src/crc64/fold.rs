@@ -7,33 +7,38 @@ use std::arch::x86_64::{
 
 use ossc_base::Polynomial;
 
-/// Bytes of a step: eight vectors, since a multiplication takes several cycles and two start in one.
+/// Bytes per step. A step covers eight vectors, because a multiplication takes several cycles and the CPU starts two
+/// per cycle.
 const STEP: usize = LANES * LANE;
 const LANES: usize = 8;
 const LANE: usize = 32;
 
-/// Factors that carry the remainder over a step, which is a multiplication by x^(8 * STEP): for the earlier 64 of
-/// 128 bits, and for the later. The exponent is one less, since the product of two reflected factors is one bit
-/// short.
+/// The factors that carry the remainder across one step, which multiplies it by x^(8 * STEP). The first applies to the
+/// earlier 64 bits of each 128, and the second to the later 64. The exponents are reduced by one, because the product
+/// of two reflected factors is one bit short.
 const fn factors(polynomial: Polynomial) -> [i64; 2] {
     let bits = 8 * STEP as u64;
     [polynomial.power(bits + 64 - 1).cast_signed(), polynomial.power(bits - 1).cast_signed()]
 }
 
-/// Folds most of `bytes` into a few that leave the same remainder with a state of zero as the folded ones with
-/// `state`. Also returns the rest of `bytes`. `None` if this would not be faster.
+/// Folds most of `bytes` into one step, and returns that step and the rest of `bytes`.
+///
+/// Starting from a state of zero, the step leaves the same remainder as the original bytes do starting from `state`.
+/// Returns `None` if folding would not be faster.
 pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<([u8; STEP], &[u8])> {
     let (steps, rest) = bytes.as_chunks();
     let (first, others) = steps.split_first().filter(|(_, others)| !others.is_empty())?;
+
     let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
     if !is_supported || is_x86_feature_detected!("avx512vl") {
         return None;
     }
+
     let factors = match polynomial {
         Polynomial::Xz => const { factors(Polynomial::Xz) },
         Polynomial::Nvme => const { factors(Polynomial::Nvme) },
     };
-    // SAFETY: the processor supports the features that the function is compiled for.
+    // SAFETY: the CPU supports the features that the function is compiled for.
     let folded = unsafe { fold(factors, state, first, others) };
     Some((folded, rest))
 }
@@ -42,12 +47,14 @@ pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<(
 #[target_feature(enable = "avx2,vpclmulqdq")]
 fn fold([earlier, later]: [i64; 2], state: u64, first: &[u8; STEP], others: &[[u8; STEP]]) -> [u8; STEP] {
     let factors = _mm256_setr_epi64x(earlier, later, earlier, later);
+
     let mut begin = _mm256_setr_epi64x(state.cast_signed(), 0, 0, 0);
     let mut folded = [begin; LANES];
     for (lane, bytes) in folded.iter_mut().zip(first.as_chunks().0) {
         *lane = _mm256_xor_si256(begin, load(bytes));
         begin = _mm256_setr_epi64x(0, 0, 0, 0);
     }
+
     for step in others {
         for (lane, bytes) in folded.iter_mut().zip(step.as_chunks().0) {
             let earlier = _mm256_clmulepi64_epi128::<0x00>(*lane, factors);
@@ -55,6 +62,7 @@ fn fold([earlier, later]: [i64; 2], state: u64, first: &[u8; STEP], others: &[[u
             *lane = _mm256_xor_si256(_mm256_xor_si256(earlier, later), load(bytes));
         }
     }
+
     let mut bytes = [0; STEP];
     for (lane, bytes) in folded.iter().zip(bytes.as_chunks_mut::<LANE>().0) {
         // SAFETY: there is room for a vector; it need not be aligned.
@@ -65,6 +73,6 @@ fn fold([earlier, later]: [i64; 2], state: u64, first: &[u8; STEP], others: &[[u
 
 #[target_feature(enable = "avx2")]
 fn load(bytes: &[u8; LANE]) -> __m256i {
-    // SAFETY: these are as many bytes as a vector has; they need not be aligned.
+    // SAFETY: `bytes` is exactly as long as a vector, and need not be aligned.
     unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) }
 }

@@ -1,8 +1,8 @@
 //! Parser for the records that a read from a fanotify group returns (include/uapi/linux/fanotify.h).
 //!
-//! Any bytes yield a finite list of records and errors, never a panic. A record whose optional part cannot be parsed
+//! Any input yields a finite list of records and errors, never a panic. A record whose optional part cannot be parsed
 //! still stands for a waiting reader, so it is yielded without a range, and callers assume the whole file. The list
-//! ends after a record with an impossible length: the bytes behind it have no known meaning, and guessing could close
+//! ends after a record with an impossible length: the bytes after it cannot be interpreted, and guessing could close
 //! unrelated descriptors.
 
 use std::os::fd::RawFd;
@@ -56,7 +56,7 @@ pub enum MalformedRecord {
 /// One permission event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventRecord {
-    /// The number of the event's descriptor in the process that has read it.
+    /// The number of the event's descriptor in the process that read the event.
     pub fd: RawFd,
     /// The process or thread that waits.
     pub pid: u32,
@@ -89,6 +89,7 @@ impl Iterator for EventRecords<'_> {
         if self.rest.is_empty() {
             return None;
         }
+
         let left = self.rest.len();
         let Some(metadata) = Metadata::parse(self.rest) else {
             self.rest = &[];
@@ -108,6 +109,7 @@ impl Iterator for EventRecords<'_> {
             self.pending = Some(MalformedRecord::Length { length: metadata.length, left });
             None
         };
+
         if metadata.fd < 0 {
             return Some(Err(MalformedRecord::NoDescriptor { mask: metadata.mask }));
         }
@@ -146,6 +148,7 @@ fn find_range(mut infos: &[u8]) -> Option<EventRange> {
         if length < INFO_HEADER_LEN {
             return None;
         }
+
         let info = infos.get(..length)?;
         if kind == INFO_RANGE {
             let offset = u64::from_ne_bytes(field(info, 8)?);

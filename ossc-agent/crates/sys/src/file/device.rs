@@ -16,16 +16,20 @@ use nix::sys::stat::{major, minor};
 
 use crate::procfs;
 
-/// Device number and, if the kernel has them, two more numbers: the disk sequence number (Linux 5.17), which is never
-/// used twice in a boot (Documentation/ABI/testing/sysfs-block, `diskseq`), and the number of this mount of the file
-/// system, which is the same in all mount namespaces.
+/// Describes the instance of the device that stores `file`.
+///
+/// The result starts with the device number. Two more numbers follow if the kernel provides them: the disk sequence
+/// number (Linux 5.17), which is never reused within a boot (Documentation/ABI/testing/sysfs-block, `diskseq`), and the
+/// number of this mount of the file system, which is the same in all mount namespaces.
 pub fn device_instance(file: &File) -> io::Result<String> {
     let dev = file.metadata()?.dev();
     let name = format!("{}:{}", major(dev), minor(dev));
+
     // Btrfs reports a device number that belongs to no device; the mount table names the disk.
     let disk = disk_of(file)?;
     let sequence = disk.and_then(disk_sequence).map(|sequence| format!(" disk {sequence}"));
     let mount = disk.and_then(mount_number).map(|number| format!(" mount {number}"));
+
     Ok(format!("{name}{}{}", sequence.unwrap_or_default(), mount.unwrap_or_default()))
 }
 
@@ -40,6 +44,7 @@ pub fn disk_stat_path(file: &File) -> io::Result<Option<PathBuf>> {
 fn mount_number(dev: u64) -> Option<u64> {
     let device = fs::canonicalize(in_sysfs(dev)).ok()?;
     let name = device.file_name()?;
+
     // ext4_register_sysfs and xfs_mountfs name it after the device; btrfs names it after its UUID and lists its devices
     // there.
     let by_device = ["/sys/fs/ext4", "/sys/fs/xfs"].map(|parent| Path::new(parent).join(name));
@@ -61,6 +66,7 @@ fn disk_of(file: &File) -> io::Result<Option<u64>> {
     if major(dev) != 0 {
         return Ok(Some(dev));
     }
+
     let id = procfs::mount_id_in_table(file.as_fd())?;
     let table = procfs::own_mount_table()?;
     let mount = procfs::parse_mounts(&table).find(|mount| Some(mount.id) == id);
@@ -72,6 +78,7 @@ fn disk_of(file: &File) -> io::Result<Option<u64>> {
 fn in_sysfs(dev: u64) -> PathBuf {
     format!("/sys/dev/block/{}:{}", major(dev), minor(dev)).into()
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,7 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 /// Writes into `directory` for this time, and returns the speed in bytes per second.
 ///
 /// # Errors
-/// If the file system supports no O_DIRECT or no O_TMPFILE, or is full.
+/// If the file system does not support O_DIRECT or O_TMPFILE, or is full.
 pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> {
     let flags = libc::O_TMPFILE | libc::O_DIRECT;
     let file = File::options().write(true).mode(0o600).custom_flags(flags).open(directory)?;
@@ -28,12 +28,14 @@ pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> 
         let mut piece = AlignedBuffer::new(WRITE_BYTES);
         // Random bytes, because some disks compress.
         fastrand::fill(&mut piece);
+
         while began.elapsed() < time {
             file.write_all_at(&piece, next.fetch_add(WRITE_BYTES as u64, Relaxed) % MAX_FILE_BYTES)?;
             written.fetch_add(WRITE_BYTES as u64, Relaxed);
         }
         Ok(())
     };
+
     thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(write)).collect();
         threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(()))).fold(Ok(()), Result::and)

@@ -1,7 +1,7 @@
 //! Searches the machine for the model directory of a lock, by device and inode number.
 //!
-//! No system call finds an inode by its number on all file systems. So the search walks the mounts of that device, in the
-//! mount namespaces of all processes (proc_pid_root(5)).
+//! No system call finds an inode by its number on all file systems. So the search walks the mounts of that device, in
+//! the mount namespaces of all processes (proc_pid_root(5)).
 
 use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use nix::sys::stat::{major, makedev};
 
 use crate::procfs;
 
-/// What names a directory in all mount namespaces.
+/// Identifies a directory across all mount namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryId {
     /// `st_dev`.
@@ -32,8 +32,8 @@ impl DirectoryId {
         fs::metadata(path).map(|about| Self { device: about.dev(), inode: about.ino() })
     }
 
-    /// Whether no process can reach this directory, and none has a locked file of its file system open. Inode numbers are
-    /// used again, so only a directory with an entry `marker` counts.
+    /// Whether no process can reach this directory, and none has a locked file of its file system open. Inode numbers
+    /// are reused, so only a directory that contains the entry `marker` counts.
     ///
     /// # Errors
     /// This process cannot see all others, or the deadline has passed.
@@ -48,27 +48,31 @@ impl DirectoryId {
             let below_root = |point: &str| root.join(unescape(point.trim_start_matches('/')));
             let points: HashSet<_> =
                 procfs::parse_mounts(&table).map(|mount| below_root(mount.mount_point)).collect();
+
             for mount in procfs::parse_mounts(&table) {
                 let is_device = makedev(mount.device.0.into(), mount.device.1.into()) == self.device;
-                // Each subvolume has an unnamed device of its own, which no mount table shows.
+                // Each btrfs subvolume uses its own anonymous device, which no mount table shows.
                 let may_be_subvolume = mount.file_system == "btrfs" && major(self.device) == 0;
                 let part = (mount.device, mount.root.to_owned());
                 if !(is_device || may_be_subvolume) || walked.contains(&part) {
                     continue;
                 }
+
                 is_mounted |= is_device;
                 if self.is_below(below_root(mount.mount_point), &points, marker, deadline)? {
                     return Ok(false);
                 }
-                // The walk of a view ends early with its thread.
+
+                // If the thread exited, the walk ended early and proves nothing. This call fails in that case.
                 fs::read_link(&root)?;
                 walked.insert(part);
             }
         }
+
         Ok(!self.has_refused_open_file(is_mounted)?)
     }
 
-    /// Walks one mount, without those at `points`.
+    /// Searches the mount at `top` for this directory, without entering the other mounts at `points`.
     fn is_below(
         self,
         top: PathBuf,
@@ -81,9 +85,11 @@ impl DirectoryId {
             if Instant::now() > deadline {
                 return Err(ErrorKind::TimedOut.into());
             }
+
             if unless_gone(Self::of(&directory))? == Some(self) && directory.join(marker).try_exists()? {
                 return Ok(true);
             }
+
             for entry in unless_gone(fs::read_dir(&directory))?.into_iter().flatten() {
                 let Some(entry) = unless_gone(entry)? else { break };
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !points.contains(&entry.path()) {
@@ -94,7 +100,7 @@ impl DirectoryId {
         Ok(false)
     }
 
-    /// Whether another process has a file of this device open that no path leads to, and that a lock refuses.
+    /// Whether another process holds an open file on this device that no path leads to, and that a lock refuses.
     fn has_refused_open_file(self, is_mounted: bool) -> io::Result<bool> {
         let is_refused = |descriptor: &Path| -> io::Result<bool> {
             let target = fs::read_link(descriptor)?;
@@ -108,6 +114,7 @@ impl DirectoryId {
                 && about.is_file()
                 && open().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)))
         };
+
         for pid in procfs::process_ids()?.into_iter().filter(|pid| *pid != std::process::id()) {
             let descriptors = unless_gone(fs::read_dir(format!("/proc/{pid}/fd")))?.into_iter().flatten();
             if descriptors.flatten().any(|descriptor| is_refused(&descriptor.path()).unwrap_or(false)) {
@@ -129,11 +136,12 @@ fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
             threads.push(thread);
         }
     }
+
     // `ProtectProc=` of systemd and `hidepid=` leave processes out of the list.
     if threads.first() == Some(&1) { Ok(threads) } else { Err(io::Error::other("/proc hides processes")) }
 }
 
-/// `None` for what was removed or has ended meanwhile, and for what can be no model directory.
+/// Returns `None` if the file or process disappeared in the meantime, or if the path cannot be a model directory.
 fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error)
@@ -148,7 +156,7 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The path for a text of a mount table (`seq_path_root`, fs/seq_file.c).
+/// Decodes the octal escapes in a path from a mount table (`seq_path_root`, fs/seq_file.c).
 fn unescape(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }

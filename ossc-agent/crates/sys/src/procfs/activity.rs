@@ -1,4 +1,4 @@
-//! Tells from /proc whether a thread works, and which TCP ports are served.
+//! Reads from /proc whether a thread is busy, and which TCP ports are listening.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -9,15 +9,18 @@ use super::{field, read};
 /// `TCP_LISTEN` (include/net/tcp_states.h), as the tables show it.
 const LISTEN: &str = "0A";
 
-/// `None` if a thread sleeps or has ended. Otherwise the function of the kernel in which it waits, or `0` if it runs or the
-/// kernel has no names (proc_pid_wchan(5)).
+/// The kernel function in which a busy thread waits (proc_pid_wchan(5)).
+///
+/// Returns `0` if the thread is running or the kernel lacks symbol names, and `None` if the thread is sleeping or has
+/// exited.
 #[must_use]
 pub fn activity(tid: u32) -> Option<String> {
     let is_active = field(&read(tid, "status").ok()?, "State:")?.starts_with(['R', 'D']);
     is_active.then(|| read(tid, "wchan").unwrap_or_default())
 }
 
-/// The listening TCP sockets in the network namespace of a process: the target of their links in /proc/PID/fd, and their port.
+/// The listening TCP sockets in the network namespace of a process: the target of their links in /proc/PID/fd, and
+/// their port.
 pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, u16)> {
     let tables =
         ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));

@@ -20,7 +20,7 @@ pub struct FanotifyGroup {
 /// A mark of a fanotify group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FanotifyMark {
-    /// The object that has the mark.
+    /// The marked object.
     pub object: MarkedObject,
     /// Requested events and their flags (fanotify_mark(2)).
     pub mask: u64,
@@ -74,7 +74,7 @@ fn number(line: &str, name: &str) -> Option<u64> {
     u64::from_str_radix(value, 16).ok()
 }
 
-/// The fanotify groups of which a process has a descriptor; empty if its descriptors cannot be read.
+/// The fanotify groups that a process holds open. The list is empty if its descriptors cannot be read.
 #[must_use]
 pub fn fanotify_groups(pid: u32) -> Vec<FanotifyGroup> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().filter_map(Result::ok);

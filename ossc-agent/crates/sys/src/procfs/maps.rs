@@ -22,20 +22,23 @@ pub struct FileMapping {
     pub inode: u64,
 }
 
-/// The files that a process has mapped. Reading them takes `PTRACE_MODE_READ` (ptrace(2)).
+/// The files that a process maps. Reading them requires `PTRACE_MODE_READ` (ptrace(2)).
 pub fn file_mappings(pid: impl std::fmt::Display) -> io::Result<Vec<FileMapping>> {
     Ok(super::read(pid, "maps")?.lines().filter_map(parse_line).collect())
 }
 
-/// The paths of the files that a process has mapped; none if its mappings cannot be read.
+/// The paths of the files that a process maps. The set is empty if its mappings cannot be read.
 #[must_use]
 pub fn mapped_paths(pid: u32) -> HashSet<PathBuf> {
     let maps = super::read(pid, "maps").unwrap_or_default();
     maps.lines().filter_map(|line| Some(line.get(line.find('/')?..)?.into())).collect()
 }
 
-/// The mapped ranges of the programs and libraries of a process, each with the numbers of the grains that it has touched. A page is
-/// present only where a process has used it or a neighbour (bit 63, proc_pid_pagemap(5)). At most 8 GiB of a range are examined.
+/// Finds the parts of its programs and libraries that a process touched.
+///
+/// Returns one entry per mapped range: the file's path, and the indexes of the touched grains, of `grain` bytes each. A
+/// page is present only if the process used it or a neighbour (bit 63, proc_pid_pagemap(5)). At most 8 GiB of each
+/// range are examined.
 pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
     let (maps, pagemap) = (super::read(pid, "maps")?, File::open(format!("/proc/{pid}/pagemap"))?);
     let files = || maps.lines().filter_map(|line| Some((line, line.get(line.find('/')?..)?)));

@@ -4,11 +4,11 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
-/// A line of a mount table. In texts, the kernel replaces spaces, tabs, line feeds and backslashes by octal numbers,
-/// such as `\040`.
+/// A line of a mount table. In the text fields, the kernel escapes spaces, tabs, line feeds and backslashes in octal,
+/// for example `\040`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mount<'t> {
-    /// Id, which the kernel uses again after the mount was removed.
+    /// Id, which the kernel reuses after the mount is removed.
     pub id: u32,
     /// Id of the mount that contains the mount point.
     pub parent: u32,
@@ -32,11 +32,13 @@ impl<'t> Mount<'t> {
     /// Parses `ID PARENT MAJOR:MINOR ROOT MOUNT_POINT OPTIONS [PROPAGATION...] - TYPE SOURCE SUPER_OPTIONS`.
     fn parse(line: &'t str) -> Option<Self> {
         let (mount, super_block) = line.split_once(" - ")?;
+
         let mut fields = mount.splitn(7, ' ');
         let (id, parent) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
         let (major, minor) = fields.next()?.split_once(':')?;
         let (root, mount_point, _options) = (fields.next()?, fields.next()?, fields.next()?);
         let propagation = fields.next().unwrap_or_default();
+
         let mut fields = super_block.splitn(3, ' ');
         let (file_system, source) = (fields.next()?, fields.next()?);
         Some(Self {

@@ -11,9 +11,9 @@ const NOWAIT: u64 = 8;
 /// State of a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreadState {
-    /// It runs, or is about to sleep.
+    /// The thread is running, or is about to sleep.
     Running,
-    /// It sleeps in a system call, or outside of any.
+    /// The thread is sleeping, in a system call or outside of any.
     InSyscall(WaitingCall),
 }
 
@@ -33,7 +33,7 @@ enum Start {
     Position(u64),
 }
 
-/// The state of a thread. An error if the thread has ended, or if this thread may not inspect it: that takes
+/// The state of a thread. Fails if the thread exited, or if the calling thread may not inspect it. Inspection requires
 /// `privileges::caller_inspection`, and no capability is enough under `kernel.yama.ptrace_scope=3`.
 pub fn thread_state(tid: u32) -> io::Result<ThreadState> {
     let text = super::read(tid, "syscall")?;
@@ -41,7 +41,7 @@ pub fn thread_state(tid: u32) -> io::Result<ThreadState> {
 }
 
 impl WaitingCall {
-    /// Its number; -1 outside of any call.
+    /// The system call's number, or -1 outside of any call.
     #[must_use]
     pub fn number(self) -> i64 {
         self.number
@@ -66,8 +66,8 @@ impl WaitingCall {
         self.number == libc::SYS_preadv2 && self.arguments.is_some_and(|arguments| arguments[5] & NOWAIT != 0)
     }
 
-    /// Offset and length of the read of this thread from the file with this device and inode number. `None` for calls whose
-    /// range is not in their arguments, such as readv(2) and those of io_uring.
+    /// Offset and length of the read of this thread from the file with this device and inode number. `None` for calls
+    /// whose range is not in their arguments, such as readv(2) and those of io_uring.
     #[must_use]
     pub fn read_range(self, tid: u32, (dev, ino): (u64, u64)) -> Option<(u64, u64)> {
         let (start, length) = self.range()?;
@@ -104,9 +104,10 @@ fn parse(text: &str) -> Option<ThreadState> {
         "running" => return Some(ThreadState::Running),
         number => number.parse().ok()?,
     };
+
     let value = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
     let arguments = match words.map(value).collect::<Option<Vec<_>>>().as_deref() {
-        // A thread of the kernel has neither stack nor program, and the call of another thread or none.
+        // A kernel thread reports zero for both pointers, and shows the call of another thread or none.
         Some([arguments @ .., stack, program]) if *stack != 0 && *program != 0 => arguments.try_into().ok(),
         _ => None,
     };

@@ -7,8 +7,8 @@ use std::{fs, io};
 /// Stands for this process where a process id is expected, also if /proc belongs to another pid namespace.
 pub(super) const OWN: &str = "self";
 
-/// The content of a file about a process or thread. A name of a process may be any bytes, because the kernel cuts it after
-/// the 15th.
+/// Reads a file about a process or thread. Invalid UTF-8 is replaced: the name of a process may contain any bytes,
+/// because the kernel truncates it after the 15th.
 pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
     let bytes = fs::read(format!("/proc/{process}/{file}"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -19,7 +19,7 @@ pub fn fd_info(fd: impl AsFd) -> io::Result<String> {
     read(OWN, &format!("fdinfo/{}", fd.as_fd().as_raw_fd()))
 }
 
-/// The number that is all the content of a file of /proc or /sys.
+/// Reads a file of /proc or /sys that contains a single number.
 pub fn read_number<T: std::str::FromStr>(path: impl AsRef<std::path::Path>) -> Option<T> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }

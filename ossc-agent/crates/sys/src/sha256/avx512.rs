@@ -1,8 +1,8 @@
 //! SHA-256 with the rotations and the ternary logic of AVX-512.
 //!
 //! Names and section numbers are those of FIPS 180-4. The message schedules of eight blocks are computed side by side.
-//! A round computes the variables `e` and `a` in two lanes of one vector. No vector has 512 bits, which would lower the
-//! processor's clock.
+//! A round computes the variables `e` and `a` in two lanes of one vector. The code avoids 512-bit vectors, which would
+//! lower the CPU's clock.
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -39,7 +39,7 @@ type Block = [u8; BLOCK_BYTES];
 #[repr(C, align(32))]
 struct Words([i32; BATCH]);
 
-/// A running hash, which exists only on a processor with AVX-512VL.
+/// A running hash. It can only be created on a CPU with AVX-512VL.
 #[derive(Clone)]
 pub(super) struct Sha256 {
     state: [i32; 8],
@@ -51,12 +51,13 @@ pub(super) struct Sha256 {
 impl Sha256 {
     pub(super) fn new() -> Option<Self> {
         let is_supported = is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512vl");
-        // The initial state is that of section 5.3.3.
+        // Section 5.3.3 defines the initial state.
         is_supported.then(|| Self { state: fractions_of_primes(f64::sqrt), pending: Vec::new(), length: 0 })
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
+
         let missing = (BLOCK_BYTES - self.pending.len()) % BLOCK_BYTES;
         let (head, rest) = bytes.split_at(missing.min(bytes.len()));
         self.pending.extend(head);
@@ -64,6 +65,7 @@ impl Sha256 {
             self.pending.clear();
             self.compress(&[block]);
         }
+
         let (blocks, tail) = rest.as_chunks();
         self.compress(blocks);
         self.pending.extend(tail);
@@ -75,13 +77,14 @@ impl Sha256 {
         last.push(0x80);
         last.resize((last.len() + bits.len()).next_multiple_of(BLOCK_BYTES) - bits.len(), 0);
         last.extend(bits);
+
         self.compress(last.as_chunks().0);
         self.state.map(i32::to_be_bytes).concat()
     }
 
     fn compress(&mut self, blocks: &[Block]) {
         let mut words = [Words([0; BATCH]); ROUNDS];
-        // SAFETY: `new` has detected the features that this function needs.
+        // SAFETY: `new` detected the features that this function needs.
         unsafe { compress(&mut self.state, blocks, &mut words) }
     }
 }
@@ -93,11 +96,13 @@ fn fractions_of_primes<const N: usize>(root: fn(f64) -> f64) -> [i32; N] {
     array::from_fn(|_| primes.next().map_or(0, |prime| (root(prime.into()) * 2_f64.powi(32)) as i64 as i32))
 }
 
-/// The hash computation (6.2.2). `words` is scratch space, which this function would clear with vectors of 512 bits.
+/// The hash computation (6.2.2). The caller provides the scratch space `words`, because this function would clear it
+/// with 512-bit vectors.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS]) {
     let pair = |at: usize| _mm_setr_epi32(state[at + 4], state[at], 0, 0);
     let mut pairs = [pair(0), pair(1), pair(2), pair(3)];
+
     for batch in blocks.chunks(BATCH) {
         read_words(batch, words);
         schedule(words);
@@ -105,12 +110,13 @@ fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS])
             pairs = rounds(pairs, words, block);
         }
     }
+
     for (at, pair) in pairs.into_iter().enumerate() {
         (state[at + 4], state[at]) = (_mm_extract_epi32::<0>(pair), _mm_extract_epi32::<1>(pair));
     }
 }
 
-/// Reads the 16 words of each block. Inlined, the loop could get vectors of 512 bits.
+/// Reads the 16 words of each block. If this were inlined, the compiler could use 512-bit vectors for the loop.
 #[inline(never)]
 fn read_words(batch: &[Block], words: &mut [Words; ROUNDS]) {
     for (block, bytes) in (0..BATCH).zip(batch) {
@@ -125,11 +131,13 @@ fn read_words(batch: &[Block], words: &mut [Words; ROUNDS]) {
 fn schedule(words: &mut [Words; ROUNDS]) {
     // SAFETY: both types have the same size and alignment, and any bits are valid for them.
     let w = unsafe { &mut *std::ptr::from_mut(words).cast::<[__m256i; ROUNDS]>() };
+
     for t in 16..ROUNDS {
         let sigmas =
             _mm256_add_epi32(small_sigma::<7, 18, 3>(w[t - 15]), small_sigma::<17, 19, 10>(w[t - 2]));
         w[t] = _mm256_add_epi32(_mm256_add_epi32(w[t - 16], w[t - 7]), sigmas);
     }
+
     for (word, constant) in w.iter_mut().zip(&*K) {
         *word = _mm256_add_epi32(*word, _mm256_set1_epi32(*constant));
     }
@@ -154,16 +162,19 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
     let lanes = black_box([LANE_E, LANE_A]);
     let next = |latest, t: usize| round(latest, words[t].0[block], lanes);
     let join = |e, a| _mm_mask_blend_epi32(LANE_A, e, a);
+
     let mut latest = [join(state[0], state[2]), join(state[1], state[3]), state[2], state[3]];
     for t in 0..2 {
         latest = next(latest, t);
         latest[0] = join(latest[0], state[1 - t]);
     }
+
     latest = next(next(latest, 2), 3);
     // After four rounds each vector is in its register again.
     for t in (4..ROUNDS).step_by(4) {
         latest = next(next(next(next(latest, t), t + 1), t + 2), t + 3);
     }
+
     let of_a = round(round(latest, 0, lanes), 0, lanes);
     let sum = |at: usize| _mm_add_epi32(state[at], join(latest[at], of_a[at]));
     [sum(0), sum(1), sum(2), sum(3)]
@@ -183,14 +194,17 @@ fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -
     let older = _mm_sign_epi32(hd, _mm_setr_epi32(1, -1, 0, 0));
     let older = _mm_mask_add_epi32(older, lane_e, older, _mm_set1_epi32(word));
     let older = optimization_barrier(_mm_add_epi32(older, _mm_shuffle_epi32::<SWAP>(fb)));
+
     let rotated = |e, a| _mm_rorv_epi32(ea, _mm_setr_epi32(e, a, 0, 0));
     let sigma = _mm_ternarylogic_epi32::<XOR>(rotated(6, 2), rotated(11, 13), rotated(25, 22));
     let ch = _mm_mask_ternarylogic_epi32::<CH>(ea, lane_e, fb, gc);
     let ch_maj = _mm_mask_ternarylogic_epi32::<MAJ>(ch, lane_a, fb, gc);
+
     [_mm_add_epi32(optimization_barrier(_mm_add_epi32(older, ch_maj)), sigma), ea, fb, gc]
 }
 
-/// Keeps the order of a round's additions, which the compiler would make wait for each other.
+/// Fixes the order of a round's additions. The compiler would otherwise reorder them so that each waits for the
+/// previous one.
 fn optimization_barrier(mut sum: __m128i) -> __m128i {
     // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {} */", inout(xmm_reg) sum, options(pure, nomem, nostack, preserves_flags)) };

@@ -1,9 +1,11 @@
-//! Connects to a host some of whose addresses may not answer (Happy Eyeballs, RFC 8305). All TCP connections of the
-//! agent are opened here, for `http` and `peer`.
+//! Connects to a host whose addresses may not all answer (Happy Eyeballs, RFC 8305).
 //!
-//! The next address is tried 250 ms after the one before, or as soon as that fails, and the first connection wins. What
-//! worked is remembered and tried first. Working addresses are used round-robin, which spreads connections over the servers.
-//! An address that takes a connection and then leaves a request unanswered is tried last, until it answers one.
+//! The agent opens all its TCP connections here, for `http` and `peer`.
+//!
+//! Each address is tried 250 ms after the previous one, or as soon as that attempt fails, and the first connection
+//! wins. Addresses that worked are remembered and tried first. They are used round-robin, which spreads connections
+//! over the servers. An address that accepts a connection and then leaves a request unanswered is tried last, until it
+//! answers a request.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,7 +23,7 @@ use ossc_base::{Nic, lock};
 
 /// Time between two attempts (RFC 8305 section 5, "Connection Attempt Delay").
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// How long an outcome counts. Networks change.
+/// How long an outcome is remembered. It expires because networks change.
 const MEMORY: Duration = Duration::from_secs(600);
 
 /// Dialer that remembers which addresses work. Threads with runtimes of their own can share it.
@@ -37,15 +39,16 @@ pub struct HappyEyeballs {
 enum Outcome {
     /// It answered a request.
     Answered,
-    /// It took a connection in time.
+    /// It accepted a connection in time.
     Connected,
-    /// It did not.
+    /// It did not accept a connection in time.
     Unreachable,
-    /// It took a connection, but did not answer on it. This is the worst, because only a timeout reveals it.
+    /// It accepted a connection, but did not answer on it. This is the worst outcome, because only a timeout reveals
+    /// it.
     Silent,
 }
 
-/// The outcome of each address, and when that was.
+/// The latest outcome of each address, and when it was recorded.
 #[derive(Debug, Default)]
 struct Outcomes(Mutex<HashMap<SocketAddr, (Outcome, Instant)>>);
 
@@ -80,8 +83,8 @@ impl Remote {
         self.address
     }
 
-    /// Waits for a `response` of the address; `is_answer` says whether the result shows that the address works. If the caller
-    /// gives up by dropping the future, and the address has answered no request meanwhile, it counts as silent.
+    /// Waits for a `response` of the address; `is_answer` says whether the result shows that the address works. If the
+    /// caller gives up by dropping the future, and the address has answered no request meanwhile, it counts as silent.
     pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
         let mut wait = Wait { remote: self, since: Some(Instant::now()) };
         let result = response.await;
@@ -92,22 +95,22 @@ impl Remote {
         result
     }
 
-    /// Has the address count as silent, because its connection is of no use, such as after a failed TLS handshake.
+    /// Records the address as silent because its connection is unusable, for example after a failed TLS handshake.
     pub fn record_unusable(&self) {
         self.outcomes.record(self.address, Outcome::Silent);
     }
 
-    /// Whether the address has left a request unanswered, on any connection, and has answered none since.
+    /// Whether the address left a request unanswered, on any connection, and answered none since.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         matches!(self.outcomes.get(self.address), Some((Outcome::Silent, _)))
     }
 }
 
-/// A wait for a response, which records a silence if it is dropped before its end.
+/// A guard that records the address as silent if it is dropped before the response arrives.
 struct Wait<'a> {
     remote: &'a Remote,
-    /// None after the end.
+    /// When the wait began. It is `None` once the response arrived.
     since: Option<Instant>,
 }
 
@@ -121,8 +124,8 @@ impl Drop for Wait<'_> {
 }
 
 impl HappyEyeballs {
-    /// Connects to one of these addresses of a host within `limit`, from `source` if given. Returns the address as well.
-    /// The error names each address and what is wrong with it.
+    /// Connects to one of these addresses of a host within `limit`, from `source` if given. Returns the address as
+    /// well. The error names each address and what is wrong with it.
     pub async fn connect(
         &self,
         addresses: &[SocketAddr],
@@ -134,7 +137,9 @@ impl HappyEyeballs {
         let mut waiting = order.iter().copied();
         let mut attempts = JoinSet::new();
         let mut failures: Vec<(SocketAddr, io::Error)> = Vec::new();
+
         while failures.len() < order.len() {
+            // Start an attempt on the next address, if one is left.
             let latest = waiting.next();
             if let Some(address) = latest {
                 match tcp_socket(address, source) {
@@ -147,6 +152,8 @@ impl HappyEyeballs {
                     }
                 }
             }
+
+            // Wait until an attempt finishes, or until the next one is due.
             let next_at =
                 if waiting.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
             match timeout_at(next_at, attempts.join_next()).await {
@@ -160,7 +167,7 @@ impl HappyEyeballs {
                 }
                 Ok(_) => break,
                 Err(_) => {
-                    // It may still win.
+                    // The attempt keeps running, and may still win.
                     latest
                         .into_iter()
                         .for_each(|address| self.outcomes.record(address, Outcome::Unreachable));
@@ -170,20 +177,26 @@ impl HappyEyeballs {
                 }
             }
         }
+
         Err(failure(&order, failures, limit))
     }
 
-    /// Forgets that an address has left a request unanswered, because the request was given up for no fault of the address.
+    /// Forgets that an address left a request unanswered, because the request was cancelled through no fault of the
+    /// address.
     pub fn forget_silence(&self, address: SocketAddr) {
         lock(&self.outcomes.0).retain(|known, (outcome, _)| *known != address || *outcome != Outcome::Silent);
     }
 
-    /// The addresses that `source` can reach: first those that work and their family, last the unreachable and the silent
-    /// ones. Otherwise the families alternate, beginning with the one that the resolver prefers.
+    /// Orders the addresses that `source` can reach.
+    ///
+    /// Working addresses and untried ones of the same family come first, and unreachable and silent ones last. Within
+    /// each rank the families alternate, beginning with the one that the resolver prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
         let usable = |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
         let usable: Vec<SocketAddr> = addresses.iter().filter(usable).copied().collect();
         let Some(first) = usable.first() else { return usable };
+
+        // Rotate each family, and number its addresses so that sorting interleaves the families.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let (mut preferred, mut others): (Vec<_>, Vec<_>) =
             usable.iter().partition(|address| address.is_ipv4() == first.is_ipv4());
@@ -193,10 +206,12 @@ impl HappyEyeballs {
             family.rotate_left(start);
             order.extend((0..).zip(family.iter().copied()));
         }
+
         let outcome = |address: &SocketAddr| self.outcomes.get(*address).map(|(outcome, _)| outcome);
         let works = |address| matches!(outcome(address), Some(Outcome::Answered | Outcome::Connected));
         let family_works =
             |is_ipv4| usable.iter().any(|address| address.is_ipv4() == is_ipv4 && works(address));
+
         // Each key is computed once, because other threads record outcomes meanwhile.
         order.sort_by_cached_key(|(place, address): &(usize, SocketAddr)| match outcome(address) {
             Some(Outcome::Silent) => (3, *place),
@@ -208,7 +223,7 @@ impl HappyEyeballs {
     }
 }
 
-/// One error for all attempts. Those without a result have timed out.
+/// Combines all attempts into one error. An attempt without a result counts as timed out.
 fn failure(order: &[SocketAddr], failures: Vec<(SocketAddr, io::Error)>, limit: Duration) -> io::Error {
     if order.is_empty() {
         return io::Error::new(io::ErrorKind::AddrNotAvailable, "no address of the source's IP version");
@@ -216,10 +231,12 @@ fn failure(order: &[SocketAddr], failures: Vec<(SocketAddr, io::Error)>, limit: 
     let is_pending = |address: &&SocketAddr| failures.iter().all(|(failed, _)| failed != *address);
     let late = order.iter().filter(is_pending).map(|address| format!("{address}: timed out after {limit:?}"));
     let late: Vec<String> = late.collect();
+
     let kind = match failures.last() {
         Some((_, error)) if late.is_empty() => error.kind(),
         _ => io::ErrorKind::TimedOut,
     };
+
     let failed = failures.iter().map(|(address, error)| format!("{address}: {error}"));
     io::Error::new(kind, failed.chain(late).collect::<Vec<_>>().join("; "))
 }
