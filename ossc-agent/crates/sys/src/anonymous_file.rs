@@ -24,8 +24,9 @@ pub const PATH_IN_PROC: &str = "/memfd:ossc-model";
 /// 200 bytes of `name`.
 pub fn create(name: &str, size: u64) -> io::Result<File> {
     let name = format!("ossc-model/{}", &name[..name.floor_char_boundary(200)]);
-    let created =
-        File::from(memfd_create(name.as_str(), MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
+    let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
+    let created = File::from(memfd_create(name.as_str(), flags)?);
+
     created.set_len(size)?;
     fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
 
@@ -47,6 +48,7 @@ pub fn can_collapse() -> bool {
 /// Atomically closes `file` and makes its descriptor refer to `other` (dup3(2)).
 pub fn replace(file: &File, other: &File) -> io::Result<()> {
     // SAFETY: both descriptors are open before and after the call, and each keeps its owner.
-    Ok(Errno::result(unsafe { libc::dup3(other.as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) })
-        .map(drop)?)
+    let status = unsafe { libc::dup3(other.as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) };
+    Errno::result(status)?;
+    Ok(())
 }

@@ -68,7 +68,10 @@ pub fn mount_read_only(
 
         mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
         fs::create_dir(target.join(DATA))?;
-        fill.map_or_else(|| link_entries(source, target, masked), |fill| fill())?;
+        match fill {
+            Some(fill) => fill()?,
+            None => link_entries(source, target, masked)?,
+        }
         mount_files(source, &target.join(DATA), masked)?;
 
         // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the
@@ -100,18 +103,20 @@ pub fn mount_from_host(path: &Path) -> io::Result<()> {
 fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
     let build = || prepare().and_then(|()| clone_tree(target));
     let built = std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, build).map(|it| it.join())
+        std::thread::Builder::new().spawn_scoped(scope, build).map(|thread| thread.join())
     });
     let tree = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
 
     let status = target.with_nix_path(|target| {
-        let (tree, flags) = (tree.as_raw_fd(), MOVE_MOUNT_F_EMPTY_PATH);
+        let tree = tree.as_raw_fd();
+        let flags = MOVE_MOUNT_F_EMPTY_PATH;
         // SAFETY: both paths end with NUL and outlive the call, which only reads them.
         unsafe {
             libc::syscall(libc::SYS_move_mount, tree, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags)
         }
     })?;
-    Ok(Errno::result(status).map(drop)?)
+    Errno::result(status)?;
+    Ok(())
 }
 
 /// Detaches all mounts at a path. Does nothing if there is none.
@@ -141,18 +146,22 @@ fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
 /// Mounts a new file system. Under SELinux, all its files share one label, so that the kubelet does not ask for
 /// another.
 fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
-    let with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
-    // A disk keeps its labels when SELinux is turned off.
-    if selinux::label(source).is_some() && with(&format!("{options},context={SHARED_LABEL}")).is_ok() {
+    let mount_with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
+
+    // A disk keeps its labels when SELinux is turned off, so fall back to a mount without the label.
+    if selinux::label(source).is_some() && mount_with(&format!("{options},context={SHARED_LABEL}")).is_ok() {
         return Ok(());
     }
-    Ok(with(options)?)
+    Ok(mount_with(options)?)
 }
 
 fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     // An overlay needs two layers, so an empty tmpfs serves as the second.
     mount_new(source, target, "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
-    let (files, empty) = (File::open(source)?, File::open(target)?);
+
+    // Name the layers by descriptor, because those paths contain no commas or colons.
+    let files = File::open(source)?;
+    let empty = File::open(target)?;
     let layers = format!("lowerdir=/proc/self/fd/{}:/proc/self/fd/{}", files.as_raw_fd(), empty.as_raw_fd());
     mount_new(source, target, "overlay", MsFlags::MS_RDONLY, &layers)?;
 

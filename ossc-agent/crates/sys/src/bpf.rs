@@ -109,9 +109,12 @@ pub fn load(
     };
 
     // Truncate the name so that the last byte stays zero.
-    let room = attributes.name.len() - 1;
-    attributes.name.iter_mut().zip(name.bytes().take(room)).for_each(|(to, from)| *to = from);
-    // Explained only if it is refused, because that takes the verifier longer.
+    let max_name_len = attributes.name.len() - 1;
+    for (slot, byte) in attributes.name.iter_mut().zip(name.bytes().take(max_name_len)) {
+        *slot = byte;
+    }
+
+    // Logging slows the verifier down, so the first attempt requests no log.
     let refused = match call(BPF_PROG_LOAD, &attributes) {
         Ok(fd) => return Ok(own(fd)),
         Err(source) => source,
@@ -119,8 +122,9 @@ pub fn load(
 
     // Retry with a log, to learn why the program was rejected.
     let mut log = vec![0_u8; LOG_BYTES];
-    (attributes.log, attributes.log_size, attributes.log_level) =
-        (address(log.as_mut_ptr()), u32::try_from(LOG_BYTES).unwrap_or(0), 1);
+    attributes.log = address(log.as_mut_ptr());
+    attributes.log_size = u32::try_from(LOG_BYTES).unwrap_or(0);
+    attributes.log_level = 1;
     match call(BPF_PROG_LOAD, &attributes) {
         Ok(fd) => Ok(own(fd)),
         Err(_) => {

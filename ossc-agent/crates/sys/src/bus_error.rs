@@ -45,14 +45,18 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
     set_guarded([addresses.start, addresses.end]);
     let result = read();
     set_guarded([0, 0]);
-    (!WAS_LOST.with(|lost| lost.swap(false, Ordering::Relaxed))).then_some(result)
+
+    let was_lost = WAS_LOST.with(|lost| lost.swap(false, Ordering::Relaxed));
+    if was_lost { None } else { Some(result) }
 }
 
 /// The fences keep the compiler from moving reads of the mapping across the change, which only the handler sees.
 fn set_guarded(addresses: [usize; 2]) {
     compiler_fence(Ordering::SeqCst);
     GUARDED.with(|guarded| {
-        guarded.iter().zip(addresses).for_each(|(slot, address)| slot.store(address, Ordering::Relaxed));
+        for (slot, address) in guarded.iter().zip(addresses) {
+            slot.store(address, Ordering::Relaxed);
+        }
     });
     compiler_fence(Ordering::SeqCst);
 }

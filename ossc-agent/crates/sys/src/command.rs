@@ -46,7 +46,10 @@ pub enum OnParentDeath {
 
 impl OnParentDeath {
     fn listen(self) -> io::Result<Option<OtherSignals>> {
-        (self == Self::Kill).then(OtherSignals::listen).transpose()
+        match self {
+            Self::Continue => Ok(None),
+            Self::Kill => Ok(Some(OtherSignals::listen()?)),
+        }
     }
 }
 
@@ -85,7 +88,9 @@ impl ChildProcess {
         let other_signals = on_parent_death.listen()?;
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
-        Ok(Some(Self { other_signals, ..Self::from_pid(pid, OnParentDeath::Continue)? }))
+
+        let child = Self::from_pid(pid, OnParentDeath::Continue)?;
+        Ok(Some(Self { other_signals, ..child }))
     }
 
     /// Takes over a child that this process started, possibly before it re-executed itself.
@@ -93,7 +98,9 @@ impl ChildProcess {
     /// # Errors
     /// If a thread cannot be started.
     pub fn from_pid(pid: u32, on_parent_death: OnParentDeath) -> io::Result<Self> {
-        Ok(Self { other_signals: on_parent_death.listen()?, ..Self::with_waiter(pid, wait_for_pid)? })
+        let other_signals = on_parent_death.listen()?;
+        let child = Self::with_waiter(pid, wait_for_pid)?;
+        Ok(Self { other_signals, ..child })
     }
 
     /// Tracks a process whose exit `wait` reports. `wait` runs on its own thread.
@@ -171,7 +178,8 @@ impl ChildProcess {
         }
 
         // SAFETY: the call takes only numbers. nix's wrapper does not support real-time signals.
-        if let Err(error) = Errno::result(unsafe { libc::kill(self.pid.as_raw(), signal) }) {
+        let status = unsafe { libc::kill(self.pid.as_raw(), signal) };
+        if let Err(error) = Errno::result(status) {
             tracing::debug!(
                 event = "signal_not_forwarded",
                 %error,

@@ -46,9 +46,10 @@ impl Crc64 {
         if let Some((folded, rest)) = fold::most(self.polynomial, self.digest.get_state(), bytes) {
             self.digest = Digest::new_with_init_state(algorithm(self.polynomial), 0);
             self.digest.update(&folded);
-            return self.digest.update(rest);
+            self.digest.update(rest);
+        } else {
+            self.digest.update(bytes);
         }
-        self.digest.update(bytes);
     }
 
     /// The checksum of all bytes so far, as a store sends it.

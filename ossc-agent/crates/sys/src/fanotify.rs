@@ -114,7 +114,8 @@ impl Group {
 
     /// Whether the events report thread ids. A group that was taken over from version 0.1.0 reports process ids.
     pub fn reports_threads(&self) -> io::Result<bool> {
-        Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
+        let group = FanotifyGroup::parse(&fd_info(self)?);
+        Ok(group.is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
     }
 
     /// Creates a group that only receives notifications. The kernel consults groups with permission events first.
@@ -145,7 +146,8 @@ impl Group {
     /// file is gone: a descriptor, even one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`,
     /// fs/dcache.c).
     pub fn has_marks(&self) -> io::Result<bool> {
-        Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| !group.marks.is_empty()))
+        let group = FanotifyGroup::parse(&fd_info(self)?);
+        Ok(group.is_some_and(|group| !group.marks.is_empty()))
     }
 
     /// Requests permission events for accesses to the inode behind `file`. Descriptors that are already open raise no
@@ -208,13 +210,13 @@ impl Group {
         most: usize,
         buffer: &'b mut EventBuffer,
     ) -> io::Result<impl Iterator<Item = Result<PermissionEvent, MalformedRecord>> + use<'b>> {
-        let record = match mark {
+        let record_len = match mark {
             Mark::PreAccess | Mark::OpenAndPreAccess => RANGE_RECORD_LEN,
             Mark::Open | Mark::Access | Mark::OpenAndAccess => record::METADATA_LEN,
         };
         // An earlier agent may have left marks whose events have ranges, and the kernel returns no event that does not
         // fit.
-        let len = (most.min(MAX_BATCH_EVENTS) * record).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
+        let len = (most.min(MAX_BATCH_EVENTS) * record_len).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
         let filled = buffer.fill(&self.fd, len)?.min(len);
 
         Ok(EventRecords::new(&buffer.bytes[..filled]).map(|record| {
@@ -244,14 +246,16 @@ impl Group {
     /// The kernel compares nothing else (`process_access_response`), so the number must not belong to a newer event.
     /// Returns `NotFound` if no reader waits for this number.
     pub fn deny_fd(&self, number: RawFd, errno: Errno) -> io::Result<()> {
-        let with = |errno: Errno| {
+        let deny_with = |errno: Errno| {
             let code = (errno as i32).cast_unsigned() & FAN_ERRNO_MASK;
             self.respond(number, libc::FAN_DENY | (code << FAN_ERRNO_SHIFT))
         };
-        let refused = |error: &io::Error| error.kind() == io::ErrorKind::InvalidInput;
-        match with(errno) {
-            Err(error) if refused(&error) => match with(Errno::EIO) {
-                Err(error) if refused(&error) => self.respond(number, libc::FAN_DENY),
+        let is_rejected = |error: &io::Error| error.kind() == io::ErrorKind::InvalidInput;
+
+        // If the kernel rejects the errno, fall back to EIO, and then to a plain denial.
+        match deny_with(errno) {
+            Err(error) if is_rejected(&error) => match deny_with(Errno::EIO) {
+                Err(error) if is_rejected(&error) => self.respond(number, libc::FAN_DENY),
                 answered => answered,
             },
             answered => answered,
@@ -326,9 +330,9 @@ impl EventBuffer {
 
         let filled = area.memory.read_into(from.as_fd(), area.first_word, len)?.min(len);
         area.used_words = filled.div_ceil(WORD_BYTES);
-        for (word, bytes) in
-            self.bytes.as_chunks_mut::<WORD_BYTES>().0.iter_mut().take(area.used_words).enumerate()
-        {
+
+        let (words, _) = self.bytes.as_chunks_mut::<WORD_BYTES>();
+        for (word, bytes) in words.iter_mut().take(area.used_words).enumerate() {
             *bytes = area.memory.load(area.first_word + word).to_ne_bytes();
         }
         Ok(filled)

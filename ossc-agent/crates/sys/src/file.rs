@@ -139,12 +139,15 @@ pub struct FreeSpace {
 impl FreeSpace {
     /// Free space of the file system of an open file (fstatfs(2)).
     pub fn of(fd: impl AsFd) -> io::Result<Self> {
-        let facts = statfs::fstatfs(fd)?;
-        let unit = u64::try_from(facts.block_size()).unwrap_or(0);
-        let bytes = (facts.blocks() > 0).then(|| facts.blocks_available().saturating_mul(unit));
-        let is_memory = facts.filesystem_type() == statfs::TMPFS_MAGIC;
-        let total = facts.blocks().saturating_mul(unit);
-        Ok(Self { bytes, total, inodes: (facts.files() > 0).then(|| facts.files_free()), is_memory })
+        let stats = statfs::fstatfs(fd)?;
+        let block_size = u64::try_from(stats.block_size()).unwrap_or(0);
+
+        Ok(Self {
+            bytes: (stats.blocks() > 0).then(|| stats.blocks_available().saturating_mul(block_size)),
+            total: stats.blocks().saturating_mul(block_size),
+            inodes: (stats.files() > 0).then(|| stats.files_free()),
+            is_memory: stats.filesystem_type() == statfs::TMPFS_MAGIC,
+        })
     }
 
     /// Free bytes of the file system of a folder, if they are known.
@@ -211,12 +214,21 @@ impl FileStat {
 /// (statx(2), nfs(5)).
 pub fn current_metadata(file: &File) -> io::Result<fs::Metadata> {
     // From include/uapi/linux/fcntl.h and stat.h.
-    const STATX: (libc::c_int, libc::c_uint, usize) = (0x2000, 0x7ff, 256);
-    let (flags, mut unused) = (libc::AT_EMPTY_PATH | STATX.0, [0_u64; STATX.2 / 8]);
+    const AT_STATX_FORCE_SYNC: libc::c_int = 0x2000;
+    const STATX_BASIC_STATS: libc::c_uint = 0x7ff;
+    /// Size of `struct statx`.
+    const STATX_BYTES: usize = 256;
+
+    // This call only refreshes the client's cache.
+    let fd = file.as_raw_fd();
+    let flags = libc::AT_EMPTY_PATH | AT_STATX_FORCE_SYNC;
+    let mut unused = [0_u64; STATX_BYTES / 8];
     // SAFETY: the descriptor is open, the path is a C string, and the buffer has the size and alignment of the result.
-    Errno::result(unsafe {
-        libc::syscall(libc::SYS_statx, file.as_raw_fd(), c"".as_ptr(), flags, STATX.1, unused.as_mut_ptr())
-    })?;
+    let outcome = unsafe {
+        libc::syscall(libc::SYS_statx, fd, c"".as_ptr(), flags, STATX_BASIC_STATS, unused.as_mut_ptr())
+    };
+    Errno::result(outcome)?;
+
     file.metadata()
 }
 
@@ -241,7 +253,8 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
 /// `on_created` for each new one.
 pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    let missing: Vec<_> = path.ancestors().take_while(|above| !above.exists()).collect();
+    let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+
     for directory in missing.into_iter().rev() {
         match fs::create_dir(directory) {
             Ok(()) => on_created(directory),
@@ -254,9 +267,11 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
         let created = File::from(open(directory, flags, Mode::empty())?);
 
         // A team's directory passes on its set-group-ID bit, and with it the right to write (inode(7)).
-        let is_of_team = |above: &Path| above.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
-        let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_of_team);
-        match fchmod(&created, Mode::from_bits_truncate(if is_shared { 0o2775 } else { 0o755 })) {
+        let is_team_directory =
+            |parent: &Path| parent.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
+        let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_team_directory);
+        let mode = if is_shared { 0o2775 } else { 0o755 };
+        match fchmod(&created, Mode::from_bits_truncate(mode)) {
             // The mount options of a share may dictate all modes.
             Ok(()) | Err(Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS) => {}
             Err(error) => return Err(error.into()),
@@ -291,13 +306,15 @@ pub fn check_writeback(file: &File) -> io::Result<()> {
 /// Writes a range of a file back to its disk, and waits until that is done. To survive a power loss, the file also
 /// needs fsync(2), which then finishes quickly.
 pub fn write_back(file: &File, range: ByteRange) -> io::Result<()> {
-    let number = |bytes| i64::try_from(bytes).map_err(|_| Errno::EFBIG);
-    let (offset, len) = (number(range.start())?, number(range.len())?);
+    let to_i64 = |bytes| i64::try_from(bytes).map_err(|_| Errno::EFBIG);
+    let offset = to_i64(range.start())?;
+    let len = to_i64(range.len())?;
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
 
     // SAFETY: plain numbers and a descriptor that `file` keeps open; no memory is touched.
-    Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) })?;
+    let outcome = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) };
+    Errno::result(outcome)?;
     Ok(())
 }
 
@@ -430,7 +447,9 @@ pub fn cached_bytes(file: &File) -> Option<u64> {
 /// Like [`cached_bytes`], for `length` bytes from `offset` on; a length of 0 means to the end of the file.
 #[must_use]
 pub fn cached_bytes_in_range(file: BorrowedFd<'_>, offset: u64, length: u64) -> Option<u64> {
-    let (range, mut found) = (CacheStatRange { offset, length }, CacheStat::default());
+    let range = CacheStatRange { offset, length };
+    let mut found = CacheStat::default();
+
     // SAFETY: both structs have the kernel's layout and live through the call, which writes only the second one.
     let outcome =
         unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), &raw const range, &raw mut found, 0) };
@@ -500,8 +519,11 @@ pub fn has_shared_extents(file: &File) -> bool {
         };
         // SAFETY: `map` has the kernel's layout and room for `extent_count` extents, and outlives the call.
         let outcome = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as libc::Ioctl, &raw mut map) };
-        let extents =
-            map.extents.get(..map.mapped_extents as usize).filter(|_| outcome == 0).unwrap_or_default();
+        if outcome != 0 {
+            return false;
+        }
+
+        let extents = map.extents.get(..map.mapped_extents as usize).unwrap_or_default();
         if extents.iter().any(|extent| extent.flags & FIEMAP_EXTENT_SHARED != 0) {
             return true;
         }
@@ -515,7 +537,10 @@ pub fn has_shared_extents(file: &File) -> bool {
 
 /// Treats the removal of a missing file as a success.
 pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Atomically replaces the file at `path`. `create` writes the new file to the temporary path that it is given.
@@ -523,9 +548,13 @@ pub fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io:
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     // Remove any leftover of an earlier process with the same pid. Usually there is none.
     fs::remove_file(&temporary).ok();
-    create(&temporary)
-        .and_then(|()| fs::rename(&temporary, path))
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+
+    let result = create(&temporary).and_then(|()| fs::rename(&temporary, path));
+    if result.is_err() {
+        // The first error is the one to report.
+        fs::remove_file(&temporary).ok();
+    }
+    result
 }
 #[cfg(test)]
 mod tests {

@@ -54,9 +54,14 @@ impl FileTree {
             let mut names: Vec<_> = entries.iter().map(fs::DirEntry::file_name).collect();
             names.retain(|name| !is_skipped(name));
             names.sort();
-            // A link to nowhere, or a file that has gone since, is not a file.
-            let paths = names.iter().map(|name| path.join(name)).filter(|path| path.exists());
-            paths.into_iter().try_for_each(|path| self.add(&path, is_skipped))?;
+
+            for name in &names {
+                let entry = path.join(name);
+                // Skip dangling links, and files that were removed after the listing.
+                if entry.exists() {
+                    self.add(&entry, is_skipped)?;
+                }
+            }
         }
         Ok(())
     }

@@ -42,11 +42,12 @@ fn count_below(root: &Path) -> usize {
 }
 
 fn is_discrete_nvidia(device: &Path) -> bool {
-    let begins =
-        |file, start| fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(start));
-    begins("vendor", NVIDIA)
-        && begins("class", DISPLAY_CLASS)
-        && !UNIFIED_DEVICES.iter().any(|start| begins("device", start))
+    let starts_with =
+        |file, prefix| fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(prefix));
+
+    starts_with("vendor", NVIDIA)
+        && starts_with("class", DISPLAY_CLASS)
+        && !UNIFIED_DEVICES.iter().any(|prefix| starts_with("device", prefix))
 }
 
 #[cfg(test)]

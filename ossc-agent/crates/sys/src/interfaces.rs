@@ -12,15 +12,20 @@ const VIRTUAL_DRIVERS: [&str; 5] = ["virtio_net", "vmxnet3", "hv_netvsc", "vif",
 /// Each IP address, with the name of its interface.
 #[must_use]
 pub fn addresses() -> Vec<(String, IpAddr)> {
-    let address = |entry: InterfaceAddress| {
-        let found = entry.address?;
-        let v4 = found.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        Some((entry.interface_name, v4.or_else(|| Some(IpAddr::V6(found.as_sockaddr_in6()?.ip())))?))
-    };
-    getifaddrs().into_iter().flatten().filter_map(address).collect()
+    getifaddrs().into_iter().flatten().filter_map(name_and_ip).collect()
 }
 
-/// The interface that has an address.
+/// Returns `None` for an entry without an IP address.
+fn name_and_ip(entry: InterfaceAddress) -> Option<(String, IpAddr)> {
+    let address = entry.address?;
+    let ip = match address.as_sockaddr_in() {
+        Some(v4) => IpAddr::V4(v4.ip()),
+        None => IpAddr::V6(address.as_sockaddr_in6()?.ip()),
+    };
+    Some((entry.interface_name, ip))
+}
+
+/// The name of the interface that owns `address`.
 #[must_use]
 pub fn interface_of(address: IpAddr) -> Option<String> {
     addresses().into_iter().find(|(_, found)| *found == address).map(|(name, _)| name)

@@ -35,7 +35,8 @@ impl IoPriority {
 
         // SAFETY: the call takes only numbers. 0 is the calling thread.
         let outcome = unsafe { libc::syscall(libc::SYS_ioprio_set, WHO_PROCESS, 0, class << CLASS_SHIFT) };
-        Ok(Errno::result(outcome).map(drop)?)
+        Errno::result(outcome)?;
+        Ok(())
     }
 }
 

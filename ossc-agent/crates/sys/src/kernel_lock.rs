@@ -9,6 +9,7 @@
 
 mod search;
 
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -92,14 +93,19 @@ impl PinnedLock {
     /// Opens the lock at a path. Returns `None` if the path is not a lock.
     fn open(path: PathBuf) -> io::Result<Option<Self>> {
         let Some(model_dir) = model_dir_in_name(&path) else { return Ok(None) };
-        let about = fs::symlink_metadata(&path)?;
-        if !about.is_dir() {
+        let metadata = fs::symlink_metadata(&path)?;
+        if !metadata.is_dir() {
             return Ok(None);
         }
-        let name =
-            fs::read_dir(&path)?.next().transpose()?.map(|entry| entry.file_name()).unwrap_or_default();
+
+        // The name of every entry begins with the id.
+        let name = match fs::read_dir(&path)?.next() {
+            Some(entry) => entry?.file_name(),
+            None => OsString::new(),
+        };
         let id = name.to_string_lossy().split('-').next().and_then(|id| u64::from_str_radix(id, 16).ok());
-        let is_own = about.uid() == nix::unistd::geteuid().as_raw();
+
+        let is_own = metadata.uid() == nix::unistd::geteuid().as_raw();
         Ok(Some(Self { path, id: id.unwrap_or(0), model_dir, is_own }))
     }
 
@@ -139,8 +145,14 @@ impl PinnedLock {
     /// # Errors
     /// The lock was removed.
     pub fn entry_names(&self) -> io::Result<Vec<String>> {
-        let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.split_once('-')?.1.to_owned());
-        fs::read_dir(&self.path)?.filter_map(|entry| entry.map(name).transpose()).collect()
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let file_name = entry?.file_name();
+            if let Some((_id, name)) = file_name.to_str().and_then(|name| name.split_once('-')) {
+                names.push(name.to_owned());
+            }
+        }
+        Ok(names)
     }
 
     /// Sends a request about the file behind `fd`. Needs no privileges.
@@ -185,7 +197,9 @@ impl PinnedLock {
             self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).unwrap_or_default();
 
             // Remove the entries by id, because a new lock may already use the same directory.
-            self.entry_names()?.iter().try_for_each(|name| fs::remove_file(self.entry(name)))?;
+            for name in &self.entry_names()? {
+                fs::remove_file(self.entry(name))?;
+            }
             fs::remove_dir(&self.path)
         };
         crate::file::ignore_missing(remove())
@@ -206,7 +220,9 @@ fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
 /// `None` if waiting for another process times out.
 #[must_use]
 pub fn exclude_others() -> Option<File> {
-    let (root, deadline) = (File::open(ROOT).ok()?, Instant::now() + EXCLUSION_TIMEOUT);
+    let root = File::open(ROOT).ok()?;
+    let deadline = Instant::now() + EXCLUSION_TIMEOUT;
+
     loop {
         match root.try_lock() {
             Ok(()) => return Some(root),
@@ -223,9 +239,14 @@ pub fn exclude_others() -> Option<File> {
 /// The bpf file system cannot be read.
 pub fn all() -> io::Result<Vec<PinnedLock>> {
     let Some(entries) = unless_absent(fs::read_dir(ROOT))? else { return Ok(Vec::new()) };
-    let open =
-        |entry: io::Result<fs::DirEntry>| Ok(unless_absent(PinnedLock::open(entry?.path()))?.flatten());
-    entries.filter_map(|entry| open(entry).transpose()).collect()
+
+    let mut locks = Vec::new();
+    for entry in entries {
+        if let Some(lock) = unless_absent(PinnedLock::open(entry?.path()))?.flatten() {
+            locks.push(lock);
+        }
+    }
+    Ok(locks)
 }
 
 /// The locks of this model directory; none if it does not exist.
@@ -317,12 +338,15 @@ pub fn remove_abandoned(model_dir: &Path, hidden: &Path) -> io::Result<bool> {
 /// Whether another process has a file of this directory open.
 fn is_any_open(directory: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(directory)? {
-        let (entry, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
+        let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
+
         let is_open = if kind.is_dir() {
-            is_any_open(&entry)?
+            is_any_open(&path)?
+        } else if kind.is_file() {
+            let file = File::options().read(true).write(true).open(&path)?;
+            lease::is_open_elsewhere(file.as_fd())?
         } else {
-            kind.is_file()
-                && lease::is_open_elsewhere(File::options().read(true).write(true).open(&entry)?.as_fd())?
+            false
         };
         if is_open {
             return Ok(true);

@@ -43,7 +43,10 @@ impl LogFile {
         let path = std::path::absolute(path)?;
 
         // The OSS Connector's config.json names files in /var/log/oss-connector, which only its own package creates.
-        path.parent().map(fs::create_dir_all).transpose()?;
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent)?;
+        }
+
         let open = OpenFile { file: open_append(&path)?, has_partial_line: false }.into();
         Ok(Self { path, auto_reopen: false, open })
     }
@@ -96,8 +99,9 @@ impl LogFile {
     fn is_at_path(&self) -> bool {
         let open = lock(&self.open);
         let inode = |metadata: io::Result<fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
-        let (named, own) = (inode(fs::metadata(&self.path)), inode(open.file.metadata()));
-        named.is_some() && named == own
+        let at_path = inode(fs::metadata(&self.path));
+        let in_use = inode(open.file.metadata());
+        at_path.is_some() && at_path == in_use
     }
 }
 

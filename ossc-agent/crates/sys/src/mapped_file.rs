@@ -60,7 +60,9 @@ impl MappedFile {
     /// Those of recv(2). EFAULT means that the file did not accept the bytes, which remain in the socket. pwrite(2)
     /// then gives the reason.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
-        let target = ptr::with_exposed_provenance_mut(self.address_of(offset, len).ok_or(Errno::EFAULT)?);
+        let address = self.address_of(offset, len).ok_or(Errno::EFAULT)?;
+        let target = ptr::with_exposed_provenance_mut(address);
+
         // SAFETY: the kernel writes at most `len` bytes, all of them in this mapping.
         let received = unsafe { libc::recv(socket.as_raw_fd(), target, len, libc::MSG_DONTWAIT) };
         Ok(Errno::result(received)?.cast_unsigned())
@@ -101,25 +103,32 @@ impl MappedFile {
         let whole = ByteRange::at(range.start(), range.len() - range.len() % PIECE_SIZE);
 
         // The kernel does not collapse a range without pages, so fault in one page of each huge page first.
-        let mut seeds = (whole.start() / PIECE_SIZE..whole.end() / PIECE_SIZE).map(seed_offset);
-        seeds.try_for_each(|offset| self.advise(ByteRange::at(offset, 1), MADV_POPULATE_READ))?;
+        for huge_page in whole.start() / PIECE_SIZE..whole.end() / PIECE_SIZE {
+            self.advise(ByteRange::at(seed_offset(huge_page), 1), MADV_POPULATE_READ)?;
+        }
+
         self.advise(whole, MADV_COLLAPSE)
     }
 
     fn advise(&self, range: ByteRange, advice: libc::c_int) -> io::Result<()> {
         let len = usize::try_from(range.len()).unwrap_or(usize::MAX);
-        let at = self.address_of(range.start(), len).ok_or(Errno::EFAULT)?;
-        // SAFETY: only pages of this mapping. With each advice of this module, those of a shared mapping keep their content.
-        Ok(Errno::result(unsafe { libc::madvise(ptr::with_exposed_provenance_mut(at), len, advice) })
-            .map(drop)?)
+        let address = self.address_of(range.start(), len).ok_or(Errno::EFAULT)?;
+
+        // SAFETY: the range lies in this mapping. No advice that this module gives changes the content of a shared
+        // mapping.
+        let status = unsafe { libc::madvise(ptr::with_exposed_provenance_mut(address), len, advice) };
+        Errno::result(status)?;
+        Ok(())
     }
 
     /// The address of `len` bytes at this offset, if they lie in the mapping and the mapping is still usable.
     fn address_of(&self, offset: u64, len: usize) -> Option<usize> {
         let offset = usize::try_from(offset).ok()?;
         let is_inside = offset.checked_add(len).is_some_and(|end| end <= self.mapping.len());
-        (is_inside && !self.is_lost.load(Ordering::Acquire))
-            .then(|| self.mapping.start().as_ptr().expose_provenance() + offset)
+        if !is_inside || self.is_lost.load(Ordering::Acquire) {
+            return None;
+        }
+        Some(self.mapping.start().as_ptr().expose_provenance() + offset)
     }
 }
 

@@ -66,10 +66,12 @@ impl SharedMemory {
 
     /// Reads up to `bytes` bytes with one read(2), straight into the memory from word `at` on.
     pub fn read_into(&self, from: BorrowedFd<'_>, at: usize, bytes: usize) -> io::Result<usize> {
-        let end = bytes.div_ceil(WORD_BYTES).checked_add(at).filter(|end| *end <= self.words());
-        let Some(start) = self.word(at).filter(|_| end.is_some()) else {
+        let end = bytes.div_ceil(WORD_BYTES).checked_add(at);
+        if end.is_none_or(|end| end > self.words()) {
             return Err(Errno::EFAULT.into());
-        };
+        }
+        let start = self.word(at).ok_or(Errno::EFAULT)?;
+
         // SAFETY: `at` and `bytes` were checked to lie in the mapping, which only atomics look into.
         let filled = unsafe { libc::read(from.as_raw_fd(), start.as_ptr().cast(), bytes) };
         Ok(usize::try_from(Errno::result(filled)?).unwrap_or(0))

@@ -59,12 +59,17 @@ pub fn dirty_limit() -> Option<u64> {
     let free = free_memory()?.reclaimable;
     let threshold = |name, default_percent| {
         let setting = |unit| read_number::<u64>(format!("/proc/sys/vm/{name}_{unit}"));
-        let of_ratio = || free / 100 * setting("ratio").unwrap_or(default_percent);
-        setting("bytes").filter(|bytes| *bytes > 0).unwrap_or_else(of_ratio)
+        match setting("bytes") {
+            Some(bytes) if bytes > 0 => bytes,
+            _ => free / 100 * setting("ratio").unwrap_or(default_percent),
+        }
     };
-    let (hard, background) = (threshold("dirty", 20), threshold("dirty_background", 10));
-    // As in `domain_dirty_limits`.
-    Some(hard.midpoint(if background < hard { background } else { hard / 2 }))
+
+    let hard = threshold("dirty", 20);
+    let background = threshold("dirty_background", 10);
+    // The kernel applies the same correction in `domain_dirty_limits`.
+    let background = if background < hard { background } else { hard / 2 };
+    Some(hard.midpoint(background))
 }
 
 /// Whether so many pages of the machine are dirty that the kernel slows writers down to the speed of their disk
@@ -73,8 +78,10 @@ pub fn dirty_limit() -> Option<u64> {
 pub fn throttles_writers() -> bool {
     let table = fs::read_to_string("/proc/vmstat").unwrap_or_default();
     let pages = |name| table.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0u64);
-    pages("nr_dirty ") + pages("nr_writeback ")
-        > pages("nr_dirty_threshold ").midpoint(pages("nr_dirty_background_threshold "))
+
+    let unwritten = pages("nr_dirty ") + pages("nr_writeback ");
+    let ceiling = pages("nr_dirty_threshold ").midpoint(pages("nr_dirty_background_threshold "));
+    unwritten > ceiling
 }
 
 /// The lowest memory limit of this process's cgroups, v1 and v2, with the file that sets it.
@@ -150,8 +157,9 @@ impl MemoryCgroup {
 
         // cgroup v1 also reports the limits of the ancestors, which a container cannot see.
         let stat = fs::read_to_string(self.dir.join("memory.stat")).unwrap_or_default();
-        let above = field(&stat, "hierarchical_memory_limit ").and_then(|limit| limit.parse().ok());
-        let limits = limits.chain(above.map(|limit| ("memory.stat", limit)));
+        let inherited = field(&stat, "hierarchical_memory_limit ").and_then(|limit| limit.parse().ok());
+        let limits = limits.chain(inherited.map(|limit| ("memory.stat", limit)));
+
         limits.filter(|(_, limit)| *limit < NO_LIMIT).min_by_key(|(_, limit)| *limit)
     }
 
@@ -160,7 +168,8 @@ impl MemoryCgroup {
         let (_, total) = self.limit()?;
         let unused = total.saturating_sub(self.number(self.files.usage)?);
         let stat = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
-        Some(FreeMemory { total, unused, reclaimable: unused + sum_of_fields(&stat, &self.files.page_cache) })
+        let reclaimable = unused + sum_of_fields(&stat, &self.files.page_cache);
+        Some(FreeMemory { total, unused, reclaimable })
     }
 
     fn number(&self, file: &str) -> Option<u64> {
@@ -187,8 +196,9 @@ fn limited_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
 
         let Some(root) = cgroup_mount(mounts, kind) else { continue };
         let own = root.join(cgroup.path.trim_start_matches('/'));
-        let up = own.ancestors().take_while(|dir| dir.starts_with(root));
-        found.extend(up.map(|dir| MemoryCgroup { dir: dir.to_owned(), files }));
+        for dir in own.ancestors().take_while(|dir| dir.starts_with(root)) {
+            found.push(MemoryCgroup { dir: dir.to_owned(), files });
+        }
     }
     found
 }

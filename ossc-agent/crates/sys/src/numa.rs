@@ -35,29 +35,35 @@ impl Nodes {
 
         let status = procfs::read("self", "status").ok()?;
         let allowed = field(&status, "Mems_allowed_list:").and_then(parse_list).unwrap_or(all);
-        let processors = parse_list(field(&status, "Cpus_allowed_list:")?)?;
+
+        let cpus = parse_list(field(&status, "Cpus_allowed_list:")?)?;
         let is_near = |node: &usize| {
-            list_in(&format!("node{node}/cpulist")).is_some_and(|own| !own.is_disjoint(&processors))
+            list_in(&format!("node{node}/cpulist")).is_some_and(|node_cpus| !node_cpus.is_disjoint(&cpus))
         };
         let near = allowed.iter().copied().filter(is_near).collect();
-        let named =
-            named.and_then(|list| if list == "all" { Some(allowed.clone()) } else { parse_list(list) });
-        let wishes = [named, own_policy(), Some(near)].into_iter().flatten();
-        let chosen = wishes.map(|nodes| &nodes & &allowed).find(|nodes| !nodes.is_empty());
+
+        let named = match named {
+            Some("all") => Some(allowed.clone()),
+            Some(list) => parse_list(list),
+            None => None,
+        };
+
+        let preferences = [named, own_policy(), Some(near)].into_iter().flatten();
+        let chosen = preferences.map(|nodes| &nodes & &allowed).find(|nodes| !nodes.is_empty());
         Some(Self(chosen.unwrap_or(allowed)))
     }
 
     /// Bytes of these nodes that are unused or can be reclaimed.
     #[must_use]
     pub fn free_memory(&self) -> Option<u64> {
-        let of_node = |node| {
+        let free_on_node = |node| {
             let table = fs::read_to_string(format!("{NODES_DIR}/node{node}/meminfo")).ok()?;
             FREE_FIELDS
                 .iter()
                 .map(|name| meminfo_field(&table, &format!("Node {node} {name}")))
                 .sum::<Option<u64>>()
         };
-        self.0.iter().map(of_node).sum()
+        self.0.iter().map(free_on_node).sum()
     }
 
     /// Spreads the future pages of a file in memory over these nodes, whoever writes them. Other nodes take what does
@@ -68,15 +74,20 @@ impl Nodes {
     pub fn interleave(&self, file: &File, size: u64) -> io::Result<()> {
         const BITS: usize = c_ulong::BITS as usize;
         let mut mask: [c_ulong; MAX_NUMBER / BITS] = [0; _];
-        self.0.iter().for_each(|node| mask[node / BITS] |= 1 << (node % BITS));
+        for node in &self.0 {
+            mask[node / BITS] |= 1 << (node % BITS);
+        }
+
         // The policy belongs to the file, so it outlasts this mapping.
         let mapping = Mapping::new(file, ByteRange::new(0, size), ProtFlags::PROT_READ)?;
-        let (start, len, mode) =
-            (mapping.start().as_ptr(), mapping.len(), libc::c_long::from(libc::MPOL_INTERLEAVE));
-        // SAFETY: the range is that of an own mapping, and the kernel reads at most the bits that `mask` has.
-        Errno::result(unsafe {
-            libc::syscall(libc::SYS_mbind, start, len, mode, mask.as_ptr(), MAX_NUMBER, 0_usize)
-        })?;
+        let start = mapping.start().as_ptr();
+        let len = mapping.len();
+        let mode = libc::c_long::from(libc::MPOL_INTERLEAVE);
+
+        // SAFETY: the range is exactly `mapping`, and the kernel reads no more bits than `mask` holds.
+        let status =
+            unsafe { libc::syscall(libc::SYS_mbind, start, len, mode, mask.as_ptr(), MAX_NUMBER, 0_usize) };
+        Errno::result(status)?;
         Ok(())
     }
 }

@@ -28,7 +28,8 @@ impl OpenWatch {
     pub fn add(&mut self, file: BorrowedFd<'_>, number: usize) -> io::Result<()> {
         let link = crate::procfs::fd_path(file);
         let events = AddWatchFlags::IN_OPEN | AddWatchFlags::IN_CLOSE;
-        self.files.insert(self.inotify.add_watch(&link, events)?, number);
+        let watch = self.inotify.add_watch(&link, events)?;
+        self.files.insert(watch, number);
         Ok(())
     }
 
@@ -42,7 +43,9 @@ impl OpenWatch {
                         if event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW) {
                             used.extend(self.files.values());
                         }
-                        used.extend(self.files.get(&event.wd));
+                        if let Some(number) = self.files.get(&event.wd) {
+                            used.push(*number);
+                        }
                     }
                 }
                 Err(Errno::EINTR) => {}

@@ -37,12 +37,13 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
     let Ok(stat) = fstat(file) else { return MIN_READAHEAD };
 
     let disk = format!("/sys/dev/block/{}:{}", major(stat.st_dev), minor(stat.st_dev));
-    let kib = |name: &str| {
-        // A partition has the queue of its disk.
+    let read_kib = |name: &str| {
+        // A partition uses the queue of its disk.
         let queues = [format!("{disk}/queue/{name}"), format!("{disk}/../queue/{name}")];
         queues.iter().find_map(crate::procfs::read_number::<u64>)
     };
-    let kib = kib("max_sectors_kb").max(kib("read_ahead_kb")).unwrap_or(0);
+
+    let kib = read_kib("max_sectors_kb").max(read_kib("read_ahead_kb")).unwrap_or(0);
     let bytes = kib.saturating_mul(1024).clamp(MIN_READAHEAD, MAX_READAHEAD);
     1 << bytes.ilog2()
 }
@@ -53,10 +54,14 @@ fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
 
     // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Larger huge pages would be read far beyond
     // the range, and with larger pages there are fewer page faults anyway.
-    let is_small = huge_page_size(page_size() as u64) <= PIECE_SIZE;
-    for advice in [MmapAdvise::MADV_RANDOM].into_iter().chain(is_small.then_some(MmapAdvise::MADV_HUGEPAGE)) {
+    let use_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
+    let advise = |advice| {
         // SAFETY: exactly the mapping just made; the advice changes neither memory nor file.
-        unsafe { madvise(mapping.start(), mapping.len(), advice) }.ok()?;
+        unsafe { madvise(mapping.start(), mapping.len(), advice) }
+    };
+    advise(MmapAdvise::MADV_RANDOM).ok()?;
+    if use_huge_pages {
+        advise(MmapAdvise::MADV_HUGEPAGE).ok()?;
     }
 
     Some(mapping)
@@ -86,9 +91,12 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     }
 
     let offset = |at| libc::off_t::try_from(at).map_err(|_| Errno::EFBIG);
-    // What the page fault has read is skipped: everything, or a single page on an old kernel.
-    let (last, len) = (offset(range.end() - 1)?, offset(request)?);
-    for at in (range.start()..range.end()).step_by(usize::try_from(request).unwrap_or(usize::MAX).max(1)) {
+    let last = offset(range.end() - 1)?;
+    let len = offset(request)?;
+    let step = usize::try_from(request).unwrap_or(usize::MAX).max(1);
+
+    // The kernel skips what the page fault already read: everything, or a single page on an old kernel.
+    for at in (range.start()..range.end()).step_by(step) {
         // If the file system does not support this (ESPIPE, EINVAL), only the page of the read below is loaded.
         posix_fadvise(file, offset(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
     }
@@ -99,7 +107,8 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     }
 
     // The kernel is too old, or the read failed. Fall back to pread(2), which reports the error.
-    Ok(uninterrupted(|| pread(file, &mut [0], last)).map(drop)?)
+    uninterrupted(|| pread(file, &mut [0], last))?;
+    Ok(())
 }
 
 /// Opens a regular file with allocated blocks, and returns it with its size. This excludes FIFOs, devices, and the
@@ -107,20 +116,32 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
 pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
     let found = open(path, libc::O_PATH)?;
-    let size = found.metadata().ok().filter(|about| about.is_file() && about.blocks() > 0)?.len();
-    Some((open(&fd_path(&found), libc::O_NONBLOCK)?, size))
+    let metadata = found.metadata().ok()?;
+    if !metadata.is_file() || metadata.blocks() == 0 {
+        return None;
+    }
+
+    let file = open(&fd_path(&found), libc::O_NONBLOCK)?;
+    Some((file, metadata.len()))
 }
 
 /// Reads a short range of a file that [`open_stored`] accepts into the page cache. Returns the range's length once it
 /// is cached. Raises no `IN_ACCESS` (inotify(7)).
 pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
-    let ((file, size), advice) = (open_stored(path)?, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
-    let (length, page) = (length.min(size.checked_sub(start + 1)? + 1), page_size() as u64);
+    let (file, size) = open_stored(path)?;
+    let length = length.min(size.checked_sub(start + 1)? + 1);
+    let page = page_size() as u64;
+
+    let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
     posix_fadvise(&file, start.cast_signed(), length.cast_signed(), advice).ok()?;
-    let last = ByteRange::new((start + length - 1) / page * page, start + length);
-    let mapping = Mapping::new(&file, last, ProtFlags::PROT_READ).ok()?;
-    // SAFETY: exactly the mapping just made. Before Linux 5.14, only this call waits for a page without reading it.
-    populate_page(&mapping, 0).or_else(|_| unsafe { mlock(mapping.start(), mapping.len()) }).ok();
+
+    // Wait for the last page. Before Linux 5.14, only mlock(2) waits for a page without reading it.
+    let last_page = ByteRange::new((start + length - 1) / page * page, start + length);
+    let mapping = Mapping::new(&file, last_page, ProtFlags::PROT_READ).ok()?;
+    if populate_page(&mapping, 0).is_err() {
+        // SAFETY: exactly the mapping just made.
+        unsafe { mlock(mapping.start(), mapping.len()) }.ok();
+    }
     Some(length)
 }
 
@@ -145,8 +166,8 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
 /// past the end of the file, which is never cached.
 fn resident_bytes(file: BorrowedFd<'_>, range: ByteRange) -> Option<u64> {
     let size = fstat(file).ok()?.st_size.cast_unsigned();
-    let behind = size.next_multiple_of(PIECE_SIZE) + PIECE_SIZE;
-    if resident_pages(file, ByteRange::new(behind, behind + 1))? > 0 {
+    let past_end = size.next_multiple_of(PIECE_SIZE) + PIECE_SIZE;
+    if resident_pages(file, ByteRange::new(past_end, past_end + 1))? > 0 {
         return None;
     }
 
@@ -158,8 +179,8 @@ fn resident_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<usize> {
     let mut pages = vec![0_u8; mapping.len().div_ceil(page_size())];
 
     // SAFETY: the range is the mapping just made, and there is a byte for each of its pages.
-    Errno::result(unsafe { libc::mincore(mapping.start().as_ptr(), mapping.len(), pages.as_mut_ptr()) })
-        .ok()?;
+    let status = unsafe { libc::mincore(mapping.start().as_ptr(), mapping.len(), pages.as_mut_ptr()) };
+    Errno::result(status).ok()?;
     Some(pages.iter().filter(|page| *page & 1 == 1).count())
 }
 

@@ -135,24 +135,36 @@ pub fn spawn<T: Send + 'static>(
 /// With `all_ids`, the real and the saved ids change, too. A FUSE mount without `allow_other` needs that
 /// (`fuse_allow_current_process()` in fs/fuse/dir.c), but it lets the user send signals to this process (kill(2)).
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
-    let of_user =
-        || getgrouplist(&CString::new(User::from_uid(user.into()).ok()??.name).ok()?, group.into()).ok();
-    let of_account = || of_user().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
-    let groups = groups_of_ancestor(user).unwrap_or_else(of_account);
-    // SAFETY: the list has this many groups. The functions of the C library would change all threads.
-    Errno::result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
+    let groups =
+        groups_of_ancestor(user).unwrap_or_else(|| groups_of_account(user, group).unwrap_or_default());
+
+    // Use raw system calls, because the wrappers of the C library would change all threads.
+    // SAFETY: the list holds this many groups.
+    let status = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };
+    Errno::result(status)?;
+
     for (call, id) in [(libc::SYS_setresgid, group), (libc::SYS_setresuid, user)] {
         // -1 leaves an id unchanged (setresuid(2)).
-        let others = if all_ids { id } else { u32::MAX };
+        let real_and_saved = if all_ids { id } else { u32::MAX };
         // SAFETY: plain numbers; no memory is touched.
-        Errno::result(unsafe { libc::syscall(call, others, id, others) })?;
+        let status = unsafe { libc::syscall(call, real_and_saved, id, real_and_saved) };
+        Errno::result(status)?;
     }
 
     // Changing ids resets this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
     Ok(prctl::set_dumpable(false)?)
 }
 
-/// The further groups of the nearest process above this one that is the user's (proc_pid_status(5)). A static build cannot ask LDAP.
+/// The groups that the account database lists for `user`.
+fn groups_of_account(user: u32, group: u32) -> Option<Vec<libc::gid_t>> {
+    let account = User::from_uid(user.into()).ok()??;
+    let name = CString::new(account.name).ok()?;
+    let groups = getgrouplist(&name, group.into()).ok()?;
+    Some(groups.into_iter().map(Gid::as_raw).collect())
+}
+
+/// The supplementary groups of the nearest ancestor process that runs as `user` (proc_pid_status(5)). They are
+/// preferred to the account database, because a static build cannot query LDAP.
 fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     let mut pid = std::os::unix::process::parent_id();
     loop {

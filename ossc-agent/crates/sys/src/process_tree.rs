@@ -21,11 +21,11 @@ impl ProcessTree {
 
     /// Polls /proc, and returns the members that are alive.
     pub fn poll(&mut self) -> &BTreeSet<u32> {
-        for pid in
-            procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))
-        {
-            let is_member = procfs::parent_pid(pid).is_ok_and(|parent| self.members.contains(&parent));
-            self.members.extend(is_member.then_some(pid));
+        for pid in procfs::process_ids().unwrap_or_default() {
+            let is_new = self.examined.insert(pid);
+            if is_new && procfs::parent_pid(pid).is_ok_and(|parent| self.members.contains(&parent)) {
+                self.members.insert(pid);
+            }
         }
         self.members.retain(|pid| procfs::is_alive(*pid));
         &self.members

@@ -11,8 +11,12 @@ use nix::sys::prctl;
 /// the filter.
 pub fn without_files<T: Send>(function: impl FnOnce() -> T + Send) -> Option<T> {
     thread::scope(|scope| {
-        let filtered = || deny_open().ok().map(|()| function());
-        thread::Builder::new().spawn_scoped(scope, filtered).ok()?.join().ok()?
+        let filtered = || {
+            deny_open().ok()?;
+            Some(function())
+        };
+        let thread = thread::Builder::new().spawn_scoped(scope, filtered).ok()?;
+        thread.join().ok()?
     })
 }
 

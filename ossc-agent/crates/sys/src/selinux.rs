@@ -38,9 +38,12 @@ pub(crate) fn label(path: &Path) -> Option<String> {
         // SAFETY: both names end with NUL, and the kernel writes at most `value.len()` bytes.
         unsafe { libc::lgetxattr(path.as_ptr(), XATTR.as_ptr(), value.as_mut_ptr().cast(), value.len()) }
     });
-    let text = String::from_utf8_lossy(value.get(..usize::try_from(length.ok()?).ok()?)?);
-    // SELinux without a policy calls each file so.
-    Some(text.trim_end_matches('\0').to_owned()).filter(|label| label.contains(':'))
+    let length = usize::try_from(length.ok()?).ok()?;
+
+    let text = String::from_utf8_lossy(value.get(..length)?);
+    let label = text.trim_end_matches('\0').to_owned();
+    // Without a policy, SELinux reports a placeholder with no colon for every file.
+    label.contains(':').then_some(label)
 }
 
 fn set_label(path: &Path, label: &str) -> io::Result<()> {
@@ -48,7 +51,8 @@ fn set_label(path: &Path, label: &str) -> io::Result<()> {
         // SAFETY: both names end with NUL, and `label` is valid for the length passed with it.
         unsafe { libc::lsetxattr(path.as_ptr(), XATTR.as_ptr(), label.as_ptr().cast(), label.len(), 0) }
     })?;
-    Ok(Errno::result(status).map(drop)?)
+    Errno::result(status)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -84,9 +84,13 @@ impl Signals {
             // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
             unsafe { signal_hook_registry::register_sigaction(*number, record) }?;
         }
-        let kinds = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM].into_iter();
-        let listen = |kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?));
-        kinds.map(listen).collect::<io::Result<_>>().map(Self)
+
+        let mut listeners = Vec::new();
+        for kind in [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM] {
+            let listener = signal(SignalKind::from_raw(kind as i32))?;
+            listeners.push((kind, listener));
+        }
+        Ok(Self(listeners))
     }
 
     /// The next signal. Cancel safe.
@@ -106,7 +110,17 @@ impl Signals {
 /// Receives the remaining signals that would kill a process, but only if another process sent them. This process also
 /// causes SIGPIPE, SIGIO and SIGXFSZ itself.
 #[derive(Debug)]
-pub(super) struct OtherSignals(Vec<(libc::c_int, Arc<AtomicU32>, Listener)>);
+pub(super) struct OtherSignals(Vec<CountedSignal>);
+
+/// A signal whose deliveries from other processes are counted.
+#[derive(Debug)]
+struct CountedSignal {
+    number: libc::c_int,
+    /// Deliveries that [`OtherSignals::next`] has yet to return.
+    pending: Arc<AtomicU32>,
+    /// Only wakes the task.
+    listener: Listener,
+}
 
 impl OtherSignals {
     pub(super) fn listen() -> io::Result<Self> {
@@ -124,7 +138,8 @@ impl OtherSignals {
 
             // SAFETY: the handler only changes an atomic value, which is async-signal-safe.
             unsafe { signal_hook_registry::register_sigaction(number, count) }?;
-            Ok((number, pending, signal(SignalKind::from_raw(number))?))
+            let listener = signal(SignalKind::from_raw(number))?;
+            Ok(CountedSignal { number, pending, listener })
         };
 
         let numbers = [SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ];
@@ -139,12 +154,13 @@ impl OtherSignals {
     /// The number of the next signal. Cancel safe.
     pub(super) async fn next(&mut self) -> libc::c_int {
         std::future::poll_fn(|context| {
-            for (number, pending, signal) in &mut self.0 {
-                while signal.poll_recv(context) == Poll::Ready(Some(())) {}
-                if pending
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1))
-                    .is_ok()
-                {
+            for CountedSignal { number, pending, listener } in &mut self.0 {
+                // Drain the listener, which also registers the waker.
+                while listener.poll_recv(context) == Poll::Ready(Some(())) {}
+
+                let taken =
+                    pending.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
+                if taken.is_ok() {
                     return Poll::Ready(*number);
                 }
             }

@@ -33,7 +33,8 @@ pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
 /// The text of an open file, in any encoding that [`text::decode`] knows.
 pub fn read_text(file: &File, limit: u64) -> io::Result<Zeroizing<String>> {
     let bytes = read_open(file, limit)?;
-    Ok(text::decode(&bytes).map_err(io::Error::other)?.into_owned().into())
+    let decoded = text::decode(&bytes).map_err(io::Error::other)?;
+    Ok(Zeroizing::new(decoded.into_owned()))
 }
 
 #[cfg(test)]

@@ -65,11 +65,8 @@ pub fn readable_bytes(socket: &impl AsFd) -> io::Result<usize> {
 /// The kernel also reports it when the connection ends or the receive buffer is full (`tcp_epollin_ready()` in
 /// net/ipv4/tcp_input.c), and checks again with each call (`tcp_set_rcvlowat()`).
 pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
-    set_int(
-        socket,
-        (libc::SOL_SOCKET, libc::SO_RCVLOWAT),
-        bytes.max(1).try_into().unwrap_or(libc::c_int::MAX),
-    )
+    let bytes = bytes.max(1).try_into().unwrap_or(libc::c_int::MAX);
+    set_int(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes)
 }
 
 /// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from
@@ -77,14 +74,10 @@ pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
 pub fn clamp_window(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
     /// RFC 7323, 2.3.
     const MAX_WINDOW: u32 = 65_535 << 14;
-    set_int(socket, (libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP), bytes.min(MAX_WINDOW).cast_signed())
+    set_int(socket, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes.min(MAX_WINDOW).cast_signed())
 }
 
-fn set_int(
-    socket: &impl AsFd,
-    (level, name): (libc::c_int, libc::c_int),
-    value: libc::c_int,
-) -> io::Result<()> {
+fn set_int(socket: &impl AsFd, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
     // SAFETY: the kernel reads one int, which `value` is.
     let outcome = unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), INT_LEN) };
@@ -115,14 +108,16 @@ impl TcpSampler {
         let mean = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
         let segment = mean.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
         let bytes_since = |last: &mut u32, count: u32| {
-            u64::from(count.wrapping_sub(std::mem::replace(last, count))) * segment
+            let new_segments = count.wrapping_sub(*last);
+            *last = count;
+            u64::from(new_segments) * segment
         };
-        // `minmax_reset(&tp->rtt_min, .., ~0U)` in net/ipv4/tcp.c: no round trip was measured.
-        let min_rtt = if info.tcpi_min_rtt == u32::MAX { 0 } else { info.tcpi_min_rtt };
         let at_most = bytes_since(&mut self.segments, info.tcpi_data_segs_in);
         let out_of_order_bytes = bytes_since(&mut self.out_of_order, info.tcpi_rcv_ooopack);
-        let in_order = info.tcpi_bytes_received;
-        let in_order = in_order.saturating_sub(std::mem::replace(&mut self.in_order_bytes, in_order));
+
+        let in_order = info.tcpi_bytes_received.saturating_sub(self.in_order_bytes);
+        self.in_order_bytes = info.tcpi_bytes_received;
+
         // Segments may be shorter than the maximum, and the bytes in order jump when a lost segment arrives.
         let bytes = if out_of_order_bytes == 0 {
             at_most.clamp(in_order.saturating_sub(self.ahead), in_order)
@@ -130,7 +125,11 @@ impl TcpSampler {
             at_most
         };
         self.ahead = (self.ahead + bytes).saturating_sub(in_order);
-        // Without timestamps, `tcpi_rcv_rtt` is the time in which a whole window has arrived (`tcp_rcv_rtt_measure()` in net/ipv4/tcp_input.c).
+
+        // `u32::MAX` means that no round trip was measured (`minmax_reset(&tp->rtt_min, .., ~0U)` in net/ipv4/tcp.c).
+        let min_rtt = if info.tcpi_min_rtt == u32::MAX { 0 } else { info.tcpi_min_rtt };
+        // Without timestamps, `tcpi_rcv_rtt` is the time that a whole window took to arrive (`tcp_rcv_rtt_measure()` in
+        // net/ipv4/tcp_input.c).
         let rtt = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { info.tcpi_rcv_rtt };
 
         TcpSample {

@@ -115,7 +115,8 @@ pub fn spawn_detached_from_init(
 ) -> io::Result<()> {
     let pointers = |words: &[CString]| words.iter().map(|word| word.as_ptr()).chain([ptr::null()]).collect();
     let program = arguments.first().ok_or(io::ErrorKind::InvalidInput)?;
-    let (arguments, environment): (Vec<_>, Vec<_>) = (pointers(arguments), pointers(environment));
+    let arguments: Vec<_> = pointers(arguments);
+    let environment: Vec<_> = pointers(environment);
     let null = File::options().read(true).write(true).open("/dev/null")?;
 
     if !clone_process(0)? {

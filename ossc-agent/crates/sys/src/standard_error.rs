@@ -41,14 +41,18 @@ pub fn is_stream(id: &str) -> bool {
 
 /// Redirects standard error to /dev/null, so that its reader sees the end of the file.
 pub fn close() {
-    fs::File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
+    if let Ok(null) = fs::File::options().write(true).open("/dev/null") {
+        // There is nowhere to report a failure.
+        nix::unistd::dup2_stderr(null).ok();
+    }
 }
 
 /// Whether standard error is a pipe or socket that only processes of this program still use as output.
 #[must_use]
 pub fn is_last_writer() -> bool {
     let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
-    let (own, name) = (target(std::process::id(), 2), procfs::name_of(std::process::id()).ok());
+    let own = target(std::process::id(), 2);
+    let name = procfs::name_of(std::process::id()).ok();
     let is_other_writer =
         |pid| (target(pid, 1) == own || target(pid, 2) == own) && procfs::name_of(pid).ok() != name;
 

@@ -107,7 +107,10 @@ pub fn is_system_stopping() -> bool {
 
     let mut systemctl = Command::new("systemctl");
     systemctl.arg("is-system-running").env_clear().env("SYSTEMD_BUS_TIMEOUT", "1s");
-    systemctl.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    if let Some(path) = std::env::var_os("PATH") {
+        systemctl.env("PATH", path);
+    }
+
     let state = systemctl.stdin(Stdio::null()).stderr(Stdio::null()).output();
     // Without systemd, the program is missing or prints another state.
     state.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")

@@ -28,7 +28,9 @@ pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> 
     let has_small_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let mut optional = if has_small_pages { vec!["huge=within_size"] } else { Vec::new() };
     let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));
-    optional.extend(policy.as_deref());
+    if let Some(policy) = &policy {
+        optional.push(policy);
+    }
     optional.push("noswap");
 
     loop {
@@ -68,12 +70,14 @@ pub fn is_visible_to_host(at: &Path) -> io::Result<bool> {
 
     let at = fs::canonicalize(at)?;
     let table = own_mount_table()?;
-    let parent = visible_mount(&table, &at).map(|mount| mount.parent);
-    let parent = parse_mounts(&table).find(|mount| Some(mount.id) == parent);
-    let has =
-        |tag: &str| parent.is_some_and(|parent| parent.propagation.split(' ').any(|t| t.starts_with(tag)));
-    // With a master as well, mounts propagate from there, but not to there.
-    Ok(has("shared:") && !has("master:"))
+    let parent_id = visible_mount(&table, &at).map(|mount| mount.parent);
+    let Some(parent) = parse_mounts(&table).find(|mount| Some(mount.id) == parent_id) else {
+        return Ok(false);
+    };
+
+    let has_tag = |prefix: &str| parent.propagation.split(' ').any(|tag| tag.starts_with(prefix));
+    // If the parent is also a slave, mounts propagate from its master, but not back to it.
+    Ok(has_tag("shared:") && !has_tag("master:"))
 }
 
 /// The mount that programs see at this mount point.

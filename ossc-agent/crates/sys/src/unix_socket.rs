@@ -82,9 +82,11 @@ pub fn send(
     let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&numbers)];
     let control = if numbers.is_empty() { &rights[..0] } else { &rights[..] };
-    let flags = if wait { MsgFlags::empty() } else { MsgFlags::MSG_DONTWAIT } | MsgFlags::MSG_NOSIGNAL;
+
+    let flags = if wait { MsgFlags::MSG_NOSIGNAL } else { MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT };
     let parts = [IoSlice::new(bytes)];
-    Ok(uninterrupted(|| sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None)).map(drop)?)
+    uninterrupted(|| sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None))?;
+    Ok(())
 }
 
 /// Receives one message into `bytes`, and returns its length and its descriptors. The length is 0 if the other end is
@@ -134,7 +136,8 @@ pub fn wait_for_end_of_file(socket: BorrowedFd<'_>) {
 pub fn wait_closed(socket: BorrowedFd<'_>, timeout: Duration) -> bool {
     // poll(2) reports POLLHUP even if no event is requested.
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
-    uninterrupted(|| poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX))) == Ok(1)
+    let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+    uninterrupted(|| poll(&mut fds, timeout)) == Ok(1)
 }
 
 fn new_socket(kind: SockType) -> io::Result<OwnedFd> {

@@ -20,13 +20,17 @@ use crate::procfs::fd_path;
 /// owns, or that everybody may read.
 pub fn open(path: &Path) -> io::Result<File> {
     let found = File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
-    let about = found.metadata()?;
+    let metadata = found.metadata()?;
     let user = redirecting_user(path, &found)?;
-    if let Some(user) = user.filter(|user| about.uid() != *user && about.mode() & libc::S_IROTH == 0) {
+
+    if let Some(user) = user
+        && metadata.uid() != user
+        && metadata.mode() & libc::S_IROTH == 0
+    {
         let reason = format!("a link of user {user} leads to a private file of another user");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
-    if !about.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&about.uid())) {
+    if !metadata.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&metadata.uid())) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
 
@@ -39,19 +43,26 @@ pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);
     }
-    let (path, found) = (std::path::absolute(path)?, fs::read_link(fd_path(found))?);
+
+    let path = std::path::absolute(path)?;
+    let found = fs::read_link(fd_path(found))?;
     if found == path {
         return Ok(None);
     }
-    let mut first = None;
-    for above in path.ancestors() {
-        let owner = fs::symlink_metadata(above)?.uid();
-        first = Some((owner, above)).filter(|_| owner != 0).or(first);
+
+    // Find the topmost entry that another user can change. The links above it belong to root.
+    let mut topmost = None;
+    for ancestor in path.ancestors() {
+        let owner = fs::symlink_metadata(ancestor)?.uid();
+        if owner != 0 {
+            topmost = Some((owner, ancestor));
+        }
     }
-    // The first entry that another user can change. The links above it are root's.
-    let Some((user, entry)) = first else { return Ok(None) };
-    let above = entry.parent().unwrap_or(entry);
-    let direct = fs::canonicalize(above)?.join(path.strip_prefix(above).unwrap_or(&path));
+    let Some((user, entry)) = topmost else { return Ok(None) };
+
+    // Compare with where the path leads if only root's links are followed.
+    let parent = entry.parent().unwrap_or(entry);
+    let direct = fs::canonicalize(parent)?.join(path.strip_prefix(parent).unwrap_or(&path));
     Ok((found != direct).then_some(user))
 }
 

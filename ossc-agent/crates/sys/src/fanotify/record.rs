@@ -99,8 +99,9 @@ impl Iterator for EventRecords<'_> {
             self.rest = &[];
             return Some(Err(MalformedRecord::Version(metadata.version)));
         }
-        let possible = (METADATA_LEN..=left).contains(&metadata.length);
-        let range = if possible {
+
+        let is_valid_length = (METADATA_LEN..=left).contains(&metadata.length);
+        let range = if is_valid_length {
             let (record, rest) = self.rest.split_at(metadata.length);
             self.rest = rest;
             record.get(metadata.info_offset..).and_then(find_range)

@@ -35,7 +35,9 @@ pub fn device_instance(file: &File) -> io::Result<String> {
 
 /// Path of the kernel's I/O statistics for the disk of a file (Documentation/block/stat.rst); `None` without a disk.
 pub fn disk_stat_path(file: &File) -> io::Result<Option<PathBuf>> {
-    Ok(disk_of(file)?.map(|disk| in_sysfs(disk).join("stat")).filter(|path| path.exists()))
+    let Some(disk) = disk_of(file)? else { return Ok(None) };
+    let path = in_sysfs(disk).join("stat");
+    Ok(path.exists().then_some(path))
 }
 
 /// The inode number of the file system's directory in sysfs. ext4, xfs and btrfs create this directory at the first
@@ -48,10 +50,15 @@ fn mount_number(dev: u64) -> Option<u64> {
     // ext4_register_sysfs and xfs_mountfs name it after the device; btrfs names it after its UUID and lists its devices
     // there.
     let by_device = ["/sys/fs/ext4", "/sys/fs/xfs"].map(|parent| Path::new(parent).join(name));
-    let by_uuid = fs::read_dir("/sys/fs/btrfs").into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut all =
-        by_device.into_iter().chain(by_uuid.filter(|path| path.join("devices").join(name).exists()));
-    all.find_map(|path| Some(fs::metadata(path).ok()?.ino()))
+    let by_uuid = fs::read_dir("/sys/fs/btrfs")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.join("devices").join(name).exists());
+
+    let mut candidates = by_device.into_iter().chain(by_uuid);
+    candidates.find_map(|path| Some(fs::metadata(path).ok()?.ino()))
 }
 
 /// The sequence number of a disk, or of the disk that contains a partition.

@@ -23,14 +23,18 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> {
     let flags = libc::O_TMPFILE | libc::O_DIRECT;
     let file = File::options().write(true).mode(0o600).custom_flags(flags).open(directory)?;
-    let (next, written, began) = (AtomicU64::new(0), AtomicU64::new(0), Instant::now());
+
+    let next_offset = AtomicU64::new(0);
+    let written = AtomicU64::new(0);
+    let began = Instant::now();
     let write = || -> io::Result<()> {
         let mut piece = AlignedBuffer::new(WRITE_BYTES);
         // Random bytes, because some disks compress.
         fastrand::fill(&mut piece);
 
         while began.elapsed() < time {
-            file.write_all_at(&piece, next.fetch_add(WRITE_BYTES as u64, Relaxed) % MAX_FILE_BYTES)?;
+            let offset = next_offset.fetch_add(WRITE_BYTES as u64, Relaxed) % MAX_FILE_BYTES;
+            file.write_all_at(&piece, offset)?;
             written.fetch_add(WRITE_BYTES as u64, Relaxed);
         }
         Ok(())

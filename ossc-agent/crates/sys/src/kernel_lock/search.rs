@@ -29,7 +29,8 @@ impl DirectoryId {
     /// # Errors
     /// As for stat(2).
     pub fn of(path: &Path) -> io::Result<Self> {
-        fs::metadata(path).map(|about| Self { device: about.dev(), inode: about.ino() })
+        let metadata = fs::metadata(path)?;
+        Ok(Self { device: metadata.dev(), inode: metadata.ino() })
     }
 
     /// Whether no process can reach this directory, and none has a locked file of its file system open. Inode numbers
@@ -41,7 +42,9 @@ impl DirectoryId {
         if !procfs::is_initial_pid_namespace() {
             return Err(io::Error::other("this pid namespace hides processes"));
         }
-        let (mut walked, mut is_mounted) = (HashSet::new(), false);
+
+        let mut walked = HashSet::new();
+        let mut is_mounted = false;
         for thread in one_thread_of_each_view()? {
             let root = PathBuf::from(format!("/proc/{thread}/root"));
             let table = procfs::mount_table_of(thread).unwrap_or_default();
@@ -53,8 +56,8 @@ impl DirectoryId {
                 let is_device = makedev(mount.device.0.into(), mount.device.1.into()) == self.device;
                 // Each btrfs subvolume uses its own anonymous device, which no mount table shows.
                 let may_be_subvolume = mount.file_system == "btrfs" && major(self.device) == 0;
-                let part = (mount.device, mount.root.to_owned());
-                if !(is_device || may_be_subvolume) || walked.contains(&part) {
+                let subtree = (mount.device, mount.root.to_owned());
+                if !(is_device || may_be_subvolume) || walked.contains(&subtree) {
                     continue;
                 }
 
@@ -65,7 +68,7 @@ impl DirectoryId {
 
                 // If the thread exited, the walk ended early and proves nothing. This call fails in that case.
                 fs::read_link(&root)?;
-                walked.insert(part);
+                walked.insert(subtree);
             }
         }
 
@@ -108,10 +111,11 @@ impl DirectoryId {
             if has_path || !target.is_absolute() {
                 return Ok(false);
             }
-            let about = fs::metadata(descriptor)?;
+
+            let metadata = fs::metadata(descriptor)?;
             let open = || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(descriptor);
-            Ok(about.dev() == self.device
-                && about.is_file()
+            Ok(metadata.dev() == self.device
+                && metadata.is_file()
                 && open().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)))
         };
 
@@ -127,13 +131,18 @@ impl DirectoryId {
 
 /// A thread for each pair of mount namespace and root directory, the oldest first.
 fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
-    let (mut views, mut threads) = (HashSet::new(), Vec::new());
-    for thread in
-        procfs::process_ids()?.into_iter().flat_map(|pid| procfs::thread_ids(pid).unwrap_or_default())
-    {
-        let link = |name| unless_gone(fs::read_link(format!("/proc/{thread}/{name}")));
-        if link("ns/mnt")?.zip(link("root")?).is_some_and(|view| views.insert(view)) {
-            threads.push(thread);
+    let mut views = HashSet::new();
+    let mut threads = Vec::new();
+    for pid in procfs::process_ids()? {
+        for thread in procfs::thread_ids(pid).unwrap_or_default() {
+            let link = |name| unless_gone(fs::read_link(format!("/proc/{thread}/{name}")));
+            let namespace = link("ns/mnt")?;
+            let root = link("root")?;
+            if let Some(view) = namespace.zip(root)
+                && views.insert(view)
+            {
+                threads.push(thread);
+            }
         }
     }
 

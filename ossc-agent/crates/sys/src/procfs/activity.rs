@@ -32,9 +32,16 @@ pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, u16)> {
 /// Parses `SLOT: ADDRESS:PORT REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...`.
 fn parse_listener(line: &str) -> Option<(PathBuf, u16)> {
     let mut fields = line.split_whitespace();
-    let port = u16::from_str_radix(fields.nth(1)?.split_once(':')?.1, 16).ok()?;
-    fields.nth(1).filter(|state| *state == LISTEN)?;
-    Some((format!("socket:[{}]", fields.nth(5)?).into(), port))
+    let (_address, port) = fields.nth(1)?.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+
+    let state = fields.nth(1)?;
+    if state != LISTEN {
+        return None;
+    }
+
+    let inode = fields.nth(5)?;
+    Some((format!("socket:[{}]", inode).into(), port))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub fn file_mappings(pid: impl std::fmt::Display) -> io::Result<Vec<FileMapping>
 #[must_use]
 pub fn mapped_paths(pid: u32) -> HashSet<PathBuf> {
     let maps = super::read(pid, "maps").unwrap_or_default();
-    maps.lines().filter_map(|line| Some(line.get(line.find('/')?..)?.into())).collect()
+    maps.lines().filter_map(path_in_line).map(PathBuf::from).collect()
 }
 
 /// Finds the parts of its programs and libraries that a process touched.
@@ -40,21 +40,46 @@ pub fn mapped_paths(pid: u32) -> HashSet<PathBuf> {
 /// page is present only if the process used it or a neighbour (bit 63, proc_pid_pagemap(5)). At most 8 GiB of each
 /// range are examined.
 pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
-    let (maps, pagemap) = (super::read(pid, "maps")?, File::open(format!("/proc/{pid}/pagemap"))?);
-    let files = || maps.lines().filter_map(|line| Some((line, line.get(line.find('/')?..)?)));
-    let code: HashSet<_> = files().filter(|it| it.0.contains(" r-xp ")).map(|(_, path)| path).collect();
-    let (page, mut touched) = (crate::pages::page_size() as u64, Vec::new());
+    let maps = super::read(pid, "maps")?;
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+
+    let files = || maps.lines().filter_map(|line| Some((line, path_in_line(line)?)));
+    let code: HashSet<_> =
+        files().filter(|(line, _)| line.contains(" r-xp ")).map(|(_, path)| path).collect();
+
+    let mut touched = Vec::new();
     for (line, path) in files().filter(|(_, path)| code.contains(path) && !path.ends_with(" (deleted)")) {
-        let Some(FileMapping { memory, offset, .. }) = parse_line(line) else { continue };
-        let mut entries = vec![[0; 8]; usize::try_from(memory.len().min(8 << 30) / page).unwrap_or(0)];
-        pagemap.read_exact_at(entries.as_flattened_mut(), memory.start() / page * 8)?;
-        let present = (0..).zip(entries).filter(|(_, entry)| u64::from_ne_bytes(*entry) >> 63 == 1);
-        let mut grains =
-            Vec::from_iter(present.flat_map(|(at, _)| u32::try_from((offset + at * page) / grain)));
-        grains.dedup();
+        let Some(mapping) = parse_line(line) else { continue };
+        let grains = touched_grains(&pagemap, mapping, grain)?;
         touched.push((path.to_owned(), grains));
     }
     Ok(touched)
+}
+
+/// The indexes of the file's grains that contain a present page of `mapping`.
+fn touched_grains(pagemap: &File, mapping: FileMapping, grain: u64) -> io::Result<Vec<u32>> {
+    let FileMapping { memory, offset, .. } = mapping;
+    let page = crate::pages::page_size() as u64;
+
+    // The pagemap holds one entry of 8 bytes per page.
+    let page_count = usize::try_from(memory.len().min(8 << 30) / page).unwrap_or(0);
+    let mut entries = vec![[0; 8]; page_count];
+    pagemap.read_exact_at(entries.as_flattened_mut(), memory.start() / page * 8)?;
+
+    let mut grains = Vec::new();
+    for (index, entry) in (0..).zip(entries) {
+        let is_present = u64::from_ne_bytes(entry) >> 63 == 1;
+        if is_present && let Ok(number) = u32::try_from((offset + index * page) / grain) {
+            grains.push(number);
+        }
+    }
+    grains.dedup();
+    Ok(grains)
+}
+
+/// The path at the end of a line, if it names a file.
+fn path_in_line(line: &str) -> Option<&str> {
+    line.get(line.find('/')?..)
 }
 
 /// Parses `START-END MODE OFFSET MAJOR:MINOR INODE PATH`, where all numbers but the inode are hexadecimal. `None` for
@@ -65,12 +90,13 @@ fn parse_line(line: &str) -> Option<FileMapping> {
     let offset = fields.nth(1)?;
     let (major, minor) = fields.next()?.split_once(':')?;
     let inode = fields.next()?.parse().ok().filter(|inode| *inode != 0)?;
-    let small = |text| u32::from_str_radix(text, 16).ok();
-    let large = |text| u64::from_str_radix(text, 16).ok();
+
+    let hex_u32 = |text| u32::from_str_radix(text, 16).ok();
+    let hex_u64 = |text| u64::from_str_radix(text, 16).ok();
     Some(FileMapping {
-        memory: ByteRange::new(large(start)?, large(end)?),
-        offset: large(offset)?,
-        device: (small(major)?, small(minor)?),
+        memory: ByteRange::new(hex_u64(start)?, hex_u64(end)?),
+        offset: hex_u64(offset)?,
+        device: (hex_u32(major)?, hex_u32(minor)?),
         inode,
     })
 }

@@ -34,13 +34,18 @@ impl<'t> Mount<'t> {
         let (mount, super_block) = line.split_once(" - ")?;
 
         let mut fields = mount.splitn(7, ' ');
-        let (id, parent) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let id = fields.next()?.parse().ok()?;
+        let parent = fields.next()?.parse().ok()?;
         let (major, minor) = fields.next()?.split_once(':')?;
-        let (root, mount_point, _options) = (fields.next()?, fields.next()?, fields.next()?);
+        let root = fields.next()?;
+        let mount_point = fields.next()?;
+        let _options = fields.next()?;
         let propagation = fields.next().unwrap_or_default();
 
         let mut fields = super_block.splitn(3, ' ');
-        let (file_system, source) = (fields.next()?, fields.next()?);
+        let file_system = fields.next()?;
+        let source = fields.next()?;
+
         Some(Self {
             id,
             parent,

@@ -76,7 +76,10 @@ impl WaitingCall {
             Start::Position(descriptor) => {
                 let file = fs::metadata(format!("/proc/{tid}/fd/{descriptor}")).ok()?;
                 // Another thread may have closed the descriptor and opened another file.
-                ((file.dev(), file.ino()) == (dev, ino)).then_some(())?;
+                if (file.dev(), file.ino()) != (dev, ino) {
+                    return None;
+                }
+
                 let info = super::read(tid, &format!("fdinfo/{descriptor}")).ok()?;
                 super::field(&info, "pos:")?.parse().ok()?
             }

@@ -24,7 +24,7 @@ use ossc_base::{Nic, lock};
 /// Time between two attempts (RFC 8305 section 5, "Connection Attempt Delay").
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long an outcome is remembered. It expires because networks change.
-const MEMORY: Duration = Duration::from_secs(600);
+const OUTCOME_TTL: Duration = Duration::from_secs(600);
 
 /// Dialer that remembers which addresses work. Threads with runtimes of their own can share it.
 #[derive(Debug, Default)]
@@ -54,17 +54,20 @@ struct Outcomes(Mutex<HashMap<SocketAddr, (Outcome, Instant)>>);
 
 impl Outcomes {
     fn get(&self, address: SocketAddr) -> Option<(Outcome, Instant)> {
-        lock(&self.0).get(&address).copied().filter(|(_, at)| at.elapsed() < MEMORY)
+        lock(&self.0).get(&address).copied().filter(|(_, at)| at.elapsed() < OUTCOME_TTL)
     }
 
     fn record(&self, address: SocketAddr, outcome: Outcome) {
         let mut outcomes = lock(&self.0);
-        outcomes.retain(|_, (_, at)| at.elapsed() < MEMORY);
+        outcomes.retain(|_, (_, at)| at.elapsed() < OUTCOME_TTL);
+
         match (outcomes.get(&address).map(|(known, _)| known), outcome) {
             // Attempts to connect say nothing about answers.
             (Some(Outcome::Silent), Outcome::Connected | Outcome::Unreachable)
             | (Some(Outcome::Answered), Outcome::Connected) => {}
-            _ => drop(outcomes.insert(address, (outcome, Instant::now()))),
+            _ => {
+                outcomes.insert(address, (outcome, Instant::now()));
+            }
         }
     }
 }
@@ -88,7 +91,8 @@ impl Remote {
     pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
         let mut wait = Wait { remote: self, since: Some(Instant::now()) };
         let result = response.await;
-        wait.since.take();
+        wait.since = None;
+
         if is_answer(&result) {
             self.outcomes.record(self.address, Outcome::Answered);
         }
@@ -116,8 +120,12 @@ struct Wait<'a> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        let (Some(since), Remote { address, outcomes }) = (self.since, self.remote) else { return };
-        if !matches!(outcomes.get(*address), Some((Outcome::Answered, at)) if at >= since) {
+        let Some(since) = self.since else { return };
+        let Remote { address, outcomes } = self.remote;
+
+        let answered_meanwhile =
+            matches!(outcomes.get(*address), Some((Outcome::Answered, at)) if at >= since);
+        if !answered_meanwhile {
             outcomes.record(*address, Outcome::Silent);
         }
     }
@@ -143,9 +151,11 @@ impl HappyEyeballs {
             let latest = waiting.next();
             if let Some(address) = latest {
                 match tcp_socket(address, source) {
-                    Ok(socket) => drop(attempts.spawn(async move {
-                        (address, TcpSocket::from_std_stream(socket).connect(address).await)
-                    })),
+                    Ok(socket) => {
+                        attempts.spawn(async move {
+                            (address, TcpSocket::from_std_stream(socket).connect(address).await)
+                        });
+                    }
                     Err(error) => {
                         failures.push((address, error));
                         continue;
@@ -168,9 +178,9 @@ impl HappyEyeballs {
                 Ok(_) => break,
                 Err(_) => {
                     // The attempt keeps running, and may still win.
-                    latest
-                        .into_iter()
-                        .for_each(|address| self.outcomes.record(address, Outcome::Unreachable));
+                    if let Some(address) = latest {
+                        self.outcomes.record(address, Outcome::Unreachable);
+                    }
                     if Instant::now() >= deadline {
                         break;
                     }
