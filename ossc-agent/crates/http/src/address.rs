@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr};
 /// Default port of http.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
-/// Metadata services beside those with link-local addresses: that of Alibaba Cloud, and the network of AWS's for IPv6.
+/// Metadata services outside the link-local ranges: the address of Alibaba Cloud's, and the IPv6 network of AWS's.
 const METADATA_V4: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 const METADATA_V6: [u16; 2] = [0xfd00, 0x0ec2];
 const NO_ADDRESS: &str = "expected [http://|https://]host[:port] without a path";
 
-/// Parses `[scheme://]host[:port][/]`: whether it means TLS, the host in lower case, and the port.
+/// Parses `[scheme://]host[:port][/]`. Returns whether to use TLS, the host in lower case, and the port.
 pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
     let trimmed = text.trim();
     let (tls, rest) = match trimmed.split_once("://") {
@@ -19,16 +19,19 @@ pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (false, rest),
         Some(_) => return Err("the scheme must be http or https"),
     };
+
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if rest.contains('/') {
         return Err(NO_ADDRESS);
     }
+
     let (host, port) = split_port(rest)?;
     let host = host.strip_suffix('.').unwrap_or(host);
     let valid = host.parse::<IpAddr>().is_ok() || is_host_name(host);
     if !valid {
         return Err(NO_ADDRESS);
     }
+
     let port = port.unwrap_or(default_port(tls));
     Ok((tls, host.to_ascii_lowercase(), port))
 }
@@ -38,7 +41,7 @@ pub(crate) fn default_port(tls: bool) -> u16 {
     if tls { HTTPS_PORT } else { HTTP_PORT }
 }
 
-/// Whether only this machine has the server with this address: it is a program here, or the cloud's metadata service.
+/// Whether the address is local to this machine: a program that runs here, or the cloud's metadata service.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip == METADATA_V4,
@@ -55,6 +58,7 @@ fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
         Ok(port) if port != 0 => Ok(Some(port)),
         _ => Err("the port must be 1 to 65535"),
     };
+
     if let Some(inner) = text.strip_prefix('[') {
         let (host, rest) = inner.split_once(']').ok_or("a '[' has no matching ']'")?;
         return match rest.strip_prefix(':') {
@@ -63,6 +67,7 @@ fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
             None => Err("unexpected text after ']'"),
         };
     }
+
     match text.split_once(':') {
         Some((host, port)) => Ok((host, parse(port)?)),
         None => Ok((text, None)),

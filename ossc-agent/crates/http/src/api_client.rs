@@ -1,6 +1,6 @@
 //! Small HTTPS requests to an API that is not a store.
 //!
-//! The CSI driver calls the API server of Kubernetes with it. No proxy is used, and no request is repeated.
+//! The CSI driver calls the Kubernetes API server with this client. It uses no proxy, and retries no request.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::exchange::{self, Limits, Request};
 use super::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
 use super::{tls, uri};
 
-/// The metadata of 5,000 nodes, the most in a cluster of Kubernetes, fit into this size.
+/// The size fits the metadata of 5,000 nodes, the most in a Kubernetes cluster.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 20 };
 
 /// Client of one server, which keeps its connection between requests.
@@ -25,10 +25,11 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    /// The client of the server at `HOST:PORT`, whose certificate is signed by an authority in `ca_file`. Sends nothing.
+    /// Creates a client for `HOST:PORT`, whose certificate is signed by an authority in `ca_file`. Sends nothing.
     pub fn new(address: &str, ca_file: &Path) -> io::Result<Self> {
         let server = Authority::parse(address)
             .map_err(|reason| io::Error::other(format!("server '{address}' cannot be used: {reason}")))?;
+
         let observer = RequestObserver::new(Observers::default(), &[]);
         Ok(Self {
             dialer: Dialer::new(

@@ -1,7 +1,9 @@
-//! Audit log with one JSON line for each request that is sent. A separate thread writes the lines. The task that ends a
-//! request puts its line into a bounded queue and continues. If the queue is full, the line is dropped, and the next
-//! line that is written has the number of dropped lines. `request_observer` drives the log, and `peer` does so for
-//! requests to peers. docs/reference/monitoring.md describes the fields.
+//! Audit log with one JSON line for each request that is sent.
+//!
+//! A separate thread writes the lines. The task that finishes a request puts its line into a bounded queue and
+//! continues. If the queue is full, the line is dropped, and the next line that is written reports the number of
+//! dropped lines. `request_observer` drives the log, and `peer` does so for requests to peers.
+//! docs/reference/monitoring.md describes the fields.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex};
@@ -53,7 +55,7 @@ pub(crate) struct AuditRecord {
     /// Priority of the range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lane: Option<&'static str>,
-    /// From 1.
+    /// Number of the attempt, starting at 1.
     pub attempt: u32,
     /// `Code` of OSS's error.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,11 +84,13 @@ impl AuditRecord {
         self.error = (status >= 400).then(|| format!("status {status}"));
     }
 
-    /// Ends the record. `duration`: time until the whole response or an error; None if the request was dropped before.
+    /// Completes the record. `duration` is the time until the whole response or an error, or `None` if the request was
+    /// dropped before that.
     pub(crate) fn finish(&mut self, duration: Option<Duration>, started_at: Instant) {
         if duration.is_none() {
             self.error = Some("given up before its end".to_owned());
         }
+
         let duration = duration.unwrap_or_else(|| started_at.elapsed());
         self.duration_ms = f64::from(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX)) / 1000.0;
     }
@@ -117,7 +121,7 @@ struct Queue {
 struct State {
     lines: VecDeque<AuditRecord>,
     dropped: u64,
-    /// The writer has taken lines that are not in the file yet.
+    /// The writer holds lines that are not in the file yet.
     is_writing: bool,
     is_closed: bool,
 }
@@ -145,18 +149,20 @@ impl AuditLog {
             state.dropped += 1;
             return;
         }
+
         state.lines.push_back(line);
         if !state.is_writing {
             self.0.changed.notify_all();
         }
     }
 
-    /// Ends the thread when all lines are in the file, or after `limit`: a disk that hangs must not delay the end of
-    /// the agent. Called by the agent after the last request.
+    /// Stops the writer, and waits until all lines are in the file, but at most for `limit`: a disk that hangs must not
+    /// delay the agent's exit. The agent calls this after the last request.
     pub fn shutdown(&self, limit: Duration) {
         let mut state = lock(&self.0.state);
         state.is_closed = true;
         self.0.changed.notify_all();
+
         let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
         let (state, wait) = ignore_poison(self.0.changed.wait_timeout_while(state, limit, is_busy));
         if wait.timed_out() {
@@ -174,8 +180,8 @@ impl AuditLog {
         }
     }
 
-    /// Starts the line of a request to the node `peer` for a range of an object, the `attempt`th for this range.
-    /// `is_urgent`: a reader waits.
+    /// Starts the line of a request to the node `peer` for a range of an object. `attempt` counts the requests for this
+    /// range, and `is_urgent` means that a reader is waiting.
     #[must_use]
     pub fn start_peer_request(
         &self,
@@ -195,7 +201,7 @@ impl AuditLog {
 }
 
 impl Queue {
-    /// Waits for lines and writes them. False if the log is closed and all lines are written.
+    /// Waits for lines and writes them. Returns false if the log is closed and all lines are written.
     fn write_batch(&self, file: &LogFile) -> bool {
         let mut state = lock(&self.state);
         while state.lines.is_empty() {
@@ -204,6 +210,7 @@ impl Queue {
             }
             state = ignore_poison(self.changed.wait(state));
         }
+
         let mut lines = std::mem::take(&mut state.lines);
         let mut lost = std::mem::take(&mut state.dropped);
         state.is_writing = true;

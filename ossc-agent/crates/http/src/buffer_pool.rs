@@ -1,16 +1,19 @@
-//! Pool of receive buffers, one for each thread. A connection that waits for bytes holds no buffer. When the kernel has
-//! a piece for it, it takes the buffer that was returned last, which is still in the processor's cache. So a thread
-//! works in one hot buffer however many connections it has, and needs a second one only while a piece waits to be
-//! written. Used by `piece_buffer` and `tls_stream`; the memory is freed when the thread ends.
+//! Pool of receive buffers, one for each thread.
+//!
+//! A connection that waits for bytes holds no buffer. When a piece is ready in the kernel, the connection takes the
+//! buffer that was returned last, which is still in the CPU cache. So a thread works in one hot buffer for any number
+//! of connections, and needs a second one only while a piece waits to be written.
+//!
+//! Used by `piece_buffer` and `tls_stream`. The memory is freed when the thread exits.
 
 use std::cell::RefCell;
 use std::ops::{Deref, DerefMut};
 
 use ossc_sys::file::AlignedBuffer;
 
-/// Size of a large buffer, bytes: the largest piece that a caller can get.
+/// Size of a large buffer, in bytes: the largest piece that a caller can receive.
 pub(crate) const LARGE_BYTES: usize = 2 << 20;
-/// Size of a small buffer, bytes. The sizes are kept apart, because a buffer keeps the memory of its largest piece.
+/// Size of a small buffer, in bytes. Each size is pooled apart, because a buffer keeps the memory of its largest piece.
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Idle buffers that a thread keeps, small and large ones; any more are freed.
 const MAX_IDLE_BUFFERS: [usize; 2] = [8, 2];
@@ -23,7 +26,7 @@ thread_local! {
 pub struct PooledBuffer(AlignedBuffer);
 
 impl PooledBuffer {
-    /// The buffer that was returned last among the small or the larger ones, if it has this size, or a new one.
+    /// Reuses the buffer of this size class that was returned last, if its size is `bytes`. Otherwise allocates one.
     pub fn acquire(bytes: usize) -> Self {
         let hot = IDLE.with_borrow_mut(|idle| idle[usize::from(bytes > SMALL_BYTES)].pop());
         Self(hot.filter(|hot| hot.len() == bytes).unwrap_or_else(|| AlignedBuffer::new(bytes)))

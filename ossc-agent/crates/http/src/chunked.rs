@@ -1,4 +1,6 @@
-//! Decoder of bodies that arrive in chunks (RFC 9112, section 7.1). Some gateways and proxies send them. Used by `body`.
+//! Decoder of bodies that arrive in chunks (RFC 9112, section 7.1).
+//!
+//! Some gateways and proxies send such bodies. Used by `body`.
 
 use std::io;
 
@@ -9,17 +11,17 @@ use crate::dial::Stream;
 /// Room for the line with the size of a chunk. What arrives with it is copied once more.
 const LINE_ROOM: usize = 4 << 10;
 
-/// Where the connection is in the chunks.
+/// The position of a connection in a chunked body.
 #[derive(Debug, Default)]
 pub struct ChunkedDecoder {
     /// Bytes of the current chunk that were not received yet.
     remaining: u64,
-    /// The current chunk is not the first one, so a line break is before the next size.
+    /// A chunk was started, so a line break precedes the next size.
     is_started: bool,
 }
 
 impl ChunkedDecoder {
-    /// Receives the next bytes of the body, at least one; 0 after the last chunk. Can be dropped and called again.
+    /// Receives the next bytes of the body, at least one. Returns 0 after the last chunk. Cancel safe.
     pub async fn receive(&mut self, stream: &mut Stream, room: &mut [u8]) -> io::Result<usize> {
         if self.remaining == 0 {
             self.remaining = self.next_size(stream).await?;
@@ -28,6 +30,7 @@ impl ChunkedDecoder {
                 return Ok(0);
             }
         }
+
         let max = room.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         let count = stream.receive(room.get_mut(..max).unwrap_or_default()).await?;
         self.remaining -= count as u64;
@@ -39,6 +42,7 @@ impl ChunkedDecoder {
         if self.remaining > 0 || self.next_size(stream).await? > 0 {
             return Err(invalid("the body is longer than the range"));
         }
+
         // Trailers are rare, and the connection is not used again after them.
         while stream.received.len() < 2 {
             receive_more(stream).await?;
@@ -54,6 +58,7 @@ impl ChunkedDecoder {
             if line.is_none() && !line_break.starts_with(&stream.received) {
                 return Err(invalid("a chunk is longer than its size"));
             }
+
             match httparse::parse_chunk_size(line.unwrap_or_default()) {
                 Ok(httparse::Status::Complete((length, size))) => {
                     drop(stream.received.split_to(line_break.len() + length));

@@ -20,14 +20,13 @@ use super::uri;
 use ossc_base::lock;
 use ossc_telemetry::spans::{TIMEOUT, TraceExporter};
 
-/// Longest response that is read, in bytes: one that names rejected spans is short.
+/// The size limit is small, because a response that names rejected spans is short.
 const LIMITS: Limits = Limits { timeout: TIMEOUT, max_body_bytes: 64 << 10 };
 
 /// Sends batches, each over a connection of its own.
 #[derive(Debug)]
 struct CollectorClient {
     runtime: Runtime,
-
     dialer: Dialer,
     /// Why the last batch failed. Only the first failure in a row is logged.
     last_failure: Mutex<Option<String>>,
@@ -59,6 +58,7 @@ impl CollectorClient {
             body,
             info,
         };
+
         let response = exchange::send(&self.dialer, request, LIMITS).await?;
         Ok(Response::builder().status(response.status).body(response.body.to_vec().into())?)
     }

@@ -1,7 +1,9 @@
-//! Dialer that opens TCP and TLS connections, through an HTTP proxy if one is set. It resolves the host name, connects
-//! to one of its addresses and does the TLS handshake, for control requests (`http`) and for the data path
-//! (`connection`). An idle connection of `pool` saves these round trips. Threads with their own runtimes share one dialer.
-//! Failures are plain I/O errors, and the callers add the object that the connection was for.
+//! Opens TCP and TLS connections, through an HTTP proxy if one is set.
+//!
+//! The dialer resolves the host name, connects to one of its addresses and does the TLS handshake, for control requests
+//! (`http`) and for the data path (`connection`). An idle connection from `pool` saves these round trips. Threads with
+//! their own runtimes share one dialer. Failures are plain I/O errors, and the callers add the object that the
+//! connection was for.
 
 mod pool;
 mod resolver;
@@ -31,7 +33,7 @@ use super::{address, proxy, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::{HappyEyeballs, Remote};
 
-/// Limit for each step of a dial: name lookup, TCP connect, proxy tunnel, TLS handshake (py SDK v2 `defaults.py`:
+/// Timeout of each step of a dial: name lookup, TCP connect, proxy tunnel, TLS handshake (py SDK v2 `defaults.py`:
 /// connect timeout 10 s).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,9 +51,9 @@ pub struct Dialer {
     /// [`Dialer::next_source`] returns these in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
-    /// For all servers but those for which a setting names a proxy.
+    /// The proxies of the environment. They apply to every server for which no setting names a proxy.
     pub proxies: ProxyVariables,
-    /// Records each request. It is here because every sender of requests has a dialer.
+    /// Records each request. It lives here because every sender of requests owns a dialer.
     pub observer: Arc<RequestObserver>,
 }
 
@@ -71,7 +73,7 @@ impl Dialer {
         self.sources.get(turn % self.sources.len().max(1))
     }
 
-    /// Opens a connection for a later request. A failure is left to that request, which meets it too and reports it.
+    /// Opens a connection for a later request. Ignores a failure, which that request will hit too and report.
     pub async fn connect_ahead(&self, to: &Authority) {
         let source = self.next_source();
         if let Ok(stream) = self.connect_anew(to, source).await {
@@ -79,24 +81,25 @@ impl Dialer {
         }
     }
 
-    /// Leaves a connection on which no response is outstanding to the pool.
+    /// Returns a connection to the pool. No response may be outstanding on it.
     pub fn keep(&self, to: &Authority, source: Option<&Nic>, mut stream: Stream) {
-        // A body may have set both, and a control request sets neither.
+        // Reset the window limit and the low watermark: a body may have set both, and a control request sets neither.
         stream.limit_window(None);
         if ossc_sys::socket::set_low_watermark(stream.io.socket(), 1).is_ok() {
             self.pool.put(to, source, stream, self.stats.is_scarce());
         }
     }
 
-    /// An idle connection from the pool, or else a new one, bound to `source` if given. `hub` is the one that named the server, if
-    /// any. Only a hub on this machine may name a server on this machine.
+    /// Takes an idle connection from the pool, or else opens a new one, bound to `source` if given.
+    ///
+    /// `hub` is the hub that named the server, if any. Only a hub on this machine may name a server on this machine.
     pub async fn connect(
         &self,
         to: &Authority,
         hub: Option<&Authority>,
         source: Option<&Nic>,
     ) -> io::Result<Stream> {
-        // The address of a server that a hub names must be checked.
+        // A server that a hub names bypasses the pool, because its address must be checked.
         match hub.is_none().then(|| self.pool.take(to, source)).flatten() {
             Some(stream) => Ok(stream),
             None => self.dial(to, hub, source, Some(&Mutex::default())).await,
@@ -108,9 +111,10 @@ impl Dialer {
         self.dial(to, None, source, None).await
     }
 
-    /// Connects. An address whose proxy tunnel or TLS handshake fails gives way to the others. A request passes the addresses
-    /// that it has `tried`, which are left out, and the new one is added. If its dial gets no answer, it takes a connection
-    /// that arrives in the pool.
+    /// Opens a connection. If the proxy tunnel or the TLS handshake fails at one address, falls back to the others.
+    ///
+    /// A request passes the addresses that it `tried`. The dial skips these, and appends the address that it connects
+    /// to. If the dial of a request is not answered, the request takes a connection that arrives in the pool instead.
     pub(crate) async fn dial(
         &self,
         to: &Authority,
@@ -131,6 +135,7 @@ impl Dialer {
             let reason = format!("{name}: the hub redirects to this machine or its metadata service");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         }
+
         let context = match (&to.proxy, source) {
             (Some(_), _) => format!("through {name}: "),
             (None, Some(source)) => format!("from source {source}: "),
@@ -154,14 +159,16 @@ impl Dialer {
                 }
                 connected = self.stats.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)) => connected,
             };
+
             if connected.is_err() {
                 self.resolver.forget(to.next_hop());
             }
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
+
             // A load balancer may complete the handshake for a server that is silent, so this is not an answer yet.
             let is_answer = |_: &_| false;
-            // On the heap, because the state of a handshake would make the future of each request large.
+            // Boxed, because the state of a handshake would make the future of each request large.
             match remote.watch(Box::pin(self.secure(to, stream)), is_answer).await {
                 Ok(mut stream) => {
                     stream.remote = Some(remote);
@@ -190,9 +197,11 @@ impl Dialer {
         if !to.tls {
             return Ok(Stream::new(MaybeTlsStream::Plain(stream)));
         }
+
         if let Some(proxy) = &to.proxy {
             stream = with_timeout(CONNECT_TIMEOUT, proxy.connect_tunnel(stream, &to.host_and_port())).await?;
         }
+
         let config = self.tls.clone().ok_or_else(|| io::Error::other("TLS is not set up"))?;
         let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
         let connected = TlsStream::connect(config, name, stream);

@@ -1,9 +1,10 @@
-//! Sends one small HTTP request and reads its whole response: listings, metadata, credentials. Each request is bounded in
-//! time and size, and leaves its connection in the dialer's pool for the next one. Object data does not come through here
-//! (see `connection`). Failures are plain I/O errors, and the callers add the object.
+//! Sends one small HTTP request and reads its whole response: listings, metadata, credentials.
 //!
-//! An address may take a connection and never answer. So a GET or HEAD without a response is hedged: it is also sent to another
-//! address of the host, and the first response wins.
+//! Each request is bounded in time and size, and returns its connection to the dialer's pool. Object data does not come
+//! through here (see `connection`). Failures are plain I/O errors, and the callers add the object.
+//!
+//! An address may accept a connection and never answer. So a GET or HEAD without a response is hedged: it is also sent
+//! to another address of the host, and the first response wins.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +33,7 @@ use super::{AGENT, with_timeout};
 use ossc_base::{ByteSize, Nic, lock};
 use ossc_sys::socket::Remote;
 
-/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS, Google Cloud Storage and Azure.
+/// Headers that carry the request id of OSS, S3, moto, COS, TOS, OBS, Google Cloud Storage and Azure.
 pub const REQUEST_ID_HEADERS: [&str; 8] = [
     "x-oss-request-id",
     "x-amz-request-id",
@@ -43,7 +44,8 @@ pub const REQUEST_ID_HEADERS: [&str; 8] = [
     "x-guploader-uploadid",
     "x-ms-request-id",
 ];
-/// Wait for a response before the first hedge. It doubles for each further one.
+
+/// How long to wait for a response before the first hedge. The delay doubles for each further hedge.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A request to send.
@@ -52,7 +54,7 @@ pub struct Request<'a> {
     pub method: Method,
     /// The server.
     pub authority: &'a Authority,
-    /// The hub or registry that has named this server, as for [`Dialer::connect`].
+    /// The hub or registry that named this server, as for [`Dialer::connect`].
     pub hub: Option<&'a Authority>,
     /// Request target: path and query, encoded.
     pub target: &'a str,
@@ -77,9 +79,9 @@ pub struct Limits {
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// All of them.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Wiped when dropped, because it may have keys.
+    /// Wiped when dropped, because it may contain keys.
     pub body: Zeroizing<Vec<u8>>,
     /// The finished request; the caller may still add an error that the response contains.
     pub observed: ObservedRequest,
@@ -91,7 +93,7 @@ impl Response {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
-    /// The first of these headers that the response has.
+    /// The value of the first of these headers that is present.
     pub fn any_header(&self, names: &[&str]) -> Option<&str> {
         names.iter().find_map(|name| self.header(name))
     }
@@ -113,6 +115,7 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         tried: Mutex::default(),
         has_head: AtomicBool::new(false),
     };
+
     let work = async {
         tokio::select! {
             biased;
@@ -122,16 +125,18 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
             }
         }
     };
-    // On the heap, because the future of each request for bytes contains several of these.
+
+    // Boxed, because the future of each data request contains several of these futures.
     match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((Received { head, body, address }, hedge)) => {
-            // Addresses that got the request later than the one that has answered were not slower.
+            // Addresses that received the request after the winner did were not slower, so they do not count as silent.
             let tried = lock(&exchange.tried);
             let later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
             later.for_each(|address| dialer.addresses.forget_silence(*address));
             let observed = hedge.unwrap_or(observed);
             let mut response =
                 Response { status: head.status.as_u16(), headers: head.headers, body, observed };
+
             let request_id = response.request_id().map(str::to_owned);
             response.observed.on_response(response.status, request_id.as_deref());
             response.observed.on_bytes(response.body.len() as u64);
@@ -151,13 +156,13 @@ struct Exchange<'a> {
     request: &'a Request<'a>,
     source: Option<&'a Nic>,
     max_body_bytes: usize,
-    /// Addresses of their connections, in order.
+    /// The addresses that the attempts connected to, in order.
     tried: Mutex<Vec<SocketAddr>>,
-    /// A response has begun.
+    /// Whether the head of a response has arrived.
     has_head: AtomicBool,
 }
 
-/// A whole response, and the address that has sent it.
+/// A whole response, and the address that sent it.
 struct Received {
     head: Parts,
     body: Zeroizing<Vec<u8>>,
@@ -179,29 +184,32 @@ impl Exchange<'_> {
             .await
     }
 
-    /// Sends the request to another address after `delay`, and to further ones later. Ends only with a response; errors are
-    /// left to the first attempt.
+    /// Sends the request to another address after `delay`, and to further addresses later. Completes only with a
+    /// response: the first attempt reports errors.
     fn hedge(
         &self,
         delay: Duration,
     ) -> Pin<Box<dyn Future<Output = (Received, ObservedRequest)> + Send + '_>> {
         Box::pin(async move {
             tokio::time::sleep(delay).await;
-            // The dialer itself passes over addresses that take no connection.
+            // The dialer itself skips addresses that accept no connection.
             while lock(&self.tried).is_empty() || self.has_head.load(Ordering::Relaxed) {
                 tokio::time::sleep(delay).await;
             }
+
             let attempt = async {
                 let stream = self
                     .dialer
                     .dial(self.request.authority, self.request.hub, self.source, Some(&self.tried))
                     .await
                     .ok()?;
+
                 let mut observed = self.dialer.observer.start(self.request.info);
                 let received =
                     self.send(stream, &mut observed).await.inspect_err(|error| observed.record_error(error));
                 Some((received.ok()?, observed))
             };
+
             tokio::select! {
                 Some(won) = attempt => won,
                 won = self.hedge(delay * 2) => won,
@@ -230,6 +238,7 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
         .header(HOST, request.authority.host_header())
         .header(USER_AGENT, AGENT)
         .header(ACCEPT_ENCODING, "identity");
+
     let proxy_authorization = request.authority.forward_proxy().and_then(Proxy::authorization);
     let proxy_authorization = proxy_authorization.map(|value| (PROXY_AUTHORIZATION.as_str(), value));
     for (name, value) in request.headers.iter().copied().chain(proxy_authorization) {
@@ -237,11 +246,14 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
         value.set_sensitive(true);
         builder = builder.header(name, value);
     }
+
     builder.body(Full::new(request.body.clone())).map_err(io::Error::other)
 }
 
-/// Returns the response, and the connection if it can take another request. `ConnectionAborted` means that the connection
-/// ended without a response. `remote` learns whether the server answers, and `has_head` is set when it does.
+/// Sends `request` over `io`. Returns the response, and the connection if it can be reused.
+///
+/// `ConnectionAborted` means that the connection closed without a response. `remote` records whether the server
+/// answers, and `has_head` is set when the head arrives.
 pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
     io: Io,
     remote: Option<&Remote>,
@@ -251,6 +263,7 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
 ) -> io::Result<(Parts, Zeroizing<Vec<u8>>, Option<Io>)> {
     let (mut sender, mut connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
+
     let (head, body) = {
         let mut exchange = pin!(async {
             let response = sender.send_request(request);
@@ -260,9 +273,11 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             };
             let (head, body) = response.map_err(missing_response)?.into_parts();
             has_head.store(true, Ordering::Relaxed);
+
             let body = read_body(&head, body, body_limit).await?;
             io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
         });
+
         // Polling the connection drives the exchange, which also reports its failure.
         tokio::select! {
             biased;
@@ -289,7 +304,8 @@ fn is_error(head: &Parts) -> bool {
     head.status.is_client_error() || head.status.is_server_error()
 }
 
-/// Reads a body of at most `limit` bytes. An error page that exceeds the limit counts as empty, because its status tells the cause.
+/// Reads a body of at most `limit` bytes. An error page that exceeds the limit counts as empty, because its status
+/// explains the failure.
 async fn read_body(head: &Parts, body: Incoming, limit: usize) -> io::Result<Bytes> {
     match Limited::new(body, limit).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),

@@ -1,7 +1,7 @@
 //! Transport of HTTP clients: dialing, TLS, proxies, and the record of each request.
 //!
-//! `origin` builds its client of stores on it, `peer` uses its streams, and `csi` its client of an API server. It knows no protocol
-//! above HTTP, and signs no request.
+//! `origin` builds its store client on this crate, `peer` uses its streams, and `csi` uses its API client. The crate
+//! knows no protocol above HTTP, and signs no request.
 
 pub mod address;
 mod api_client;

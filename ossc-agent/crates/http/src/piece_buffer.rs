@@ -1,7 +1,7 @@
-//! Received bytes of a body, lent to its consumer piece by piece. Used by `body`, and for the blocks that peers send.
+//! Received bytes of a body, lent to its consumer piece by piece.
 //!
-//! A connection takes a buffer from the thread's pool (`buffer_pool`) only when the kernel has bytes for it, and returns
-//! the buffer when the next piece is requested.
+//! A connection takes a buffer from the thread's pool (`buffer_pool`) only when bytes are ready in the kernel, and
+//! returns the buffer when the next piece is requested. Used by `body`, and for the blocks that peers send.
 
 use std::future::poll_fn;
 use std::io;
@@ -37,29 +37,31 @@ impl PieceBuffer {
         self.buffer.as_ref().map_or(next, |buffer| buffer.len())
     }
 
-    /// Number of bytes to receive before [`Self::lend`] returns `max` bytes: fewer if the buffer has no more room,
-    /// or if the body ends before, of which `remaining` bytes were not received yet.
+    /// Number of bytes to receive before [`Self::lend`] returns `max` bytes. It is lower if the buffer fills up or the
+    /// body ends first. `remaining` is the number of bytes of the body that were not received yet.
     pub fn missing(&mut self, max: usize, remaining: u64) -> usize {
         if self.start == self.end {
             (self.buffer, self.start, self.end) = (None, 0, 0);
         }
+
         let received = self.end - self.start;
         let available = usize::try_from(remaining).unwrap_or(usize::MAX).saturating_add(received);
         let room = self.capacity() - self.start;
         max.max(1).min(room).min(available).saturating_sub(received)
     }
 
-    /// Receives the bytes at hand, at most `wanted`, and waits only if there are none; 0 at the end. `wanted` is what
-    /// [`Self::missing`] returned. If the future is dropped, no byte is lost.
+    /// Receives at most `wanted` of the available bytes, and waits only if there are none. Returns 0 at the end of the
+    /// stream. `wanted` is what [`Self::missing`] returned. If the future is dropped, no byte is lost.
     ///
     /// # Errors
-    /// Those of the connection.
+    /// If the connection fails.
     pub async fn receive(&mut self, stream: &mut Stream, wanted: usize) -> io::Result<usize> {
-        // The bytes that arrived with the head may end anywhere. The next ones end at a page, so that the kernel copies the
-        // rest to an aligned address.
+        // The bytes that arrived with the head may end anywhere. End the next read at a page boundary, so that the
+        // kernel copies the rest to an aligned address.
         let to_page_end = self.end.next_multiple_of(ALIGNMENT) - self.end;
         let is_aligned = to_page_end == 0 || !stream.is_plain();
         let wanted = if is_aligned { wanted } else { wanted.min(to_page_end) };
+
         loop {
             let at_hand = {
                 let mut receive = pin!(stream.receive(self.room(wanted)));
@@ -70,6 +72,7 @@ impl PieceBuffer {
                 self.end += count;
                 return Ok(count);
             }
+
             if self.end == 0 {
                 self.buffer = None;
             }
@@ -77,7 +80,7 @@ impl PieceBuffer {
         }
     }
 
-    /// The same for a body that arrives in chunks.
+    /// Like [`Self::receive`], for a body that arrives in chunks.
     pub async fn receive_chunked(
         &mut self,
         stream: &mut Stream,

@@ -1,7 +1,10 @@
-//! HTTP proxy support: address, authentication and CONNECT tunnels. For an http endpoint, each request goes to the
-//! proxy with the whole URL in its first line (`authority`, RFC 9112 section 3.2.2). For an https endpoint, this file
-//! opens a tunnel (CONNECT, RFC 9110 section 9.3.6), with TLS to the store inside. In either case the `Host` header and the
-//! signature are those for the store. Driven by `dial`. `proxy_variables` chooses one from the environment.
+//! HTTP proxy support: address, authentication and CONNECT tunnels.
+//!
+//! For an http endpoint, each request goes to the proxy with the whole URL in its first line (`authority`, RFC 9112
+//! section 3.2.2). For an https endpoint, this file opens a tunnel (CONNECT, RFC 9110 section 9.3.6), with TLS to the
+//! store inside. In either case the `Host` header and the signature are those for the store.
+//!
+//! Driven by `dial`. `proxy_variables` chooses a proxy from the environment variables.
 
 use std::pin::pin;
 use std::{fmt, io};
@@ -57,6 +60,7 @@ impl Proxy {
             Some((user, rest)) => (Some(user), rest),
             None => (None, rest),
         };
+
         let (_, host, port) = address::parse(&format!("http://{rest}"))
             .map_err(|_| "expected http://[user:password@]host:port")?;
         let authorization = user.map(basic_auth).transpose()?;
@@ -80,6 +84,7 @@ impl Proxy {
         let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+
         let mut exchange = pin!(async {
             let response = sender.send_request(request).await.map_err(io::Error::other)?;
             if response.status() != StatusCode::OK {
@@ -88,12 +93,14 @@ impl Proxy {
             }
             hyper::upgrade::on(response).await.map_err(io::Error::other)
         });
+
         // Polling the connection drives the exchange, which also reports its failure.
         let upgraded = tokio::select! {
             biased;
             result = &mut exchange => result,
             _ = connection.with_upgrades() => exchange.await,
         }?;
+
         let parts = upgraded
             .downcast::<TokioIo<TcpStream>>()
             .map_err(|_| io::Error::other("the tunnel is not the TCP connection that was opened for it"))?;

@@ -1,7 +1,7 @@
 //! Proxies in `HTTPS_PROXY`, `HTTP_PROXY` and `ALL_PROXY`, and the exceptions in `NO_PROXY`.
 //!
-//! The rules are those of Python's urllib, with which the `aws` command and the hubs' clients read them, and networks such as
-//! `10.0.0.0/8`, as in curl. Servers on this machine and its metadata service never get a proxy.
+//! The rules are those of Python's urllib, which the `aws` command and the hubs' clients use. Networks such as
+//! `10.0.0.0/8` work too, as in curl. Servers on this machine and its metadata service never use a proxy.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub struct ProxyVariables {
     pub http: Option<Arc<Proxy>>,
     /// For servers with TLS.
     pub https: Option<Arc<Proxy>>,
-    /// In lower case.
+    /// The value of `NO_PROXY`, in lower case.
     pub no_proxy: String,
 }
 

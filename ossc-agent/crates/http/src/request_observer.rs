@@ -1,6 +1,8 @@
-//! Records each request for the audit log, the metrics and the trace. A record begins when the request is sent, is
-//! filled in as the response arrives, and is passed on when the request ends, whatever the outcome. A request whose
-//! future is dropped ends too. Driven by `exchange`, and by `connection` of `origin`.
+//! Records each request for the audit log, the metrics and the trace.
+//!
+//! A record begins when the request is sent, is filled in as the response arrives, and is passed on when the request
+//! ends, whatever the outcome. A request whose future is dropped ends too. Driven by `exchange`, and by `connection` of
+//! `origin`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use ossc_telemetry::spans::{self, TraceExporter};
 
 /// An error that ends a request.
 pub trait RequestError: std::error::Error {
-    /// The code of the server's error document, if it has sent one.
+    /// The code in the server's error document, if the server sent one.
     fn code(&self) -> Option<&str>;
 }
 
@@ -53,9 +55,9 @@ pub struct RequestInfo<'a> {
     pub key: &'a str,
     /// `None` unless it reads an object.
     pub range: Option<ByteRange>,
-    /// The same.
+    /// `None` unless the request reads an object.
     pub priority: Option<Priority>,
-    /// From 1.
+    /// Number of the attempt, starting at 1.
     pub attempt: u32,
 }
 
@@ -69,9 +71,9 @@ impl<'a> RequestInfo<'a> {
 /// Audit log and trace, which record each request besides the metrics.
 #[derive(Debug, Clone, Default)]
 pub struct Observers {
-    /// Gets one line per request.
+    /// Receives one line per request.
     pub audit: Option<AuditLog>,
-    /// Gets spans for a sample of the requests.
+    /// Receives spans for a sample of the requests.
     pub spans: Option<TraceExporter>,
 }
 
@@ -98,9 +100,11 @@ impl RequestObserver {
             lane: info.priority.map(Priority::name),
             ..AuditRecord::new(info.operation.name(), info.key, info.range, info.attempt)
         });
+
         if info.attempt > 1 {
             self.metrics.on_retry(info.operation.name());
         }
+
         ObservedRequest {
             observer: Arc::clone(self),
             operation: info.operation,
@@ -152,10 +156,12 @@ impl ObservedRequest {
         if self.operation == Operation::Get {
             self.observer.metrics.on_first_byte(self.started_at.elapsed());
         }
+
         if status >= 300 {
             // The body of such a response is not part of an object.
             self.received_bytes = None;
         }
+
         if let Some(record) = &mut self.record {
             record.on_response(status);
             record.request_id = request_id.map(str::to_owned);
@@ -206,9 +212,11 @@ impl Drop for ObservedRequest {
             (Some(_), None) => RequestOutcome::NoReply,
         };
         self.observer.metrics.on_complete(self.operation.name(), outcome, took);
+
         let Some(mut record) = self.record.take() else { return };
         record.code = code;
         record.finish(self.duration, self.started_at);
+
         if let Some(spans) = &self.observer.observers.spans {
             spans.record_request(&spans::RequestSpan {
                 operation: record.operation,

@@ -1,5 +1,7 @@
-//! Byte stream over TCP or TLS, which carries bulk data in HTTP/1.1 messages. The connections to OSS (`dial`) and those
-//! between nodes (`ossc-peer`) are such streams. Each side parses its own heads.
+//! Byte stream over TCP or TLS, which carries bulk data in HTTP/1.1 messages.
+//!
+//! The connections to OSS (`dial`) and those between nodes (`ossc-peer`) are such streams. Each side parses its own
+//! heads.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -31,8 +33,7 @@ impl MaybeTlsStream {
         }
     }
 
-    /// The same connection, for whose bytes the runtime of the calling task waits, not the one in which it was opened, which
-    /// may be busy.
+    /// Moves the connection to the runtime of the calling task. The runtime that opened it may be busy.
     ///
     /// # Errors
     /// If the kernel refuses to watch the socket.
@@ -53,12 +54,13 @@ impl MaybeTlsStream {
         .await
     }
 
-    /// Receives into `received` until `parse` finds a head at its start, and removes the head from it. The start of the
-    /// body may remain. None if the connection ended before the first byte. `received` gets room for `room` bytes, and
-    /// grows only if the head is longer; `parse` limits its length.
+    /// Receives into `received` until `parse` finds a head at its start, and removes that head. The start of the body
+    /// may remain. Returns `None` if the connection closed before the first byte.
+    ///
+    /// Reserves `room` bytes in `received`, which grows only if the head is longer. `parse` limits the head's length.
     ///
     /// # Errors
-    /// If the connection fails or ends within the head. `InvalidData` if `parse` fails.
+    /// If the connection fails or closes within the head. `InvalidData` if `parse` fails.
     pub async fn receive_head<H, E: Into<Box<dyn Error + Send + Sync>>>(
         &mut self,
         received: &mut BytesMut,
@@ -74,6 +76,7 @@ impl MaybeTlsStream {
                 received.advance(length);
                 return Ok(Some(head));
             }
+
             if self.read_buf(received).await? == 0 {
                 return if received.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
             }

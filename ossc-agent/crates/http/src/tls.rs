@@ -1,7 +1,8 @@
-//! TLS configuration of the client, with its trusted root certificates. It is made once per client and shared by
-//! all connections, so that a new connection resumes an earlier session instead of doing a full handshake. It trusts
-//! the system's roots and those of the given CA file. Without any root, the client cannot be made, and the error is
-//! reported before anything is sent.
+//! TLS configuration of the client, with its trusted root certificates.
+//!
+//! It is built once per client and shared by all connections, so that a new connection resumes an earlier session
+//! instead of doing a full handshake. It trusts the system's roots and those of the given CA file. Without any root,
+//! creating the client fails before anything is sent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use ossc_sys::small_file;
 /// ALPN of HTTP/1.1 (RFC 7301): a server must not pick HTTP/2, which the data path does not speak.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 
-/// Largest CA file that is read, bytes; the system's own bundle has under 1 MiB.
+/// Largest CA file that is read, in bytes. The system's own bundle is smaller than 1 MiB.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 /// First bytes of a certificate in DER: a sequence whose length has two bytes (X.690 8.1.3).
 const DER_SEQUENCE: [u8; 2] = [0x30, 0x82];
@@ -40,7 +41,7 @@ pub enum TlsError {
     Setup(#[source] rustls::Error),
 }
 
-/// The client's TLS settings; reads the trust stores from disk.
+/// Builds the client's TLS configuration. Reads the trust stores from disk.
 pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
     let system = rustls_native_certs::load_native_certs();
@@ -52,6 +53,7 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
         );
     }
     roots.add_parsable_certificates(system.certs.iter().cloned());
+
     let mut trusted = system.certs;
     if let Some(path) = ca_file {
         let added = add_ca_file(&mut roots, path)
@@ -61,9 +63,11 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
     if roots.is_empty() {
         return Err(TlsError::NoRoots);
     }
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
     let verifier = Verifier { chains: chains.map_err(|_| TlsError::NoRoots)?, trusted };
+
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Setup)?
@@ -74,8 +78,8 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
     Ok(Arc::new(config))
 }
 
-/// Adds all certificates of a PEM or DER file, and returns them. A file without any is an error, because the user expects it
-/// to add one.
+/// Adds all certificates of a PEM or DER file to `roots`, and returns them. A file without a certificate is an error,
+/// because the user expects it to add one.
 fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let bytes = small_file::read(path, MAX_FILE_BYTES)?;
     // Windows also saves certificates as plain DER.
@@ -114,7 +118,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.chains.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            // webpki has checked the period of validity before (`check_issuer_independent_properties`).
+            // webpki already checked the validity period (`check_issuer_independent_properties`).
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
                     && self.trusted.iter().any(|root| **root == **end_entity) =>

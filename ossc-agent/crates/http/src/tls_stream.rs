@@ -1,8 +1,9 @@
 //! TLS over TCP for bulk data. Used for connections to OSS (`dial`) and between nodes (`ossc-peer`).
 //!
-//! rustls does the whole protocol: handshake, certificates, key updates, session tickets and alerts. This file only moves
-//! the bytes. It receives many records with one system call into a buffer of the thread's pool, where rustls decrypts
-//! them. While a connection waits, it keeps no more than the first part of a record and what its reader had no room for.
+//! rustls implements the whole protocol: handshake, certificates, key updates, session tickets and alerts. This file
+//! only moves the bytes. It receives many records with one system call into a buffer of the thread's pool, where rustls
+//! decrypts them. While a connection waits, it keeps only the first part of a record and the plaintext that did not fit
+//! into its reader's buffer.
 
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
@@ -27,14 +28,13 @@ use ossc_sys::file::ALIGNMENT;
 #[cfg(test)]
 mod tests;
 
-/// Most bytes that are received at once. They stay in the processor's cache until they are decrypted.
+/// Most bytes that are received at once. They stay in the CPU cache until they are decrypted.
 const MAX_RECEIVED: usize = 128 << 10;
 /// Least number of bytes that are received at once, if there are as many: a whole record.
 const MIN_RECEIVED: usize = MAX_RECORD;
 /// Longest record, with its header (RFC 5246, section 6.2.3).
 const MAX_RECORD: usize = 5 + (16 << 10) + 2048;
-/// Longest incomplete message of a handshake, which may have several records. It is also the limit of rustls's own
-/// buffers.
+/// Longest incomplete handshake message, which may span several records. It is also the limit of rustls's own buffers.
 const MAX_PENDING: usize = 64 << 10;
 /// Most bytes that are encrypted at once.
 const MAX_ENCRYPTED: usize = 64 << 10;
@@ -51,13 +51,13 @@ struct Records {
     session: Session,
     /// Start of a record or message that has not arrived completely.
     pending: Vec<u8>,
-    /// Decrypted bytes that the reader had no room for.
+    /// Decrypted bytes that did not fit into the reader's buffer.
     plaintext: BytesMut,
     /// Encrypted records that are not sent yet.
     outgoing: BytesMut,
-    /// The other end has sent `close_notify`.
+    /// The other end sent `close_notify`.
     is_closed: bool,
-    /// After an error of the protocol, rustls is no longer called.
+    /// A protocol error occurred, so rustls must not be called again.
     has_failed: bool,
 }
 
@@ -100,15 +100,17 @@ impl TlsStream {
         let (pending, plaintext, outgoing) = (Vec::new(), BytesMut::new(), BytesMut::new());
         let records = Records { session, pending, plaintext, outgoing, is_closed: false, has_failed: false };
         let mut stream = Self { socket, records };
+
         let mut outcome = stream.records.process(&mut [], &mut ReadBuf::new(&mut []), None).map(|_| ());
         loop {
-            // After an error, this is the alert that explains it.
+            // Flush before checking the outcome: after an error, this sends the alert that explains it.
             let sent = stream.flush().await;
             outcome?;
             sent?;
             if !stream.records.session.common().is_handshaking() {
                 return Ok(stream);
             }
+
             stream.socket.readable().await?;
             let Self { socket, records } = &mut stream;
             let receive = || records.receive(socket, &mut ReadBuf::new(&mut []));
@@ -119,7 +121,7 @@ impl TlsStream {
         }
     }
 
-    /// The certificates that the other end has proved to own, its own first.
+    /// The certificate chain that the other end presented and proved to own, its own certificate first.
     #[must_use]
     pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         self.records.session.common().peer_certificates().unwrap_or_default()
@@ -140,7 +142,7 @@ impl TlsStream {
         self.records.plaintext.len() + self.records.pending.len()
     }
 
-    /// Receives the bytes at hand without waiting: `WouldBlock` if there are none, 0 at the end.
+    /// Receives the available bytes without waiting. Returns `WouldBlock` if there are none, and 0 at the end.
     pub(crate) fn try_receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         let mut room = ReadBuf::new(room);
         self.records.receive(&self.socket, &mut room)?;
@@ -158,16 +160,18 @@ impl TlsStream {
 }
 
 impl Records {
-    /// Receives and decrypts until `room` is full or the socket has no more bytes.
+    /// Receives and decrypts until `room` is full or the socket is drained.
     fn receive(&mut self, socket: &TcpStream, room: &mut ReadBuf<'_>) -> io::Result<()> {
         let decrypted = self.plaintext.len().min(room.remaining());
         room.put_slice(&self.plaintext.split_to(decrypted));
         if self.is_closed || (room.remaining() == 0 && !self.session.common().is_handshaking()) {
             return Ok(());
         }
+
         let mut buffer = PooledBuffer::acquire(SMALL_BYTES);
         loop {
-            // The received bytes begin at a page, because the kernel copies faster to an aligned address.
+            // Receive at a page boundary, because the kernel copies faster to an aligned address. The pending bytes go
+            // directly in front of it.
             let free_start = self.pending.len().next_multiple_of(ALIGNMENT);
             let start = free_start - self.pending.len();
             // Records are longer than their content.
@@ -175,6 +179,7 @@ impl Records {
             let end = free_start + wanted.clamp(MIN_RECEIVED, MAX_RECEIVED);
             let (head, free) =
                 buffer.get_mut(start..end).unwrap_or_default().split_at_mut(self.pending.len());
+
             let received = match recv(socket.as_raw_fd(), free, MsgFlags::MSG_DONTWAIT) {
                 Ok(0) if room.filled().is_empty() => {
                     let reason = "the other end closed the connection without a close_notify of TLS";
@@ -183,6 +188,7 @@ impl Records {
                 Ok(0) | Err(Errno::EAGAIN) if !room.filled().is_empty() => return Ok(()),
                 received => received?,
             };
+
             head.copy_from_slice(&self.pending);
             let records = buffer.get_mut(start..free_start + received).unwrap_or_default();
             let used = self.process(records, room, None).inspect_err(|_| {
@@ -194,6 +200,7 @@ impl Records {
             if self.pending.len() > MAX_PENDING {
                 return Err(invalid_data("a TLS message is too long"));
             }
+
             if self.is_closed || room.remaining() == 0 {
                 return Ok(());
             }
@@ -209,8 +216,8 @@ impl Records {
         Ok(())
     }
 
-    /// Has rustls process received records and a message to send. Decrypted bytes go into `room` and `plaintext`, and what
-    /// is to be sent into `outgoing`. Returns the length of the records that are no longer needed.
+    /// Passes received records and a message to send to rustls. Decrypted bytes go into `room` and `plaintext`, and
+    /// bytes to send into `outgoing`. Returns the length of the records that rustls is done with.
     fn process(
         &mut self,
         records: &mut [u8],
@@ -220,17 +227,19 @@ impl Records {
         if self.has_failed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
+
         let mut used = 0;
         loop {
             let (discard, outcome) = self.advance(records.get_mut(used..), room, &mut message);
             used += discard;
+
             match outcome {
                 Ok(true) => {}
                 Ok(false) if message.is_some() => return Err(io::ErrorKind::BrokenPipe.into()),
                 Ok(false) => return Ok(used),
                 Err(error) => {
                     self.has_failed = true;
-                    // rustls may have an alert for the other end.
+                    // One more step lets rustls queue an alert for the other end.
                     drop(self.advance(records.get_mut(used..), room, &mut None));
                     return Err(error);
                 }
@@ -238,8 +247,7 @@ impl Records {
         }
     }
 
-    /// Handles the next state of rustls. Returns the length of the records that are no longer needed, and whether there
-    /// may be another state before more records arrive.
+    /// Handles the next state of rustls.
     fn advance(
         &mut self,
         records: Option<&mut [u8]>,
@@ -312,6 +320,7 @@ fn append(
 ) -> io::Result<()> {
     let start = outgoing.len();
     outgoing.resize(start + room, 0);
+
     let written = write(outgoing.get_mut(start..).unwrap_or_default());
     outgoing.truncate(start + *written.as_ref().unwrap_or(&0));
     written.map(|_| ())
@@ -342,6 +351,7 @@ impl AsyncRead for TlsStream {
         if !records.plaintext.is_empty() || records.is_closed {
             return Poll::Ready(records.receive(socket, buf));
         }
+
         loop {
             ready!(socket.poll_read_ready(cx))?;
             match socket.try_io(Interest::READABLE, || records.receive(socket, buf)) {
@@ -355,8 +365,11 @@ impl AsyncRead for TlsStream {
 impl AsyncWrite for TlsStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
+
         let bytes = buf.get(..buf.len().min(MAX_ENCRYPTED)).unwrap_or_default();
         self.records.send(Message::Data(bytes))?;
+
+        // The bytes count as written once they are encrypted, even if the socket is not ready for them.
         match self.poll_send(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(bytes.len())),

@@ -1,6 +1,7 @@
-//! Percent-encoding by the rules of OSS, for URLs and signatures alike. It encodes UTF-8 bytes, keeps the unreserved
-//! characters `A-Za-z0-9-._~`, and keeps `/` in paths only (Go SDK v2 `escapePath`, Python SDK v2 `quote`). Pure.
-//! Used by requests, signers and the decoding of listings.
+//! Percent-encoding by the rules of OSS, for URLs and signatures alike.
+//!
+//! It encodes UTF-8 bytes, keeps the unreserved characters `A-Za-z0-9-._~`, and keeps `/` in paths only (Go SDK v2
+//! `escapePath`, Python SDK v2 `quote`). Pure. Used by requests, signers and the decoding of listings.
 
 use std::borrow::Cow;
 
@@ -27,11 +28,12 @@ pub fn query(pairs: &[(&str, &str)]) -> String {
     query_with_empty_values(pairs, "")
 }
 
-/// Like [`query`], with `empty` behind a key without a value. S3 signs `k=`.
+/// Like [`query`], but appends `empty` to a key without a value. S3 signs `k=`.
 pub fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
     let mut encoded: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| (component(key), component(value))).collect();
     encoded.sort();
+
     let joined: Vec<String> = encoded
         .into_iter()
         .map(|(key, value)| if value.is_empty() { key + empty } else { format!("{key}={value}") })

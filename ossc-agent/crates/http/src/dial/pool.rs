@@ -1,6 +1,8 @@
-//! Pool of idle connections, which saves later requests the round trips of a new one. The dialer fills it while the listing
-//! runs, and control requests leave their connections here. A connection of the data path stays with its worker, unless
-//! connections are scarce. A request whose dial gets no answer takes the next connection that arrives here (late binding).
+//! Pool of idle connections, which saves later requests the round trips of a new one.
+//!
+//! The dialer fills the pool while the listing runs, and control requests return their connections to it. A connection
+//! of the data path stays with its worker, unless connections are scarce. A request whose dial is not answered takes
+//! the next connection that arrives here (late binding).
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,16 +17,17 @@ use crate::authority::Authority;
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 
-/// How long a connection stays in the pool. S3 ends those without a request after 20 s ("RequestTimeout").
+/// How long a connection stays in the pool. S3 closes idle connections after 20 s ("RequestTimeout").
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
-/// After this time, a connection stays only if it is one of the latest `KEPT`. A load takes those that it needs at its start, and
-/// the others would occupy places in a NAT.
+/// After this time, a connection stays only if it is one of the newest `KEPT`. A load takes the connections that it
+/// needs at its start, and the others would occupy slots in a NAT.
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
 const KEPT: usize = 2;
-/// How long a connection stays while they are scarce: until the next request of a running load. Other nodes wait for its place.
+/// How long a connection stays while connections are scarce: until the next request of a running load. Other nodes wait
+/// for its slot.
 const SCARCE_IDLE_TIME: Duration = Duration::from_millis(200);
 
-/// Idle connections, the latest last. There are no more than were opened ahead or were in use at the same time.
+/// Idle connections, the newest last. There are no more than were opened ahead or were in use at the same time.
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
     idle: Arc<Mutex<Vec<IdleConnection>>>,
@@ -39,20 +42,22 @@ struct IdleConnection {
 }
 
 impl ConnectionPool {
-    /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it in time.
+    /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it when it expires.
     pub(super) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream, is_scarce: bool) {
         let mut idle = lock(&self.idle);
-        // Under the lock, so that the connections are in the order of their times.
+        // Read the clock under the lock, so that the connections stay sorted by time.
         let now = Instant::now();
         idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, since: now });
         drop(idle);
         self.added.notify_waiters();
+
         let pool = Arc::downgrade(&self.idle);
         let first = if is_scarce { (SCARCE_IDLE_TIME, 0) } else { (SURPLUS_IDLE_TIME, KEPT) };
         tokio::spawn(async move {
             for (time, kept) in [first, (MAX_IDLE_TIME, 0)] {
                 tokio::time::sleep_until(now + time).await;
                 let Some(pool) = pool.upgrade() else { return };
+
                 let mut pool = lock(&pool);
                 let expired = pool.iter().take_while(|idle| idle.since <= now).count();
                 let closed = expired.min(pool.len().saturating_sub(kept));
@@ -64,8 +69,8 @@ impl ConnectionPool {
         });
     }
 
-    /// A connection to this server from this source, for the calling runtime. Connections that the server has closed, and
-    /// those to a silent address, are dropped.
+    /// Takes a connection to this server from this source, for the calling runtime. Drops connections that the server
+    /// closed, and connections to a silent address.
     pub(crate) fn take(&self, to: &Authority, source: Option<&Nic>) -> Option<Stream> {
         self.take_if(|idle| idle.to == *to && idle.source.as_ref() == source)
     }
@@ -81,6 +86,7 @@ impl ConnectionPool {
             let address = idle.stream.remote.as_ref().map(Remote::address);
             idle.to == *to && idle.source.as_ref() == source && address.is_some_and(&is_allowed)
         };
+
         loop {
             let added = self.added.notified();
             match self.take_if(fits) {
@@ -97,6 +103,7 @@ impl ConnectionPool {
                 let index = pool.iter().rposition(&fits)?;
                 pool.remove(index)
             };
+
             let is_open = try_receive(&mut stream.io, &mut [0])
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
             if is_open

@@ -1,8 +1,8 @@
 //! Resolves host names, with one look-up for many connections.
 //!
-//! Each call of getaddrinfo(3) takes a thread, and in a pod of Kubernetes (`ndots:5`) some ten queries. It does not tell how long
-//! its answer is valid, so an answer is kept for a short time only. Stores spread their clients by changing the answer, so a
-//! burst of connections asks again as long as that brings other addresses.
+//! Each call of getaddrinfo(3) takes a thread, and in a Kubernetes pod (`ndots:5`) some ten queries. It does not report
+//! the time to live of its answer, so an answer is cached only briefly. Stores spread their clients by changing the
+//! answer, so a burst of connections repeats the look-up as long as that returns new addresses.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use ossc_base::lock;
 
-/// How long an answer is used. No record that may be cached has a shorter time to live (RFC 1035, 3.2.1).
+/// How long an answer is cached. No record that may be cached has a shorter time to live (RFC 1035, 3.2.1).
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Connections for each address of an answer, unless the one before it was the same.
+/// How many connections may use each address of an answer, unless the previous answer was the same.
 const CONNECTIONS_PER_ADDRESS: usize = 32;
 
 /// The latest answers. Threads with their own runtimes share it.
@@ -30,7 +30,7 @@ type Latest = tokio::sync::Mutex<Option<Answer>>;
 struct Answer {
     addresses: Result<Vec<SocketAddr>, Arc<io::Error>>,
     at: Instant,
-    /// Further connections that may use it.
+    /// How many more connections may use this answer.
     uses_left: usize,
 }
 
@@ -40,7 +40,7 @@ impl Resolver {
         self.resolve_with(host, async { Ok(tokio::net::lookup_host(host).await?.collect()) }).await
     }
 
-    /// Drops the answer for a host, because none of its addresses takes connections. The server may have moved.
+    /// Drops the answer for a host, because none of its addresses accepts connections. The server may have moved.
     pub(super) fn forget(&self, host: (&str, u16)) {
         // A look-up that holds the lock brings a new answer anyway.
         if let Ok(mut latest) = self.latest(host).try_lock() {
@@ -55,9 +55,10 @@ impl Resolver {
     ) -> io::Result<Vec<SocketAddr>> {
         let (asked_at, latest) = (Instant::now(), self.latest(host));
         let mut latest = latest.lock().await;
+
         let is_usable = |answer: &Answer| match answer.addresses {
             Ok(_) => answer.at + MAX_AGE > asked_at && answer.uses_left > 0,
-            // A failure counts only for the connections that have waited for it.
+            // A failure applies only to the connections that waited for that look-up.
             Err(_) => answer.at > asked_at,
         };
         let answer = match &mut *latest {
@@ -72,6 +73,7 @@ impl Resolver {
                 latest.insert(Answer { addresses, at: Instant::now(), uses_left })
             }
         };
+
         answer.uses_left = answer.uses_left.saturating_sub(1);
         answer.addresses.clone().map_err(|error| io::Error::new(error.kind(), error))
     }
@@ -79,13 +81,14 @@ impl Resolver {
     fn latest(&self, (name, port): (&str, u16)) -> Arc<Latest> {
         let (mut hosts, host) = (lock(&self.0), (name.to_owned(), port));
         if !hosts.contains_key(&host) {
-            // A hub may name any number of servers.
+            // Evict answers that are neither in use nor recent, because a hub may name any number of servers.
             let is_recent = |answer: &Answer| answer.at.elapsed() < MAX_AGE;
             hosts.retain(|_, latest| {
                 Arc::strong_count(latest) > 1
                     || latest.try_lock().is_ok_and(|latest| latest.as_ref().is_some_and(is_recent))
             });
         }
+
         Arc::clone(hosts.entry(host).or_default())
     }
 }

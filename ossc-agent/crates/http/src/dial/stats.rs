@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use ossc_base::lock;
 
-/// A dial counts after this time, which is longer than a round trip and shorter than the first timeout of its request.
+/// A dial is overdue after this time, which is longer than a round trip and shorter than its request's first timeout.
 pub(super) const OVERDUE: Duration = Duration::from_millis(500);
-/// By this time, a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
+/// By this time, a lost SYN was retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const UNANSWERED: Duration = Duration::from_millis(1500);
-/// How long connections count as scarce after such a dial.
+/// How long connections count as scarce after an unanswered dial.
 const SCARCE_TIME: Duration = Duration::from_secs(30);
 
 /// Statistics of the dials of one dialer. Clones share them.
@@ -38,13 +38,13 @@ impl Default for Counters {
 }
 
 impl DialStats {
-    /// Number of the dials whose SYN has had no answer for half a second.
+    /// Number of dials whose SYN is unanswered after half a second.
     #[must_use]
     pub fn overdue(&self) -> u32 {
         self.0.overdue.load(Ordering::Relaxed)
     }
 
-    /// Whether a dial has recently had no answer to a repeated SYN, as behind a NAT that is full.
+    /// Whether a retransmitted SYN recently went unanswered, as happens behind a NAT that is full.
     #[must_use]
     pub fn is_scarce(&self) -> bool {
         lock(&self.0.scarce_until).is_some_and(|until| Instant::now() < until)
@@ -56,7 +56,7 @@ impl DialStats {
         self.0.was_listing_late.load(Ordering::Relaxed)
     }
 
-    /// Records that.
+    /// Records that the listing was late.
     pub fn record_late_listing(&self) {
         self.0.was_listing_late.store(true, Ordering::Relaxed);
     }
@@ -76,11 +76,13 @@ impl DialStats {
             self.0.min_micros.fetch_min(micros, Ordering::Relaxed);
             return result;
         }
+
         self.0.overdue.fetch_add(1, Ordering::Relaxed);
         let _counted = Counted(&self.0.overdue);
         if let Ok(result) = tokio::time::timeout_at(began + UNANSWERED, &mut dial).await {
             return result;
         }
+
         *lock(&self.0.scarce_until) = Some(Instant::now() + SCARCE_TIME);
         dial.await
     }

@@ -1,5 +1,6 @@
-//! Open connection that sends requests and receives heads and large bodies with few wake-ups. The dialer creates those to
-//! a store, and `peer` those between nodes.
+//! An open connection that sends requests and receives responses with few wake-ups.
+//!
+//! The dialer creates the connections to a store, and `peer` creates those between nodes.
 
 use std::error::Error;
 use std::io;
@@ -17,17 +18,17 @@ use crate::stream::MaybeTlsStream;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
 
-/// Smallest low watermark (SO_RCVLOWAT) that is worth its system call, bytes. For less, any byte ends the wait.
+/// Smallest low watermark (SO_RCVLOWAT) that is worth its system call, in bytes. Below it, any byte ends the wait.
 const MIN_LOW_WATERMARK: usize = 128 << 10;
 
-/// Longest wait for a whole piece; then the bytes at hand are received.
+/// Longest wait for a whole piece. After it, the available bytes are received.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// An open connection, from which heads and large bodies are received.
 pub struct Stream {
     /// The connection itself.
     pub io: MaybeTlsStream,
-    /// The address that the dialer chose, which learns whether requests are answered.
+    /// The address that the dialer chose. It records whether requests are answered.
     pub(crate) remote: Option<Remote>,
     /// Bytes that arrived with the last head and belong to what follows it.
     pub received: BytesMut,
@@ -55,8 +56,7 @@ impl Stream {
         }
     }
 
-    /// Whether a kept-alive connection can be used again. It is useless if the other end closed it or sent bytes without a
-    /// request.
+    /// Whether a kept-alive connection can be reused: the other end neither closed it nor sent unrequested bytes.
     pub async fn is_reusable(&mut self) -> bool {
         self.received.is_empty() && self.io.is_silent().await
     }
@@ -74,10 +74,12 @@ impl Stream {
         self.received.clear();
         // A single byte wakes the reader again.
         ossc_sys::socket::set_low_watermark(self.io.socket(), 1)?;
+
         for part in request {
             self.io.write_all(part).await?;
         }
         self.io.flush().await?;
+
         let head = self.io.receive_head(&mut self.received, room, parse);
         match &self.remote {
             Some(remote) => remote.watch(head, |head| matches!(head, Ok(Some(_)))).await,
@@ -101,6 +103,7 @@ impl Stream {
         if self.unread_bytes >= bytes {
             return Ok(());
         }
+
         let socket = self.io.socket();
         self.unread_bytes = ossc_sys::socket::readable_bytes(socket)?;
         if self.unread_bytes >= bytes {
@@ -121,7 +124,7 @@ impl Stream {
         self.buffered() + ossc_sys::socket::readable_bytes(self.io.socket()).unwrap_or(0)
     }
 
-    /// Number of bytes that have arrived, were not returned yet, and are not in the kernel's buffer any more.
+    /// Number of bytes that were read from the kernel's buffer and not returned yet.
     fn buffered(&self) -> usize {
         let tls = if let MaybeTlsStream::Tls(stream) = &self.io { stream.buffered() } else { 0 };
         self.received.len() + tls
@@ -132,7 +135,8 @@ impl Stream {
         self.sampler.sample(self.io.socket()).ok()
     }
 
-    /// Limits the receive window, or ends the limit. The kernel replaces a limit when it enlarges the buffer, so it is set each time.
+    /// Limits the receive window, or lifts the limit. The kernel overwrites a limit when it enlarges the buffer, so
+    /// each call sets it again.
     pub fn limit_window(&mut self, bytes: Option<u32>) {
         if std::mem::replace(&mut self.has_window_limit, bytes.is_some()) || bytes.is_some() {
             // Without it, only more packets are lost.
@@ -151,7 +155,7 @@ impl Stream {
         matches!(self.io, MaybeTlsStream::Plain(_))
     }
 
-    /// Receives the bytes at hand, and waits only if there are none; 0 at the end.
+    /// Receives the available bytes, and waits only if there are none. Returns 0 at the end of the stream.
     pub async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         if !self.received.is_empty() {
             let count = self.received.len().min(room.len());
@@ -161,11 +165,11 @@ impl Stream {
         self.receive_with(|io| try_receive(io, room)).await
     }
 
-    /// Has `sink` take at most `max` of the bytes at hand, and waits only if there are none; 0 at the end. Only for a
-    /// stream that [`Self::is_plain`].
+    /// Passes at most `max` of the available bytes to `sink`, and waits only if there are none. Returns 0 at the end of
+    /// the stream. Only for a stream that [`Self::is_plain`].
     ///
     /// # Errors
-    /// Those of the socket and of the sink.
+    /// If the socket or the sink fails.
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> io::Result<usize> {
         if !self.received.is_empty() {
             let bytes = self.received.split_to(self.received.len().min(max));
@@ -174,7 +178,7 @@ impl Stream {
         self.receive_with(|io| sink.receive(io.socket().as_fd(), max)).await
     }
 
-    /// Has `receive` take the bytes at hand, and waits only if there are none.
+    /// Calls `receive` to take the available bytes, and waits only if there are none.
     async fn receive_with(
         &mut self,
         mut receive: impl FnMut(&mut MaybeTlsStream) -> io::Result<usize>,
@@ -198,7 +202,7 @@ impl Stream {
     }
 }
 
-/// Receives the bytes at hand without waiting: `WouldBlock` if there are none, 0 at the end.
+/// Receives the available bytes without waiting. Returns `WouldBlock` if there are none, and 0 at the end.
 pub(super) fn try_receive(io: &mut MaybeTlsStream, room: &mut [u8]) -> io::Result<usize> {
     match io {
         MaybeTlsStream::Plain(socket) => Ok(recv(socket.as_raw_fd(), room, MsgFlags::MSG_DONTWAIT)?),
@@ -211,6 +215,7 @@ async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> 
     // Clear the readiness of the last event; then the new watermark makes the kernel check its buffer again.
     let clear_readiness = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
     socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
+
     ossc_sys::socket::set_low_watermark(socket, bytes)?;
     socket.readable().await
 }
