@@ -31,14 +31,9 @@ impl ApiClient {
             .map_err(|reason| io::Error::other(format!("server '{address}' cannot be used: {reason}")))?;
 
         let observer = RequestObserver::new(Observers::default(), &[]);
-        Ok(Self {
-            dialer: Dialer::new(
-                Some(tls::client_config(Some(ca_file)).map_err(io::Error::other)?),
-                Vec::new(),
-                observer,
-            ),
-            server,
-        })
+        let tls = tls::client_config(Some(ca_file)).map_err(io::Error::other)?;
+        let dialer = Dialer::new(Some(tls), Vec::new(), observer);
+        Ok(Self { dialer, server })
     }
 
     /// Sends a request for this encoded path and query. Returns the status and the body of the response.
@@ -60,5 +55,7 @@ impl ApiClient {
 /// The server of an endpoint in the form of `Client::servers` of `origin`; None if the text is not an address.
 #[must_use]
 pub fn origin_of(endpoint: &str) -> Option<String> {
-    Authority::parse(uri::split_address(endpoint.trim()).0).ok().map(|server| server.origin())
+    let (address, _path) = uri::split_address(endpoint.trim());
+    let server = Authority::parse(address).ok()?;
+    Some(server.origin())
 }

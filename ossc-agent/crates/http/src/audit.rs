@@ -67,9 +67,13 @@ pub(crate) struct AuditRecord {
 impl AuditRecord {
     /// Record of a request that starts now.
     pub(crate) fn new(operation: &'static str, key: &str, range: Option<ByteRange>, attempt: u32) -> Self {
+        let time = match Timestamp::try_from(SystemTime::now()) {
+            Ok(now) => format!("{now:.3}"),
+            Err(_) => String::new(),
+        };
+
         Self {
-            time: Timestamp::try_from(SystemTime::now())
-                .map_or_else(|_| String::new(), |now| format!("{now:.3}")),
+            time,
             operation,
             key: key.to_owned(),
             range: range.map(|range| format!("bytes={}-{}", range.start(), range.end().saturating_sub(1))),
@@ -92,7 +96,8 @@ impl AuditRecord {
         }
 
         let duration = duration.unwrap_or_else(|| started_at.elapsed());
-        self.duration_ms = f64::from(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX)) / 1000.0;
+        let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
+        self.duration_ms = f64::from(micros) / 1000.0;
     }
 }
 
@@ -191,12 +196,12 @@ impl AuditLog {
         is_urgent: bool,
         attempt: u32,
     ) -> PeerRequest {
-        let line = AuditRecord {
+        let record = AuditRecord {
             peer: Some(peer.to_owned()),
             lane: is_urgent.then(|| Priority::Demand.name()),
             ..AuditRecord::new("peer", key, Some(range), attempt)
         };
-        PeerRequest { audit: self.clone(), record: line, started_at: Instant::now(), duration: None }
+        PeerRequest { audit: self.clone(), record, started_at: Instant::now(), duration: None }
     }
 }
 
@@ -212,25 +217,12 @@ impl Queue {
         }
 
         let mut lines = std::mem::take(&mut state.lines);
-        let mut lost = std::mem::take(&mut state.dropped);
+        let dropped = std::mem::take(&mut state.dropped);
         state.is_writing = true;
         drop(state);
-        for lines in lines.make_contiguous().chunks(BATCH_RECORDS) {
-            match file.append(&to_json_lines(lines, lost)) {
-                Ok(()) => lost = 0,
-                Err(error) => {
-                    if lost == 0 {
-                        tracing::error!(
-                            event = "audit_write_failed",
-                            path = %file.path().display(),
-                            %error,
-                            "cannot write to the audit log; dropping its lines until the file can be written"
-                        );
-                    }
-                    lost += lines.len() as u64;
-                }
-            }
-        }
+
+        let lost = append_lines(file, lines.make_contiguous(), dropped);
+
         let mut state = lock(&self.state);
         state.dropped += lost;
         state.is_writing = false;
@@ -239,12 +231,36 @@ impl Queue {
     }
 }
 
-/// The lines as they are written to the file; the first has the number of lines dropped before it.
+/// Appends `lines` to the file in batches. `lost` is the number of lines that were dropped before them.
+///
+/// Returns the number of lost lines that the file does not report yet.
+fn append_lines(file: &LogFile, lines: &[AuditRecord], mut lost: u64) -> u64 {
+    for batch in lines.chunks(BATCH_RECORDS) {
+        match file.append(&to_json_lines(batch, lost)) {
+            Ok(()) => lost = 0,
+            Err(error) => {
+                if lost == 0 {
+                    tracing::error!(
+                        event = "audit_write_failed",
+                        path = %file.path().display(),
+                        %error,
+                        "cannot write to the audit log; dropping its lines until the file can be written"
+                    );
+                }
+                lost += batch.len() as u64;
+            }
+        }
+    }
+    lost
+}
+
+/// Serializes the lines for the file. The first line reports the number of lines that were dropped before it.
 fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
     let mut text = Vec::new();
     for (nth, line) in lines.iter().enumerate() {
         let begin = text.len();
-        let lost = (nth == 0 && lost > 0).then_some(lost);
+        let lost = if nth == 0 && lost > 0 { Some(lost) } else { None };
+
         match serde_json::to_writer(&mut text, &SerializedRecord { line, lost }) {
             Ok(()) => text.push(b'\n'),
             // Cannot happen: every key of a line is text.

@@ -37,7 +37,8 @@ impl Authority {
 
     /// `SCHEME://HOST[:PORT]` in lower case (RFC 6454, 6.2).
     pub fn origin(&self) -> String {
-        format!("http{}://{}", if self.tls { "s" } else { "" }, self.host_header().to_ascii_lowercase())
+        let scheme_suffix = if self.tls { "s" } else { "" };
+        format!("http{}://{}", scheme_suffix, self.host_header().to_ascii_lowercase())
     }
 
     /// `host:port`, as in a CONNECT request.
@@ -59,7 +60,7 @@ impl Authority {
 
     /// The proxy, if it forwards plain HTTP requests; None if it only tunnels TLS.
     pub fn forward_proxy(&self) -> Option<&Proxy> {
-        self.proxy.as_deref().filter(|_| !self.tls)
+        if self.tls { None } else { self.proxy.as_deref() }
     }
 
     /// The target in the request line for this path and query: the whole URL if a proxy forwards the request.

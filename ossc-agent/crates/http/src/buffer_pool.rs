@@ -28,24 +28,31 @@ pub struct PooledBuffer(AlignedBuffer);
 impl PooledBuffer {
     /// Reuses the buffer of this size class that was returned last, if its size is `bytes`. Otherwise allocates one.
     pub fn acquire(bytes: usize) -> Self {
-        let hot = IDLE.with_borrow_mut(|idle| idle[usize::from(bytes > SMALL_BYTES)].pop());
-        Self(hot.filter(|hot| hot.len() == bytes).unwrap_or_else(|| AlignedBuffer::new(bytes)))
+        let last_returned = IDLE.with_borrow_mut(|idle| idle[size_class(bytes)].pop());
+        let reusable = last_returned.filter(|buffer| buffer.len() == bytes);
+        Self(reusable.unwrap_or_else(|| AlignedBuffer::new(bytes)))
     }
 }
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let bytes = std::mem::take(&mut self.0);
-        let size = usize::from(bytes.len() > SMALL_BYTES);
-        // A thread that is ending has no pool any more.
-        let kept = IDLE.try_with(|idle| {
-            let idle = &mut idle.borrow_mut()[size];
-            if idle.len() < MAX_IDLE_BUFFERS[size] {
-                idle.push(bytes);
+        let buffer = std::mem::take(&mut self.0);
+        let class = size_class(buffer.len());
+
+        let returned = IDLE.try_with(|idle| {
+            let idle = &mut idle.borrow_mut()[class];
+            if idle.len() < MAX_IDLE_BUFFERS[class] {
+                idle.push(buffer);
             }
         });
-        kept.unwrap_or_default();
+        // This fails if the thread is exiting and its pool is already destroyed.
+        returned.unwrap_or_default();
     }
+}
+
+/// The index into `IDLE` and `MAX_IDLE_BUFFERS` for a buffer of this size: 0 for small, 1 for large.
+fn size_class(bytes: usize) -> usize {
+    usize::from(bytes > SMALL_BYTES)
 }
 
 impl Deref for PooledBuffer {

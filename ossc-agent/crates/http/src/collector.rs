@@ -34,8 +34,12 @@ struct CollectorClient {
 
 /// Starts the trace of a load, whose spans go to this collector.
 pub fn export_spans(collector: &Uri) -> io::Result<TraceExporter> {
-    let (runtime, dialer) = (ossc_sys::wait::event_loop()?, Dialer::default());
-    TraceExporter::start(collector, CollectorClient { runtime, dialer, last_failure: Mutex::default() })
+    let client = CollectorClient {
+        runtime: ossc_sys::wait::event_loop()?,
+        dialer: Dialer::default(),
+        last_failure: Mutex::default(),
+    };
+    TraceExporter::start(collector, client)
 }
 
 impl CollectorClient {
@@ -44,11 +48,15 @@ impl CollectorClient {
         let (head, body) = request.into_parts();
         let url = head.uri.to_string();
         let (server, target) = uri::split_address(&url);
-        let headers = head.headers.iter().filter(|(name, _)| **name != USER_AGENT);
-        let headers: Vec<_> =
-            headers.filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?))).collect();
-        let (authority, info) =
-            (&Authority::parse(server)?, RequestInfo::control(Operation::Probe, target, 1));
+        let headers: Vec<_> = head
+            .headers
+            .iter()
+            .filter(|(name, _)| **name != USER_AGENT)
+            .filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
+            .collect();
+
+        let authority = &Authority::parse(server)?;
+        let info = RequestInfo::control(Operation::Probe, target, 1);
         let request = exchange::Request {
             method: head.method,
             authority,
@@ -69,15 +77,18 @@ impl CollectorClient {
             Ok(reply) => Some(format!("status {}", reply.status())),
             Err(error) => Some(error.to_string()),
         };
-        let mut last = lock(&self.last_failure);
-        if let (Some(failure), None) = (&failure, &*last) {
+
+        let mut last_failure = lock(&self.last_failure);
+        if let Some(failure) = &failure
+            && last_failure.is_none()
+        {
             tracing::warn!(
                 event = "spans_rejected",
                 failure,
                 "the collector did not accept spans; they are dropped until it accepts some"
             );
         }
-        *last = failure;
+        *last_failure = failure;
     }
 }
 

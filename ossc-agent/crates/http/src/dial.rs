@@ -100,10 +100,13 @@ impl Dialer {
         source: Option<&Nic>,
     ) -> io::Result<Stream> {
         // A server that a hub names bypasses the pool, because its address must be checked.
-        match hub.is_none().then(|| self.pool.take(to, source)).flatten() {
-            Some(stream) => Ok(stream),
-            None => self.dial(to, hub, source, Some(&Mutex::default())).await,
+        if hub.is_none()
+            && let Some(stream) = self.pool.take(to, source)
+        {
+            return Ok(stream);
         }
+
+        self.dial(to, hub, source, Some(&Mutex::default())).await
     }
 
     /// Opens one more connection, and takes none from the pool.
@@ -122,15 +125,21 @@ impl Dialer {
         source: Option<&Nic>,
         tried: Option<&Mutex<Vec<SocketAddr>>>,
     ) -> io::Result<Stream> {
-        let (is_for_request, untried) = (tried.is_some(), Mutex::default());
-        let tried = tried.unwrap_or(&untried);
-        let name = to.proxy.as_ref().map_or_else(|| to.next_hop().0.to_owned(), ToString::to_string);
-        let mut found = self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
-        let is_local = |found: &[SocketAddr]| found.iter().any(|address| address::is_local(address.ip()));
+        let is_for_request = tried.is_some();
+        let none_tried = Mutex::default();
+        let tried = tried.unwrap_or(&none_tried);
+
+        let name = match &to.proxy {
+            Some(proxy) => proxy.to_string(),
+            None => to.next_hop().0.to_owned(),
+        };
+        let mut candidates =
+            self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
+
         if let Some(hub) = hub
             && to.proxy.is_none()
-            && is_local(&found)
-            && (hub.proxy.is_some() || !is_local(&self.resolve(hub).await?))
+            && any_is_local(&candidates)
+            && (hub.proxy.is_some() || !any_is_local(&self.resolve(hub).await?))
         {
             let reason = format!("{name}: the hub redirects to this machine or its metadata service");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
@@ -141,10 +150,14 @@ impl Dialer {
             (None, Some(source)) => format!("from source {source}: "),
             (None, None) => String::new(),
         };
-        found.retain(|address| !lock(tried).contains(address));
+
+        candidates.retain(|address| !lock(tried).contains(address));
         loop {
-            let is_allowed =
-                |other| found.contains(&other) || !(is_local(&[other]) || lock(tried).contains(&other));
+            // Race the dial against the pool, in which another request may leave its connection.
+            let is_allowed = |pooled: SocketAddr| {
+                candidates.contains(&pooled)
+                    || !(address::is_local(pooled.ip()) || lock(tried).contains(&pooled))
+            };
             let idle = async {
                 if !self.stats.is_scarce() {
                     tokio::time::sleep(stats::OVERDUE).await;
@@ -157,7 +170,7 @@ impl Dialer {
                     lock(tried).extend(stream.remote.as_ref().map(Remote::address));
                     return Ok(stream);
                 }
-                connected = self.stats.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)) => connected,
+                connected = self.stats.track(self.addresses.connect(&candidates, source, CONNECT_TIMEOUT)) => connected,
             };
 
             if connected.is_err() {
@@ -178,8 +191,8 @@ impl Dialer {
                 Err(error) => {
                     remote.record_unusable();
                     let address = remote.address();
-                    found.retain(|other| *other != address);
-                    if found.is_empty() {
+                    candidates.retain(|other| *other != address);
+                    if candidates.is_empty() {
                         return Err(with_context(&format!("{context}{address}: "), &error));
                     }
                 }
@@ -204,22 +217,32 @@ impl Dialer {
 
         let config = self.tls.clone().ok_or_else(|| io::Error::other("TLS is not set up"))?;
         let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
-        let connected = TlsStream::connect(config, name, stream);
-        let stream = with_timeout(CONNECT_TIMEOUT, connected).await.map_err(|error| {
-            let advice = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-                    "the server does not use TLS; if it is an http server, write http:// before its name in the endpoint"
-                        .to_owned()
-                }
-                Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) => {
-                    format!("{error}; to trust the server, give its certificate or that of its authority with --ca-file")
-                }
-                _ => return error,
-            };
-            io::Error::new(error.kind(), advice)
-        })?;
+        let handshake = TlsStream::connect(config, name, stream);
+        let stream = with_timeout(CONNECT_TIMEOUT, handshake).await.map_err(with_tls_advice)?;
         Ok(Stream::new(MaybeTlsStream::Tls(Box::new(stream))))
     }
+}
+
+fn any_is_local(addresses: &[SocketAddr]) -> bool {
+    addresses.iter().any(|address| address::is_local(address.ip()))
+}
+
+/// Adds advice to the error of a TLS handshake, if the user can correct its cause.
+fn with_tls_advice(error: io::Error) -> io::Error {
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let advice = match tls_error {
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "the server does not use TLS; if it is an http server, write http:// before its name in the endpoint"
+                .to_owned()
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) => {
+            format!(
+                "{error}; to trust the server, give its certificate or that of its authority with --ca-file"
+            )
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), advice)
 }
 
 /// The same error with `context` in front.

@@ -131,8 +131,11 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         Ok((Received { head, body, address }, hedge)) => {
             // Addresses that received the request after the winner did were not slower, so they do not count as silent.
             let tried = lock(&exchange.tried);
-            let later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
-            later.for_each(|address| dialer.addresses.forget_silence(*address));
+            let tried_later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
+            for address in tried_later {
+                dialer.addresses.forget_silence(*address);
+            }
+
             let observed = hedge.unwrap_or(observed);
             let mut response =
                 Response { status: head.status.as_u16(), headers: head.headers, body, observed };
@@ -180,8 +183,9 @@ impl Exchange<'_> {
                 result => return result,
             }
         }
-        self.send(self.dialer.dial(to, self.request.hub, self.source, Some(&self.tried)).await?, observed)
-            .await
+
+        let stream = self.dialer.dial(to, self.request.hub, self.source, Some(&self.tried)).await?;
+        self.send(stream, observed).await
     }
 
     /// Sends the request to another address after `delay`, and to further addresses later. Completes only with a
@@ -205,9 +209,13 @@ impl Exchange<'_> {
                     .ok()?;
 
                 let mut observed = self.dialer.observer.start(self.request.info);
-                let received =
-                    self.send(stream, &mut observed).await.inspect_err(|error| observed.record_error(error));
-                Some((received.ok()?, observed))
+                match self.send(stream, &mut observed).await {
+                    Ok(received) => Some((received, observed)),
+                    Err(error) => {
+                        observed.record_error(&error);
+                        None
+                    }
+                }
             };
 
             tokio::select! {
@@ -219,11 +227,15 @@ impl Exchange<'_> {
 
     async fn send(&self, stream: Stream, observed: &mut ObservedRequest) -> io::Result<Received> {
         observed.on_connected(stream.local_address(), self.source);
-        let (request, address) = (build_request(self.request)?, stream.remote.as_ref().map(Remote::address));
+        let request = build_request(self.request)?;
+        let address = stream.remote.as_ref().map(Remote::address);
+
         let Stream { io, remote, .. } = stream;
-        let (head, body, kept) =
+        let (head, body, reusable) =
             round_trip(io, remote.as_ref(), request, self.max_body_bytes, &self.has_head).await?;
-        if let Some(mut stream) = kept.map(Stream::new) {
+
+        if let Some(io) = reusable {
+            let mut stream = Stream::new(io);
             stream.remote = remote;
             self.dialer.keep(self.request.authority, self.source, stream);
         }
@@ -289,14 +301,16 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             }
         }
     };
-    let closes = head
+
+    let server_closes = head
         .headers
         .get(CONNECTION)
         .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     let rest = connection.into_parts();
     // The retry after an error should be free to reach another server.
     let is_error = is_error(&head);
-    let is_reusable = head.version == Version::HTTP_11 && !closes && !is_error && rest.read_buf.is_empty();
+    let is_reusable =
+        head.version == Version::HTTP_11 && !server_closes && !is_error && rest.read_buf.is_empty();
     Ok((head, body, is_reusable.then_some(rest.io.into_inner())))
 }
 

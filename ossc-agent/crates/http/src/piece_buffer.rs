@@ -41,7 +41,9 @@ impl PieceBuffer {
     /// body ends first. `remaining` is the number of bytes of the body that were not received yet.
     pub fn missing(&mut self, max: usize, remaining: u64) -> usize {
         if self.start == self.end {
-            (self.buffer, self.start, self.end) = (None, 0, 0);
+            self.buffer = None;
+            self.start = 0;
+            self.end = 0;
         }
 
         let received = self.end - self.start;
@@ -63,11 +65,12 @@ impl PieceBuffer {
         let wanted = if is_aligned { wanted } else { wanted.min(to_page_end) };
 
         loop {
-            let at_hand = {
+            // Poll only once, so that an empty buffer can return to the pool before the wait.
+            let polled = {
                 let mut receive = pin!(stream.receive(self.room(wanted)));
                 poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx))).await
             };
-            if let Poll::Ready(count) = at_hand {
+            if let Poll::Ready(count) = polled {
                 let count = count?;
                 self.end += count;
                 return Ok(count);
@@ -100,7 +103,9 @@ impl PieceBuffer {
 
     /// Takes a buffer that was filled elsewhere, in place of one whose bytes were all lent.
     pub fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
-        (self.buffer, self.start, self.end) = (Some(buffer), received.start, received.end);
+        self.buffer = Some(buffer);
+        self.start = received.start;
+        self.end = received.end;
     }
 
     fn room(&mut self, wanted: usize) -> &mut [u8] {
@@ -119,6 +124,8 @@ impl PieceBuffer {
     pub fn lend(&mut self, max: usize) -> Option<&[u8]> {
         let lent = self.start..self.end.min(self.start.saturating_add(max.max(1)));
         self.start = lent.end;
-        self.buffer.as_ref().and_then(|buffer| buffer.get(lent)).filter(|bytes| !bytes.is_empty())
+
+        let bytes = self.buffer.as_ref()?.get(lent)?;
+        if bytes.is_empty() { None } else { Some(bytes) }
     }
 }

@@ -74,21 +74,15 @@ impl Proxy {
 
     /// Opens a tunnel to OSS, at `to` (`host:port`), through a connection to the proxy.
     pub(crate) async fn connect_tunnel(&self, stream: TcpStream, to: &str) -> io::Result<TcpStream> {
-        let mut request =
-            Request::builder().method(Method::CONNECT).uri(to).header(HOST, to).header(USER_AGENT, AGENT);
-        if let Some(value) = self.authorization() {
-            let mut value = HeaderValue::from_str(value).map_err(io::Error::other)?;
-            value.set_sensitive(true);
-            request = request.header(PROXY_AUTHORIZATION, value);
-        }
-        let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
+        let request = self.tunnel_request(to)?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
 
         let mut exchange = pin!(async {
             let response = sender.send_request(request).await.map_err(io::Error::other)?;
             if response.status() != StatusCode::OK {
-                let (proxy, status) = (self.to_string(), response.status().as_u16());
+                let proxy = self.to_string();
+                let status = response.status().as_u16();
                 return Err(io::Error::other(TunnelRefused { proxy, status, to: to.to_owned() }));
             }
             hyper::upgrade::on(response).await.map_err(io::Error::other)
@@ -110,11 +104,23 @@ impl Proxy {
         }
         Ok(parts.io.into_inner())
     }
+
+    /// Builds the CONNECT request for `to` (`host:port`).
+    fn tunnel_request(&self, to: &str) -> io::Result<Request<Empty<Bytes>>> {
+        let mut request =
+            Request::builder().method(Method::CONNECT).uri(to).header(HOST, to).header(USER_AGENT, AGENT);
+        if let Some(value) = self.authorization() {
+            let mut value = HeaderValue::from_str(value).map_err(io::Error::other)?;
+            value.set_sensitive(true);
+            request = request.header(PROXY_AUTHORIZATION, value);
+        }
+        request.body(Empty::new()).map_err(io::Error::other)
+    }
 }
 
 impl fmt::Display for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (host, port) = (&self.host, self.port);
+        let Self { host, port, .. } = self;
         if host.contains(':') { write!(f, "proxy [{host}]:{port}") } else { write!(f, "proxy {host}:{port}") }
     }
 }
@@ -147,12 +153,14 @@ pub fn is_permanent(error: &io::Error) -> bool {
 fn basic_auth(user: &str) -> Result<Secret, &'static str> {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let decode = |text: &str| Zeroizing::new(percent_decode_str(text).collect::<Vec<u8>>());
-    let (name, password) = (decode(name), decode(password));
+    let name = decode(name);
+    let password = decode(password);
     if name.is_empty() || name.contains(&b':') {
         return Err("the user name is empty or contains a colon");
     }
-    let both = Zeroizing::new([&name[..], b":", &password].concat());
-    let encoded = Zeroizing::new(STANDARD.encode(&*both));
+
+    let credentials = Zeroizing::new([&name[..], b":", &password].concat());
+    let encoded = Zeroizing::new(STANDARD.encode(&*credentials));
     Ok(Secret::new(&Zeroizing::new(format!("Basic {}", *encoded))))
 }
 

@@ -26,27 +26,41 @@ impl ProxyVariables {
     pub fn apply(&self, server: Authority) -> Authority {
         let is_local = server.host == "localhost" || server.host.parse().is_ok_and(address::is_local);
         let is_direct = is_local || self.no_proxy.split([',', ' ']).any(|entry| is_exception(entry, &server));
-        let proxy = if server.tls { &self.https } else { &self.http };
-        Authority { proxy: proxy.clone().filter(|_| !is_direct), ..server }
+
+        let proxy = if is_direct {
+            None
+        } else if server.tls {
+            self.https.clone()
+        } else {
+            self.http.clone()
+        };
+        Authority { proxy, ..server }
     }
 }
 
 /// Whether an entry of `NO_PROXY` is this server, a domain above it, or its network.
 fn is_exception(entry: &str, server: &Authority) -> bool {
-    if let (Some((network, bits)), Ok(host)) = (entry.split_once('/'), server.host.parse::<IpAddr>()) {
-        let difference = match (network.parse(), host) {
-            (Ok(IpAddr::V4(network)), IpAddr::V4(host)) => {
-                (network.to_bits() ^ host.to_bits()).leading_zeros()
-            }
-            (Ok(IpAddr::V6(network)), IpAddr::V6(host)) => {
-                (network.to_bits() ^ host.to_bits()).leading_zeros()
-            }
-            _ => return false,
-        };
-        return bits.parse().is_ok_and(|bits: u32| difference >= bits);
+    if let Some((network, prefix_length)) = entry.split_once('/')
+        && let Ok(host) = server.host.parse::<IpAddr>()
+    {
+        return is_in_network(host, network, prefix_length);
     }
+    if entry == "*" {
+        return true;
+    }
+
     let domain = entry.trim_start_matches(['*', '.']);
-    let is_below =
+    let is_in_domain =
         |name: &String| name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-    entry == "*" || !domain.is_empty() && [server.host.clone(), server.host_and_port()].iter().any(is_below)
+    !domain.is_empty() && [server.host.clone(), server.host_and_port()].iter().any(is_in_domain)
+}
+
+/// Whether `host` is in `network/prefix_length`. False if either text is invalid.
+fn is_in_network(host: IpAddr, network: &str, prefix_length: &str) -> bool {
+    let common_bits = match (network.parse(), host) {
+        (Ok(IpAddr::V4(network)), IpAddr::V4(host)) => (network.to_bits() ^ host.to_bits()).leading_zeros(),
+        (Ok(IpAddr::V6(network)), IpAddr::V6(host)) => (network.to_bits() ^ host.to_bits()).leading_zeros(),
+        _ => return false,
+    };
+    prefix_length.parse().is_ok_and(|length: u32| common_bits >= length)
 }

@@ -93,10 +93,10 @@ fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<Certifi
     if certificates.is_empty() {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file has no PEM certificate"));
     }
-    certificates
-        .iter()
-        .try_for_each(|certificate| roots.add(certificate.clone()))
-        .map_err(io::Error::other)?;
+
+    for certificate in &certificates {
+        roots.add(certificate.clone()).map_err(io::Error::other)?;
+    }
     Ok(certificates)
 }
 

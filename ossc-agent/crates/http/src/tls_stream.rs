@@ -73,6 +73,21 @@ enum Message<'a> {
     CloseNotify,
 }
 
+/// What to do after one state of rustls.
+enum Progress {
+    /// Call rustls again: it may reach another state without more records.
+    Continue,
+    /// Wait for more records.
+    Blocked,
+}
+
+/// The result of handling one state of rustls.
+struct Step {
+    /// Length of the records that rustls is done with, in bytes.
+    discard: usize,
+    outcome: io::Result<Progress>,
+}
+
 impl TlsStream {
     /// Connects to the server `name`, whose certificate must be valid.
     ///
@@ -97,8 +112,14 @@ impl TlsStream {
     }
 
     async fn handshake(session: Session, socket: TcpStream) -> io::Result<Self> {
-        let (pending, plaintext, outgoing) = (Vec::new(), BytesMut::new(), BytesMut::new());
-        let records = Records { session, pending, plaintext, outgoing, is_closed: false, has_failed: false };
+        let records = Records {
+            session,
+            pending: Vec::new(),
+            plaintext: BytesMut::new(),
+            outgoing: BytesMut::new(),
+            is_closed: false,
+            has_failed: false,
+        };
         let mut stream = Self { socket, records };
 
         let mut outcome = stream.records.process(&mut [], &mut ReadBuf::new(&mut []), None).map(|_| ());
@@ -191,10 +212,15 @@ impl Records {
 
             head.copy_from_slice(&self.pending);
             let records = buffer.get_mut(start..free_start + received).unwrap_or_default();
-            let used = self.process(records, room, None).inspect_err(|_| {
-                // Tells the other end why, if the socket takes it.
-                socket.try_write(&self.outgoing).unwrap_or_default();
-            })?;
+            let used = match self.process(records, room, None) {
+                Ok(used) => used,
+                Err(error) => {
+                    // Send the alert that tells the other end why, if the socket accepts it.
+                    socket.try_write(&self.outgoing).unwrap_or_default();
+                    return Err(error);
+                }
+            };
+
             self.pending.clear();
             self.pending.extend_from_slice(records.get(used..).unwrap_or_default());
             if self.pending.len() > MAX_PENDING {
@@ -230,13 +256,13 @@ impl Records {
 
         let mut used = 0;
         loop {
-            let (discard, outcome) = self.advance(records.get_mut(used..), room, &mut message);
+            let Step { discard, outcome } = self.advance(records.get_mut(used..), room, &mut message);
             used += discard;
 
             match outcome {
-                Ok(true) => {}
-                Ok(false) if message.is_some() => return Err(io::ErrorKind::BrokenPipe.into()),
-                Ok(false) => return Ok(used),
+                Ok(Progress::Continue) => {}
+                Ok(Progress::Blocked) if message.is_some() => return Err(io::ErrorKind::BrokenPipe.into()),
+                Ok(Progress::Blocked) => return Ok(used),
                 Err(error) => {
                     self.has_failed = true;
                     // One more step lets rustls queue an alert for the other end.
@@ -253,7 +279,7 @@ impl Records {
         records: Option<&mut [u8]>,
         room: &mut ReadBuf<'_>,
         message: &mut Option<Message<'_>>,
-    ) -> (usize, io::Result<bool>) {
+    ) -> Step {
         let records = records.unwrap_or_default();
         let Self { plaintext, outgoing, is_closed, .. } = self;
         let buffers = Output { room, plaintext, outgoing, is_closed };
@@ -277,15 +303,15 @@ fn step<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     Output { room, plaintext, outgoing, is_closed }: Output<'_, '_>,
     message: &mut Option<Message<'_>>,
-) -> (usize, io::Result<bool>) {
+) -> Step {
     let handle = || {
         match status.state.map_err(invalid_data)? {
             ConnectionState::ReadTraffic(mut traffic) => {
                 while let Some(record) = traffic.next_record() {
                     let bytes = record.map_err(invalid_data)?.payload;
-                    let (now, later) = bytes.split_at(bytes.len().min(room.remaining()));
-                    room.put_slice(now);
-                    plaintext.extend_from_slice(later);
+                    let (fitting, overflow) = bytes.split_at(bytes.len().min(room.remaining()));
+                    room.put_slice(fitting);
+                    plaintext.extend_from_slice(overflow);
                 }
             }
             ConnectionState::EncodeTlsData(mut data) => {
@@ -302,14 +328,15 @@ fn step<Data>(
                     let close = |room: &mut [u8]| traffic.queue_close_notify(room).map_err(io::Error::other);
                     append(outgoing, MAX_RECORD, close)?;
                 }
-                None => return Ok(false),
+                None => return Ok(Progress::Blocked),
             },
             ConnectionState::PeerClosed => *is_closed = true,
-            _ => return Ok(false),
+            _ => return Ok(Progress::Blocked),
         }
-        Ok(true)
+        Ok(Progress::Continue)
     };
-    (status.discard, handle())
+
+    Step { discard: status.discard, outcome: handle() }
 }
 
 /// Appends what `write` puts into a buffer of `room` bytes.

@@ -41,6 +41,15 @@ struct IdleConnection {
     since: Instant,
 }
 
+/// One pass of the task that closes expired connections.
+#[derive(Clone, Copy)]
+struct Sweep {
+    /// Time since the connection entered the pool.
+    after: Duration,
+    /// How many of the newest connections stay, even if they are expired.
+    kept: usize,
+}
+
 impl ConnectionPool {
     /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it when it expires.
     pub(super) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream, is_scarce: bool) {
@@ -52,15 +61,19 @@ impl ConnectionPool {
         self.added.notify_waiters();
 
         let pool = Arc::downgrade(&self.idle);
-        let first = if is_scarce { (SCARCE_IDLE_TIME, 0) } else { (SURPLUS_IDLE_TIME, KEPT) };
+        let first_sweep = if is_scarce {
+            Sweep { after: SCARCE_IDLE_TIME, kept: 0 }
+        } else {
+            Sweep { after: SURPLUS_IDLE_TIME, kept: KEPT }
+        };
         tokio::spawn(async move {
-            for (time, kept) in [first, (MAX_IDLE_TIME, 0)] {
-                tokio::time::sleep_until(now + time).await;
+            for sweep in [first_sweep, Sweep { after: MAX_IDLE_TIME, kept: 0 }] {
+                tokio::time::sleep_until(now + sweep.after).await;
                 let Some(pool) = pool.upgrade() else { return };
 
                 let mut pool = lock(&pool);
                 let expired = pool.iter().take_while(|idle| idle.since <= now).count();
-                let closed = expired.min(pool.len().saturating_sub(kept));
+                let closed = expired.min(pool.len().saturating_sub(sweep.kept));
                 pool.drain(..closed);
                 if closed == expired {
                     return;

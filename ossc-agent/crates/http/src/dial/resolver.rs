@@ -53,7 +53,8 @@ impl Resolver {
         host: (&str, u16),
         look_up: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     ) -> io::Result<Vec<SocketAddr>> {
-        let (asked_at, latest) = (Instant::now(), self.latest(host));
+        let asked_at = Instant::now();
+        let latest = self.latest(host);
         let mut latest = latest.lock().await;
 
         let is_usable = |answer: &Answer| match answer.addresses {
@@ -66,9 +67,10 @@ impl Resolver {
             latest => {
                 let addresses = look_up.await.map_err(Arc::new);
                 let found = addresses.as_deref().unwrap_or_default();
-                let before = latest.as_ref().and_then(|answer| answer.addresses.as_ref().ok());
+
+                let previous = latest.as_ref().and_then(|answer| answer.addresses.as_ref().ok());
                 let is_same =
-                    before.is_some_and(|before| found.iter().all(|address| before.contains(address)));
+                    previous.is_some_and(|previous| found.iter().all(|address| previous.contains(address)));
                 let uses_left = if is_same { usize::MAX } else { CONNECTIONS_PER_ADDRESS * found.len() };
                 latest.insert(Answer { addresses, at: Instant::now(), uses_left })
             }
@@ -79,7 +81,9 @@ impl Resolver {
     }
 
     fn latest(&self, (name, port): (&str, u16)) -> Arc<Latest> {
-        let (mut hosts, host) = (lock(&self.0), (name.to_owned(), port));
+        let mut hosts = lock(&self.0);
+        let host = (name.to_owned(), port);
+
         if !hosts.contains_key(&host) {
             // Evict answers that are neither in use nor recent, because a hub may name any number of servers.
             let is_recent = |answer: &Answer| answer.at.elapsed() < MAX_AGE;

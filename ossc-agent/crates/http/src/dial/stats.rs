@@ -28,12 +28,17 @@ struct Counters {
     scarce_until: Mutex<Option<Instant>>,
 }
 
-struct Counted<'a>(&'a AtomicU32);
+/// Decrements the number of overdue dials when it is dropped.
+struct OverdueGuard<'a>(&'a AtomicU32);
 
 impl Default for Counters {
     fn default() -> Self {
-        let (overdue, was_listing_late, scarce_until) = Default::default();
-        Self { overdue, was_listing_late, min_micros: AtomicU32::new(u32::MAX), scarce_until }
+        Self {
+            overdue: AtomicU32::new(0),
+            was_listing_late: AtomicBool::new(false),
+            min_micros: AtomicU32::new(u32::MAX),
+            scarce_until: Mutex::new(None),
+        }
     }
 }
 
@@ -70,7 +75,9 @@ impl DialStats {
 
     /// Times a dial, or counts it from when it is overdue until it ends or is dropped.
     pub(super) async fn track<T>(&self, dial: impl Future<Output = T>) -> T {
-        let (mut dial, began) = (pin!(dial), Instant::now());
+        let mut dial = pin!(dial);
+        let began = Instant::now();
+
         if let Ok(result) = tokio::time::timeout(OVERDUE, &mut dial).await {
             let micros = u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX);
             self.0.min_micros.fetch_min(micros, Ordering::Relaxed);
@@ -78,7 +85,7 @@ impl DialStats {
         }
 
         self.0.overdue.fetch_add(1, Ordering::Relaxed);
-        let _counted = Counted(&self.0.overdue);
+        let _guard = OverdueGuard(&self.0.overdue);
         if let Ok(result) = tokio::time::timeout_at(began + UNANSWERED, &mut dial).await {
             return result;
         }
@@ -88,7 +95,7 @@ impl DialStats {
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for OverdueGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -44,14 +44,13 @@ impl Stream {
     /// A new connection.
     #[must_use]
     pub fn new(io: MaybeTlsStream) -> Self {
-        let (received, sampler) = (BytesMut::new(), TcpSampler::default());
         Self {
             io,
             remote: None,
-            received,
+            received: BytesMut::new(),
             unread_bytes: 0,
             max_unread_bytes: 0,
-            sampler,
+            sampler: TcpSampler::default(),
             has_window_limit: false,
         }
     }
@@ -109,14 +108,18 @@ impl Stream {
         if self.unread_bytes >= bytes {
             return Ok(());
         }
-        let unread = self.unread_bytes;
-        self.max_unread_bytes = unread.max(self.max_unread_bytes);
-        let low_watermark = bytes.min(self.max_unread_bytes / 2);
+
+        self.max_unread_bytes = self.unread_bytes.max(self.max_unread_bytes);
+        let mut low_watermark = bytes.min(self.max_unread_bytes / 2);
         if low_watermark < MIN_LOW_WATERMARK {
             // Any byte ends the wait, so that `max_unread_bytes` can grow.
-            return if unread > 0 { Ok(()) } else { wait_low_watermark(socket, 1).await };
+            low_watermark = 1;
         }
-        if unread >= low_watermark { Ok(()) } else { wait_low_watermark(socket, low_watermark).await }
+
+        if self.unread_bytes >= low_watermark {
+            return Ok(());
+        }
+        wait_low_watermark(socket, low_watermark).await
     }
 
     /// Number of bytes that have arrived and were not returned yet.
@@ -126,8 +129,11 @@ impl Stream {
 
     /// Number of bytes that were read from the kernel's buffer and not returned yet.
     fn buffered(&self) -> usize {
-        let tls = if let MaybeTlsStream::Tls(stream) = &self.io { stream.buffered() } else { 0 };
-        self.received.len() + tls
+        let buffered_by_tls = match &self.io {
+            MaybeTlsStream::Plain(_) => 0,
+            MaybeTlsStream::Tls(stream) => stream.buffered(),
+        };
+        self.received.len() + buffered_by_tls
     }
 
     /// What TCP has received since the last sample.
@@ -138,8 +144,11 @@ impl Stream {
     /// Limits the receive window, or lifts the limit. The kernel overwrites a limit when it enlarges the buffer, so
     /// each call sets it again.
     pub fn limit_window(&mut self, bytes: Option<u32>) {
-        if std::mem::replace(&mut self.has_window_limit, bytes.is_some()) || bytes.is_some() {
-            // Without it, only more packets are lost.
+        let was_limited = self.has_window_limit;
+        self.has_window_limit = bytes.is_some();
+
+        if was_limited || self.has_window_limit {
+            // A failure is harmless: without the limit, more packets are lost.
             ossc_sys::socket::clamp_window(self.io.socket(), bytes.unwrap_or(u32::MAX)).ok();
         }
     }
@@ -173,7 +182,8 @@ impl Stream {
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> io::Result<usize> {
         if !self.received.is_empty() {
             let bytes = self.received.split_to(self.received.len().min(max));
-            return sink.write(&bytes).map(|()| bytes.len());
+            sink.write(&bytes)?;
+            return Ok(bytes.len());
         }
         self.receive_with(|io| sink.receive(io.socket().as_fd(), max)).await
     }
