@@ -1,8 +1,8 @@
-//! Holds huggingface_hub's lock of each blob until a load has completed that blob.
+//! Holds huggingface_hub's lock of each blob until a load completes that blob.
 //!
-//! The client takes `.locks/models--ORG--NAME/ID.lock` by flock(2) before it fetches a blob, and uses the blob if it exists
-//! afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). If this process ends earlier, the locks are released, and the
-//! client fetches the rest. Its tries of a lock name the files that it needs next.
+//! The client locks `.locks/models--ORG--NAME/ID.lock` with flock(2) before it fetches a blob, and uses the blob if it
+//! exists afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). If this process exits earlier, the
+//! locks are released, and the client fetches the rest. The locks that the client polls name the files it needs next.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -20,11 +20,12 @@ use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_spec::HubCache;
 
-/// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
+/// How long a client counts as waiting after it last polled a lock: 40 of its poll intervals.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time between two looks of a client that waits without a pause: 2 of its intervals.
+/// Longest time between two polls of a client that waits without a pause: 2 of its poll intervals.
 const TRY_TIMEOUT: Duration = Duration::from_millis(100);
-/// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (`WeakFileLock` of the client).
+/// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (the client's
+/// `WeakFileLock`).
 const LOCK_MODE: u32 = 0o664;
 
 /// The locks of the blobs that are being fetched.
@@ -33,33 +34,35 @@ pub struct BlobLocks {
     cache: HubCache,
     /// The commit that is loaded.
     pub commit: String,
-    /// By the name of the lock file.
+    /// The held locks, by the name of the lock file.
     held: HashMap<String, Lock>,
-    /// Dropped after them, so that the next download finds them free.
+    /// Dropped after `held`, so that the next download finds those locks free.
     folder: io::Result<LockFolder>,
     /// A watch of the lock files. A waiting client opens its lock file 20 times a second.
     demands: Option<Inotify>,
-    /// When a client has last tried a lock that is held.
+    /// When a client last polled a lock that is held.
     last_wait: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Lock {
     _file: File,
-    /// Name of the model's file, until the client has asked for it.
+    /// Name of the model's file, until the client asks for it.
     undemanded: Option<String>,
-    /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy the blob.
+    /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy
+    /// the blob.
     unlinked: Option<Object>,
 }
 
 impl BlobLocks {
-    /// No lock yet. Without write permission, only [`Self::take`] fails, so a load still detects whether the model is complete.
+    /// Starts without any lock. Without write permission, only [`Self::take`] fails, so a load still detects whether
+    /// the model is complete.
     pub fn new(cache: &HubCache) -> Self {
         let (commit, held, demands, last_wait) = Default::default();
         Self { cache: cache.clone(), folder: LockFolder::create(cache), commit, held, demands, last_wait }
     }
 
-    /// Reserves the model for this process. Returns false if another one has it.
+    /// Reserves the model for this process. Returns false if another process reserved it.
     pub fn try_reserve(&self) -> bool {
         // Some file systems lock no folders.
         self.folder.as_ref().map_or(true, |folder| try_lock(&folder.handle).unwrap_or(true))
@@ -68,7 +71,7 @@ impl BlobLocks {
     /// Takes the locks of these objects, and returns those that the client does not fetch itself.
     ///
     /// # Errors
-    /// If the cache is read-only, or has no flock(2).
+    /// If the cache is read-only, or does not support flock(2).
     pub fn take(&mut self, objects: impl IntoIterator<Item = Object>) -> Result<Vec<Object>> {
         let mut taken = Vec::new();
         for object in objects {
@@ -77,6 +80,7 @@ impl BlobLocks {
                 taken.push(object);
             }
         }
+
         // Without inotify, the files arrive in their usual order.
         self.demands = self.folder.as_ref().ok().and_then(LockFolder::watch);
         Ok(taken)
@@ -91,13 +95,16 @@ impl BlobLocks {
         if self.held.contains_key(&name) {
             return Ok(true);
         }
+
         let blob = self.cache.folder.join(paths::destination(&self.cache, object)?);
         let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         let Some(file) = folder.try_take(&name)? else { return Ok(false) };
-        // The client may have completed it since the listing.
+
+        // The client may have completed the blob since the listing.
         if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
             return Ok(false);
         }
+
         self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
         Ok(true)
     }
@@ -114,20 +121,23 @@ impl BlobLocks {
         }
     }
 
-    /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the file.
+    /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the
+    /// file.
     pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<()> {
         let shown = placement::show_complete(&self.cache, file);
         self.release(file.object());
         shown
     }
 
-    /// Names of the files at whose locks a client has begun to wait.
+    /// Names of the files whose locks a client began to poll since the last call.
     pub fn new_demands(&mut self) -> Vec<String> {
         let events = std::iter::from_fn(|| self.demands.as_ref()?.read_events().ok()).flatten();
         let names = events.filter_map(|event| event.name?.into_string().ok());
+
         let demand = |name| {
             let lock = self.held.get_mut(&name)?;
             self.last_wait = Some(Instant::now());
+
             if let Some(object) = &lock.unlinked {
                 // After an error, the client makes its copy.
                 links::link_snapshot(&self.cache, &self.commit, [object]).ok();
@@ -135,6 +145,7 @@ impl BlobLocks {
             }
             lock.undemanded.take()
         };
+
         names.filter_map(demand).collect()
     }
 
@@ -143,7 +154,7 @@ impl BlobLocks {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
     }
 
-    /// Like [`Self::is_awaited`], but false as soon as the client has missed a look.
+    /// Like [`Self::is_awaited`], but false as soon as the client misses a poll.
     pub fn is_tried(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < TRY_TIMEOUT)
     }
@@ -168,29 +179,32 @@ impl LockFolder {
         cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
     }
 
-    /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 take the mere file for the lock.
+    /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 treat the mere existence
+    /// of the file as the lock.
     fn create(cache: &HubCache) -> io::Result<Self> {
         let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
+
         let (probe, path) = folder.new_file()?;
         let locked = try_lock(&probe);
         drop(probe);
         fs::remove_file(path)?;
         locked.map_err(|error| io::Error::new(error.kind(), format!("flock(2) fails there: {error}")))?;
+
         Ok(Self { handle: File::open(folder.path())?, folder })
     }
 
-    /// Begins to watch for the clients that try a lock.
+    /// Starts to watch for clients that poll a lock.
     fn watch(&self) -> Option<Inotify> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
         inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok().map(|_| inotify)
     }
 
-    /// Takes the lock file with this name. `None`: a client has it.
+    /// Locks the file with this name. Returns `None` if a client holds the lock.
     fn try_take(&self, name: &str) -> io::Result<Option<File>> {
         let path = self.folder.path().join(name);
         let file = match File::create_new(&path) {
             Ok(file) => {
-                // Some file systems have no modes.
+                // Some file systems do not support modes.
                 file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
                 self.folder.give(&file, self.folder.team_bits(0o060)?).map(|()| file)?
             }

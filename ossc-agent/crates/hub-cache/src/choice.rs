@@ -1,9 +1,11 @@
 //! Excludes the files of a hub's repository that the engine does not read.
 //!
-//! The engine's row in `config` names its [`Weights`], and this module finds them in the listing.
-//! For a PROGRAM that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
-//! file when the engine asks for it. The copy of a bucket's URL has no such client, so it lacks only what the engine surely does not
-//! read. Other loads have all files, but one GGUF model. `files` calls this.
+//! The engine's row in `config` names its [`Weights`], and this module finds them in the listing. Called by `files`.
+//!
+//! - For a PROGRAM that reads the cache, a load includes only the files that the engine surely reads. The hub's client
+//!   fetches any other file when the engine asks for it.
+//! - No such client serves the copy of a bucket's URL, so it lacks only what the engine surely does not read.
+//! - Other loads include all files, but only one GGUF model.
 
 mod bucket;
 mod gguf;
@@ -20,7 +22,8 @@ use ossc_base::{ByteSize, Object, SourceId};
 use ossc_origin::{Client, Listing};
 use ossc_spec::{LoadSpec, Weights};
 
-/// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into `snapshot` first.
+/// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into
+/// `snapshot` first.
 pub(super) async fn exclude_unread(
     spec: &LoadSpec,
     client: &Client,
@@ -35,9 +38,11 @@ pub(super) async fn exclude_unread(
         }
         return Ok(());
     };
+
     if *weights == Weights::AllFormats {
         keep_one_quantization(listing, SourceId::default());
     }
+
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     if spec.hub_cache.is_none() {
         chosen = bucket::files_to_copy(&listing.objects, chosen);
@@ -46,6 +51,7 @@ pub(super) async fn exclude_unread(
             chosen.insert(CONSOLIDATED_INDEX.to_owned());
         }
     }
+
     if let Some((files, bytes)) = skip(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(
             event = "unread_files_skipped",
@@ -57,7 +63,7 @@ pub(super) async fn exclude_unread(
     Ok(())
 }
 
-/// Excludes the GGUF files of a source but the model that llama.cpp takes, and its projector.
+/// Excludes the GGUF files of a source, except for the model that llama.cpp picks and its projector.
 fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     let of_source = listing.objects.iter().filter(|object| object.source == source);
     let names: Vec<_> = of_source.map(|object| object.name.as_str()).collect();

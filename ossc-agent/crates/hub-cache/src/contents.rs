@@ -1,7 +1,7 @@
-//! Finds the files of a commit that a cache has already.
+//! Finds the files of a commit that are already cached.
 //!
-//! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, also after an edit. The
-//! ready files of earlier loads add what they know about the same inodes.
+//! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, even after an edit.
+//! The ready files of earlier loads add what they know about the same inodes.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -28,7 +28,7 @@ pub struct Contents<'a> {
     /// Canonical path of the model directory, if it exists.
     model_dir: Option<PathBuf>,
     is_mounted: bool,
-    /// Of a client without snapshots.
+    /// The index of a client that keeps no snapshots.
     index: Index,
     loaded: LoadedFiles<'a>,
 }
@@ -43,6 +43,7 @@ impl<'a> Contents<'a> {
         for record in all {
             records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
         }
+
         let model_dir = fs::canonicalize(cache.model_dir()).ok();
         let index = Folder::open(&cache.folder).map(|folder| index::read(&folder)).unwrap_or_default();
         Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache), index, loaded }
@@ -66,13 +67,13 @@ impl<'a> Contents<'a> {
             .find(|(_, it)| *it != Condition::Unknown)
     }
 
-    /// Whether a load has begun the file of an object, or the snapshot has a link for it.
+    /// Whether a load began the file of an object, or the snapshot contains a link for it.
     pub fn is_expected(&self, object: &Object) -> bool {
         self.records_of(object).any(|record| record.object().name == object.name)
             || paths::snapshot_dir(self.cache, self.commit).join(&object.name).is_symlink()
     }
 
-    /// Whether the file of an object needs no load. `last_commit` has changed the object last.
+    /// Whether the file of an object needs no load. `last_commit` is the commit that last changed the object.
     pub fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
@@ -81,6 +82,7 @@ impl<'a> Contents<'a> {
         {
             return false;
         }
+
         let was_loaded = |name: &Path| {
             self.records_of(object)
                 .any(|record| record.is_complete() && Path::new(&record.object().name) == name)
@@ -90,6 +92,7 @@ impl<'a> Contents<'a> {
             // It has not been handed over. A model in memory never is.
             return !self.is_mounted && was_loaded(name);
         }
+
         // An editor may have replaced the file of the last load.
         let is_replaced = || {
             was_loaded(object.name.as_ref())
@@ -97,7 +100,8 @@ impl<'a> Contents<'a> {
                 && !self.loaded.has_other_version(object)
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
-        // ModelScope's snapshot of a branch may have the file of an earlier commit.
+
+        // ModelScope's snapshot of a branch may hold the file of an earlier commit.
         self.cache.hub == Hub::HuggingFace
             || condition.is_some()
             || is_indexed
@@ -105,8 +109,9 @@ impl<'a> Contents<'a> {
             || self.has_digest(object)
     }
 
-    /// The blob of an object, if a power loss has taken its bytes together with the ready file that would say so. The page cache hides a
-    /// hole that a program has read, but no format begins with eight zeros.
+    /// The blob of an object, if a power loss destroyed its bytes together with the ready file that would say so.
+    ///
+    /// The page cache hides a hole once a program reads it, but no format begins with eight zeros.
     pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
         let blob = paths::destination(self.cache, object).ok().filter(|it| it.starts_with(paths::BLOBS))?;
         let path = self.cache.folder.join(&blob);
@@ -131,8 +136,8 @@ impl<'a> Contents<'a> {
     }
 }
 
-/// Names of the blobs that other repositories have in the shared store of huggingface_hub 2. The client links such a blob
-/// instead of downloading it (its `utils/_shared_blobs.py`).
+/// Names of the blobs that other repositories keep in the shared store of huggingface_hub 2. The client links such a
+/// blob instead of downloading it (its `utils/_shared_blobs.py`).
 pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
     let root = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir());
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
@@ -149,8 +154,10 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
         .collect()
 }
 
-/// Makes the blob of a large file a hard link to that of another repository, if that has the same owner and the right digest. The
-/// shared store of huggingface_hub 2 would hold such a file once, but lacks the blobs of loads. Returns whether it did.
+/// Makes the blob of a large file a hard link to the blob of another repository. Returns whether it did.
+///
+/// The other blob must have the same owner and the right digest. The shared store of huggingface_hub 2 would hold such
+/// a file once, but lacks the blobs of loads.
 pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
     let link = || {
         let expected = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
@@ -173,6 +180,7 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
 /// Fills the new files of a model directory from the equal ones in the cache of their hub's clients.
 pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
     let staging = fs::canonicalize(cache.model_dir()).ok();
+
     for file in model.files().iter().filter(|file| file.lacks_bytes()) {
         let object = Object { name: file.object().key.clone(), ..file.object().clone() };
         let copy = || {
@@ -184,6 +192,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
                 .filter(|real| !staging.iter().any(|it| real.starts_with(it)))?;
             file.fill_from(File::open(fd_path(&found)).ok()?).then_some(from)
         };
+
         if let Some(from) = copy() {
             let (file, bytes) = (file.name(), ByteSize(object.size));
             tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");

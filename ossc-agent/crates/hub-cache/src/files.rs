@@ -1,7 +1,7 @@
 //! Chooses the files of a hub's repository that a load needs.
 //!
-//! `choice` leaves out what the engine does not read. Files that the cache has are not loaded again, and identical ones once.
-//! `listing` calls this, and `verify`, `download` and the doctor as well.
+//! `choice` leaves out what the engine does not read. Cached files are not loaded again, and identical files are loaded
+//! once. Called by `listing`, `verify`, `download` and the doctor.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -30,7 +30,7 @@ pub struct HubFiles {
     pub cache: HubCache,
     /// The commit that is loaded.
     pub commit: String,
-    /// Files that the cache has, from a client or from an earlier load. They are not in the load.
+    /// Files that are already cached, by a client or by an earlier load. They are not in the load.
     pub downloaded: Vec<Object>,
     /// Files that are identical to one of the load, and share its blob.
     pub duplicates: Vec<Object>,
@@ -38,19 +38,19 @@ pub struct HubFiles {
     pub of_client: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
-    /// Files of earlier loads that the hub has dropped. They go with the version that they belong to.
+    /// Files of earlier loads that the hub dropped. They are removed with the version that they belong to.
     stale: BTreeSet<String>,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
     /// The client of the program of `run`, which decides what the snapshot and the branch may show.
     client: HubClient,
-    /// The choice has no weights, so the snapshot is no model.
+    /// The chosen files include no weights, so the snapshot is not a model.
     lacks_weights: bool,
 }
 
 impl HubFiles {
-    /// Moves the objects that the load does not need to the excluded ones. None: engines do not look for the model in the
-    /// cache of a hub's clients.
+    /// Moves the objects that the load does not need to the excluded ones. Returns `None` if engines do not look for
+    /// the model in the cache of a hub's clients.
     pub async fn select(
         spec: &LoadSpec,
         client: &ossc_origin::Client,
@@ -59,6 +59,7 @@ impl HubFiles {
         let Some(cache) = &spec.hub_cache else {
             return choice::exclude_unread(spec, client, listing, None).await.map(|()| None);
         };
+
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
@@ -66,6 +67,7 @@ impl HubFiles {
         let of_program = spec.hub_client();
         let snapshot = (of_program == HubClient::Locking).then(|| paths::snapshot_dir(cache, &commit));
         choice::exclude_unread(spec, client, listing, snapshot).await?;
+
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let lacks_weights =
             spec.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
@@ -81,6 +83,7 @@ impl HubFiles {
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             hub.of_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
         }
+
         hub.exclude_duplicates(spec, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
     }
@@ -113,8 +116,10 @@ impl HubFiles {
         }
     }
 
-    /// Selects among the `objects` that earlier loads have recorded for the commit that the cache has of the revision. Returns whether
-    /// they describe that commit; if not, a client has downloaded it. `None`: the cache has no such commit, or only a part of it.
+    /// Selects among the `objects` that earlier loads recorded, for the cached commit of the revision.
+    ///
+    /// Also returns whether the records describe that commit. If they do not, a client downloaded it. Returns `None` if
+    /// the cache contains no such commit, or only a part of it.
     pub fn select_recorded(
         cache: &HubCache,
         objects: &mut Vec<Object>,
@@ -125,6 +130,7 @@ impl HubFiles {
         if stale_files::has_version_before_update(cache) {
             return Some((hub, false));
         }
+
         let loaded = paths::loaded_commit(cache);
         let is_described = has_records && loaded.as_ref() == Some(&hub.commit);
         (loaded.is_some() || objects.is_empty()).then_some((hub, is_described))
@@ -135,7 +141,7 @@ impl HubFiles {
         paths::snapshot_dir(&self.cache, &self.commit)
     }
 
-    /// Moves the objects whose files the cache has to the excluded ones.
+    /// Moves the objects whose files are cached to the excluded ones.
     pub fn exclude_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
         let is_there = |object: &Object| contents.has(object, self.last_commits.get(&object.name));
@@ -153,8 +159,8 @@ impl HubFiles {
         }
     }
 
-    /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, the client takes the
-    /// snapshot for incomplete when it is offline.
+    /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, an offline client
+    /// takes the snapshot for incomplete.
     pub fn add_tool_files(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let Some(source) = spec.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
@@ -163,37 +169,45 @@ impl HubFiles {
                 && ossc_base::validate_object_name(&object.name).is_ok()
                 && !object.name.starts_with(ossc_modeldir::STATE_DIR)
         };
+
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.exclude_downloaded(&mut added, excluded);
+
         // A model that is otherwise complete needs neither a write nor the lock.
         if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
             return excluded.extend(added);
         }
+
         objects.extend(added);
         self.exclude_duplicates(spec, objects, excluded);
     }
 
-    /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but
-    /// none that the last load has left out. Returns the names of these.
+    /// Changes the selection for `verify` to what the cache should contain. That includes the files that are cached or
+    /// that a load began, but none that the last load left out. Returns the names of the files that were left out.
     pub fn select_loaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) -> Vec<String> {
         let (cache, commit) = (self.cache.clone(), self.commit.clone());
         let contents = Contents::read(&cache, &commit);
+
         let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
         let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
         self.exclude_downloaded(&mut others, excluded);
+
         // A load records its commit when each of its files has a ready file.
         if paths::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
             others.append(objects);
         }
         objects.extend(others.extract_if(.., |object| contents.is_expected(object)));
+
         let mut names: Vec<_> = others.iter().map(|object| object.name.clone()).collect();
         names.sort();
         excluded.append(&mut others);
         names
     }
 
-    /// See [`placement::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
-    /// objects are those of the hub, and not of earlier records. Returns whether it has changed the model directory.
+    /// Prepares the model directory (see [`placement::prepare`]), and moves the objects of the files that were linked
+    /// into it back into the load. Returns whether the model directory changed.
+    ///
+    /// `is_listed` means that the objects come from the hub, and not from earlier records.
     pub fn prepare(
         &mut self,
         objects: &mut Vec<Object>,
@@ -232,7 +246,7 @@ impl HubFiles {
         loaded.add(missing.iter().chain(&self.downloaded))
     }
 
-    /// Opens the files that the cache has. Returns them with their names and sizes.
+    /// Opens the cached files. Returns them with their names and sizes.
     pub fn open_downloaded(&self) -> Vec<(String, u64, fs::File)> {
         let open = |object: &Object| {
             let file = ossc_sys::user_path::open(&paths::path(&self.cache, &self.commit, object)).ok()?;
@@ -246,11 +260,12 @@ impl HubFiles {
         if model.files().is_empty() {
             return Ok(());
         }
+
         placement::remove_replaced(&self.cache, model, &self.linked)?;
         links::withdraw(&self.cache, &self.commit, model.files().iter().map(|file| file.object()))
     }
 
-    /// Whether the snapshot still has files that the hub has dropped.
+    /// Whether the snapshot still contains files that the hub dropped.
     pub fn has_stale_files(&self) -> bool {
         self.stale.iter().any(|name| self.snapshot_dir().join(name).exists())
     }
@@ -267,21 +282,24 @@ impl HubFiles {
         })
     }
 
-    /// Whether the version that programs find under the revision has files, and all shards of those that it has begun. A program may
-    /// need no weights.
+    /// Whether the version that programs find under the revision contains files, and every shard of each series that it
+    /// includes. It may lack weights, because a program may need none.
     pub fn has_whole_version(&self) -> bool {
         let Some(commit) = paths::cached_commit(&self.cache) else { return false };
         let snapshot = paths::snapshot_dir(&self.cache, &commit);
         let names: Vec<_> =
             ossc_modeldir::all_files(&snapshot).filter(|name| snapshot.join(name).exists()).collect();
+
         let mut shards = HashMap::<_, usize>::new();
         for series in names.iter().filter_map(|name| series_of(name)) {
             *shards.entry(series).or_default() += 1;
         }
+
         !names.is_empty() && shards.iter().all(|((_, count), found)| found >= count)
     }
 
-    /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.
+    /// Names of the files in the snapshot that belong to an earlier version. ModelScope uses one snapshot for all
+    /// commits of a branch.
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a String> {
         let snapshot = self.snapshot_dir();
         let is_replaced = |file: &&Arc<File>| {
@@ -290,11 +308,12 @@ impl HubFiles {
             };
             self.cache.hub == Hub::ModelScope && snapshot.join(file.name()).metadata().is_ok_and(is_other)
         };
+
         let replaced = model.files().iter().filter(is_replaced).map(|file| file.name());
         replaced.chain(&self.stale).collect()
     }
 
-    /// Removes these files.
+    /// Removes the [`Self::outdated`] files.
     pub fn remove_outdated(&self, model: &ModelFiles) -> Result<()> {
         self.remove_from_snapshot(self.outdated(model))
     }
@@ -304,9 +323,11 @@ impl HubFiles {
         if names.is_empty() {
             return Ok(());
         }
-        // The configuration goes first and the index last, so that no engine takes the rest for a model.
+
+        // Remove the configuration first and the index last, so that no engine takes the rest for a model.
         names.sort_by_key(|name| Reverse(FileRole::of(name)));
         let snapshot = paths::snapshot(&self.cache, &self.commit);
+
         paths::change(&self.cache, |folder| {
             stale_files::end_update(folder)?;
             names.iter().try_for_each(|name| {
@@ -315,8 +336,8 @@ impl HubFiles {
         })
     }
 
-    /// Shows all files of the load in the cache. The incomplete ones have placeholders, or are behind a gate or the
-    /// locks that this returns if the load `holds_locks`.
+    /// Shows all files of the load in the cache. An incomplete file is a placeholder, or is behind a gate or a lock.
+    /// Returns those locks if the load `holds_locks`.
     pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>> {
         let is_complete = model.is_complete();
         self.remove_outdated(model)?;
@@ -328,6 +349,7 @@ impl HubFiles {
                 reference::remember_absence(&self.cache, &self.commit)?;
             }
         }
+
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(file.name()));
         let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
@@ -347,6 +369,7 @@ impl HubFiles {
         self.commit.clone_into(&mut locks.commit);
         // The downloader of a second `run` then waits for the end of this load.
         locks.try_reserve();
+
         let incomplete = model.files().iter().filter(|file| !file.is_complete());
         locks.take(incomplete.map(|file| file.object().clone())).ok().map(|_| locks)
     }
@@ -359,11 +382,13 @@ impl HubFiles {
         } else {
             links::link_staged(&self.cache, object)?;
         }
+
         let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
         self.link_snapshot(duplicates.chain([object]))
     }
 
-    /// huggingface_hub links the blobs that it asks for, and [`Self::link_whole_model`] the others.
+    /// Links these objects in the snapshot, unless the client waits at the locks. Then huggingface_hub links the blobs
+    /// that it asks for, and [`Self::link_whole_model`] links the others.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<()> {
         if self.client == HubClient::Locking {
             Ok(())
@@ -372,8 +397,8 @@ impl HubFiles {
         }
     }
 
-    /// Links the blobs that huggingface_hub has not asked for. Only a whole model gets its names: SGLang takes the
-    /// weights that it finds in a snapshot for all, and so does a program that is given the commit and finds its snapshot.
+    /// Links the blobs that huggingface_hub did not ask for. Only a whole model is linked: SGLang assumes that the
+    /// weights in a snapshot are all of them, and so does a program that is given the commit and finds its snapshot.
     fn link_whole_model(&self, loaded: &[Arc<File>]) {
         let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
         let all =
@@ -388,6 +413,7 @@ impl HubFiles {
             // The cache may be read-only.
             links::link_snapshot(cache, commit, all()).ok();
         }
+
         leftovers::link_unnamed_blobs(cache, false);
     }
 
@@ -399,13 +425,14 @@ impl HubFiles {
         })
     }
 
-    /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
+    /// Completes the snapshot of these files, whose blobs exist, and points the revision to it.
     pub fn show(&self, loaded: &[Arc<File>]) -> Result<()> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
         let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
         if all().next().is_none() {
             return Ok(());
         }
+
         self.link_snapshot(all())?;
         self.link_whole_model(loaded);
         for object in downloaded {
@@ -449,6 +476,7 @@ impl HubFiles {
             }
             updated => updated?,
         }
+
         tracing::info!(
             event = "model_in_hub_cache",
             folder = %cache.folder.display(),

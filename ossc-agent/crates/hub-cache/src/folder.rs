@@ -1,7 +1,7 @@
 //! Changes a folder of a cache that may belong to another user.
 //!
-//! New entries get the owner, group and mode that the hub's client would give them. No symbolic link in the folder of the model is
-//! followed, and a link of a user to that folder only where the user may write.
+//! New entries receive the owner, group and mode that the hub's client would give them. No symbolic link inside the
+//! model's folder is followed. A user's link to that folder is followed only if the user may write at its target.
 
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
@@ -29,7 +29,7 @@ const SETGID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
 const GROUP_WRITE: u32 = 0o020;
 const PERMISSIONS: u32 = 0o7777;
-/// Least modes of what root creates, because the umask of root must not keep the engine's user out.
+/// Minimum modes of what root creates, because root's umask must not lock out the engine's user.
 const FOLDER_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
 /// Longest file with a commit or a revision, in bytes (PATH_MAX, limits.h).
@@ -37,7 +37,7 @@ const MAX_TEXT_BYTES: u64 = 4096;
 /// Levels of folders that a walk enters. Each takes stack and descriptors, and the user may nest any number.
 const MAX_DEPTH: usize = 64;
 
-/// A folder of the cache. It is found through its descriptor, wherever its name leads meanwhile.
+/// An open folder of the cache. It is accessed through its descriptor, even if its name leads elsewhere meanwhile.
 #[derive(Debug)]
 pub(super) struct Folder {
     file: File,
@@ -59,8 +59,8 @@ impl Folder {
         Self::enter_at(cache, &cache.folder)
     }
 
-    /// Opens a folder that exists, for changes. Refuses it if `path` leads to it by a link, and the user who may have made the
-    /// link cannot write there. So no user has the agent write where only root may.
+    /// Opens a folder that exists, for changes. Refuses it if `path` leads to it through a link, and the user who may
+    /// have created the link cannot write there. So no user can make the agent write where only root may.
     fn enter_at(cache: &HubCache, path: &Path) -> io::Result<Self> {
         let folder = Self { has_user_umask: cache.has_user_umask, caller: cache.caller, ..Self::open(path)? };
         match user_path::redirecting_user(path, &folder.file)? {
@@ -80,17 +80,18 @@ impl Folder {
         Self::enter_at(cache, existing)?.child(path.strip_prefix(existing).unwrap_or(&path))
     }
 
-    /// Its path as long as it is open.
+    /// A path to this folder, which is valid as long as the folder is open.
     pub(super) fn path(&self) -> PathBuf {
         fd_path(&self.file)
     }
 
-    /// The path of its entry with the last component of `name`.
+    /// The path of the entry in this folder that is named like the last component of `name`.
     pub(super) fn path_of(&self, name: &Path) -> PathBuf {
         self.path().join(name.file_name().unwrap_or_default())
     }
 
-    /// The entry that a symbolic link below this folder names, if the link goes up to this folder and down from there.
+    /// The target of the symbolic link `name`, relative to this folder, if the link goes up to this folder and down
+    /// from there.
     pub(super) fn target_of(&self, name: &Path) -> Option<PathBuf> {
         let target = fs::read_link(self.path().join(name)).ok()?;
         Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
@@ -107,7 +108,7 @@ impl Folder {
         Ok(Self { file, ..*self })
     }
 
-    /// Opens a folder in this one, also if a file system is mounted there.
+    /// Opens a folder in this one, even if a file system is mounted there.
     pub(super) fn open_mount(&self, name: &str) -> io::Result<File> {
         let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC);
         let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
@@ -135,20 +136,24 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Creates a folder in this one. Root gives it to its user before it has its name, so that no kill locks the user out.
+    /// Creates a folder in this one. Root sets the owner under a temporary name first, so that a kill cannot lock the
+    /// user out.
     fn create_folder(&self, name: &Path) -> io::Result<()> {
         if !is_privileged() || self.entry(name).is_ok() {
             return fs::create_dir(self.path_of(name));
         }
+
         let temporary = PathBuf::from(temporary_name() + ".folder");
         let (from, to) = (self.path_of(&temporary), self.path_of(name));
         fs::create_dir(&from)?;
+
         let given =
             self.find(&temporary).and_then(|new| self.give(&new.file, self.added_bits(FOLDER_MODE, 0o070)?));
         given.and_then(|()| rename_to_new(&from, &to)).inspect_err(|_| _ = fs::remove_dir(&from))
     }
 
-    /// The folder that has the entry `name`, and the path of this entry as long as that folder is open.
+    /// Opens or creates the folder that contains `name`. Also returns the path of the entry, which is valid only as
+    /// long as that folder is open.
     pub(super) fn parent_of(&self, name: &Path) -> io::Result<(Self, PathBuf)> {
         let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
         let at = folder.path_of(name);
@@ -160,15 +165,16 @@ impl Folder {
         Ok(if self.has_user_umask { 0 } else { mode | self.team_bits(team)? })
     }
 
-    /// `bits` if the members of this folder's group share what is in it, and the same for others if all users do.
+    /// Returns the group's `bits` if the members of this folder's group share its contents, plus the same bits for
+    /// others if all users do.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
         let mode = self.file.metadata()?.mode();
         let of = |write, bits| if mode & (STICKY | write) == write { bits } else { 0 };
         Ok(of(GROUP_WRITE, bits) | of(GROUP_WRITE >> 3, bits >> 3))
     }
 
-    /// User and group of a new entry; `None` is that of this process. Root works for the caller of sudo if this user may write
-    /// here, else for the owner of the folder.
+    /// User and group of a new entry, where `None` means that of this process. Root acts for the caller of sudo if that
+    /// user may write here, and otherwise for the owner of the folder.
     fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
         let here = self.file.metadata()?;
         let group = Gid::from_raw(here.gid());
@@ -184,8 +190,8 @@ impl Folder {
         })
     }
 
-    /// Adds these mode bits to an entry, and gives it the owner of a new one, as far as this process may. The user may have
-    /// replaced its name meanwhile, so the open `entry` changes.
+    /// Adds these mode bits to an entry, and gives it the owner of a new entry, as far as this process may. Takes a
+    /// descriptor, because the user may have replaced the entry under its name meanwhile.
     pub(super) fn give(&self, entry: &File, bits: u32) -> io::Result<()> {
         let (about, (user, mut group)) = (entry.metadata()?, self.owner_of_new()?);
         if about.mode() & bits != bits {
@@ -196,15 +202,17 @@ impl Folder {
             }
             change_mode(entry, about.mode() & PERMISSIONS | bits)?;
         }
+
         change_owner(entry, user, group)
     }
 
-    /// Gives a file of a load the owner and the mode of a new file in this folder. It tries that in the folder of the `model`,
-    /// because a kill would leave the probe in a snapshot.
+    /// Gives a file of a load the owner and the mode of a new file in this folder. The probe for the mode is created in
+    /// the folder of the `model`, because a kill would otherwise leave it in a snapshot.
     pub(super) fn give_file(&self, entry: &File, model: &Self) -> io::Result<()> {
-        // The mode depends on the umask and on the default ACL, so the client tries it as well.
+        // The mode depends on the umask and on the default ACL, so the hub's client uses a probe as well.
         let (probe, path) = model.new_file()?;
         fs::remove_file(path)?;
+
         change_mode(entry, probe.metadata()?.mode() & PERMISSIONS)?;
         self.give(entry, 0)
     }
@@ -216,7 +224,7 @@ impl Folder {
         Ok(path)
     }
 
-    /// Creates a file whose name clients do not look at.
+    /// Creates a file under a temporary name, which clients ignore.
     pub(super) fn new_file(&self) -> io::Result<(File, PathBuf)> {
         let path = self.temporary()?;
         let file = File::create_new(&path)?;
@@ -239,7 +247,7 @@ impl Folder {
         String::from_utf8(self.read_bytes(name, MAX_TEXT_BYTES)?).ok()
     }
 
-    /// Writes a small file, which readers see as a whole. Needs no permission if it has these bytes.
+    /// Writes a small file atomically. Needs no permission if the file already contains these bytes.
     pub(super) fn write(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
         if self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes) {
             return Ok(());
@@ -250,7 +258,7 @@ impl Folder {
         fs::rename(temporary, at)
     }
 
-    /// Makes one name below this folder a symbolic link to another. An entry that has the name stays, unless `replaces`.
+    /// Makes `name` a relative symbolic link to `target`. Both are below this folder.
     pub(super) fn link(&self, name: &Path, target: &Path, replaces: bool) -> io::Result<()> {
         let up = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
         let ((parent, at), target) = (self.parent_of(name)?, up.join(target));
@@ -273,7 +281,7 @@ impl Folder {
         }
     }
 
-    /// Gives an open file a further name below this folder. An entry that has the name stays, unless `replaces`.
+    /// Makes `name`, which is below this folder, a hard link to an open file.
     pub(super) fn hard_link(&self, name: &Path, file: &File, replaces: bool) -> io::Result<()> {
         let (_parent, at) = self.parent_of(name)?;
         let link = |to: &Path| linkat(AT_FDCWD, &fd_path(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
@@ -294,7 +302,8 @@ impl Folder {
         file::ignore_missing(self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove))
     }
 
-    /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their names.
+    /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their
+    /// names.
     pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
         for above in Path::new(name).ancestors().skip(1) {
             let (Some(parent), Some(leaf)) = (above.parent(), above.file_name()) else { return };
@@ -304,13 +313,15 @@ impl Folder {
         }
     }
 
-    /// Waits until the disk has the entries of this folder.
+    /// Flushes the entries of this folder to the disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 
-    /// Calls `visit` with each entry below this folder, whose own name is `above`: with its folder, its name and its type. The
-    /// contents of a folder come before the folder. Mounts and closed folders are not entered.
+    /// Calls `visit` with the parent folder, the name and the type of each entry below this folder. Names begin with
+    /// `above`, the name of this folder.
+    ///
+    /// The contents of a folder are visited before the folder. Mounts and inaccessible folders are not entered.
     pub(super) fn walk(
         &self,
         above: &Path,
@@ -325,6 +336,7 @@ impl Folder {
             {
                 folder.walk(&name, visit)?;
             }
+
             // A client may remove entries meanwhile.
             file::ignore_missing(visit(self, &name, kind))?;
         }
@@ -335,7 +347,7 @@ impl Folder {
 /// Renames an entry, unless the new name is taken.
 pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE) {
-        // NFS and others only rename without flags.
+        // NFS and some other file systems support no flags for a rename.
         Err(Errno::EINVAL) => fs::rename(from, to),
         renamed => Ok(renamed?),
     }
@@ -351,7 +363,8 @@ pub(super) fn is_privileged() -> bool {
     geteuid().is_root() || privileges::has(Capability::CAP_CHOWN)
 }
 
-/// Name of an entry until it replaces another. Clients do not look at it. Processes of other containers and nodes have the same id.
+/// Name of an entry until it replaces another. Clients ignore it. It is random, because processes in other containers
+/// and on other nodes may have the same pid.
 fn temporary_name() -> String {
     static RANDOM: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
     format!(".ossc-new-{:016x}", *RANDOM)
@@ -369,7 +382,8 @@ fn change_mode(entry: &File, mode: u32) -> io::Result<()> {
     ignore_refusal(fs::set_permissions(fd_path(entry), Permissions::from_mode(mode)))
 }
 
-/// Some file systems have no owners or modes, and a user namespace may lack an id (`EINVAL`, chown(2)).
+/// Ignores the errors of file systems without owners or modes, and of an id that the user namespace does not map
+/// (`EINVAL`, chown(2)).
 fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     match result {

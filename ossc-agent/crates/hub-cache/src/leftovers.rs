@@ -1,8 +1,9 @@
 //! Lets the tools of Hugging Face see the files that no snapshot names.
 //!
-//! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and `blobs/*.incomplete`
-//! (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). So a blob without a name gets a link in a snapshot of its own,
-//! and a hidden file is in `blobs` between two loads. A link to it would fail the scan of other users, who cannot enter its folder.
+//! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and
+//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). So a blob without a name is
+//! linked in a snapshot of its own, and a hidden file is parked in `blobs` between two loads. A link to a hidden file
+//! would fail the scan of other users, who cannot enter its folder.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -14,21 +15,23 @@ use super::paths::{self, BLOBS, SNAPSHOTS};
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
 use ossc_spec::{Hub, HubCache};
 
-/// Follows the name of a hidden file in `blobs`. No client continues such a file, because the name is not that of a blob.
+/// Suffix of a hidden file in `blobs`. No client continues such a file, because its name is not that of a blob.
 const PARKED: &str = ".hidden.incomplete";
 
-/// Removes the blobs that a snapshot has as hard links, as a client without symbolic links would have moved them. With such a name, a
-/// file that the user has removed would keep its space, and return with its edits. To be called when the program's client has ended,
-/// which may copy a blob that it has seen.
+/// Removes the blobs that are hard-linked in a snapshot, as a client without symbolic links would have moved them.
+///
+/// With its name in `blobs`, a file that the user removed would keep its space, and return with its edits. Call this
+/// after the program's client exits, because the client may copy a blob that it saw.
 pub fn remove_moved_blobs(cache: &HubCache) {
     link_unnamed_blobs(cache, cache.has_no_symlinks);
 }
 
-/// Links exactly those blobs in a detached snapshot that no other one has. The links have the names of the blobs, so no program takes
-/// them for a model. See [`remove_moved_blobs`] for `removes_moved`.
+/// Links exactly those blobs in a detached snapshot that no other snapshot contains. The links are named like the
+/// blobs, so no program takes them for a model. See [`remove_moved_blobs`] for `removes_moved`.
 pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
     try_change(cache, |folder| {
-        // Shell patterns skip a name with a dot. `hf cache rm` finds a revision by its name alone, so each model needs its own.
+        // Shell patterns skip a name that begins with a dot. `hf cache rm` finds a revision by its name alone, so each
+        // model needs its own.
         let own =
             format!(".ossc-{}", fs::read_link(folder.path())?.file_name().unwrap_or_default().display());
         let (own, mut linked, mut inodes) = (Path::new(SNAPSHOTS).join(own), HashSet::new(), HashSet::new());
@@ -36,6 +39,7 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
             linked.extend(folder.target_of(name).filter(|_| !name.starts_with(&own)));
             inode_of(parent, name).map(|inode| _ = inodes.insert(inode))
         })?;
+
         folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, id, kind| {
             let (name, blob) = (own.join(id), Path::new(BLOBS).join(id));
             if !kind.is_file() || linked.contains(&blob) {
@@ -48,12 +52,13 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
                 Ok(())
             }
         })?;
-        // Fails if it has links.
+
+        // This fails, as it should, if the detached snapshot contains links.
         fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&own))
     });
 }
 
-/// Changes a cache of Hugging Face. An error means nothing to programs, and the cache may be read-only.
+/// Runs `work` in a cache of Hugging Face. Ignores errors: they do not affect programs, and the cache may be read-only.
 fn try_change(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<()>) {
     if cache.hub == Hub::HuggingFace {
         paths::change(cache, work).ok();
@@ -68,15 +73,18 @@ fn incoming() -> PathBuf {
     [HubCache::MODEL_DIR, STATE_DIR, INCOMING_DIR].iter().collect()
 }
 
-/// Moves the hidden files of a locked model directory to `blobs`. They keep their inodes, so their ready files stay valid.
+/// Moves the hidden files of a locked model directory to `blobs`. They keep their inodes, so their ready files stay
+/// valid.
 pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
     try_change(cache, |folder| {
         let own: HashSet<_> = model.iter().flat_map(|it| it.files()).map(|file| file.inode().ino).collect();
+
         folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
             // On a file system that nodes may share, the extension names a node, which may be loading.
             if name.extension().is_some() && !own.contains(&inode_of(parent, name)?) {
                 return Ok(());
             }
+
             let parked = format!("{}{PARKED}", name.display());
             fs::rename(parent.path_of(name), folder.child(BLOBS.as_ref())?.path().join(parked))
         })
@@ -89,6 +97,7 @@ pub(crate) fn restore_hidden_files(cache: &HubCache) {
         let incoming = folder.find(&incoming())?;
         folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, name, _| {
             if let Some(hidden) = name.to_string_lossy().strip_suffix(PARKED) {
+                // The rename fails if a running load uses that name, and then the file stays parked.
                 rename_to_new(&blobs.path_of(name), &incoming.path_of(hidden.as_ref())).ok();
             }
             Ok(())

@@ -1,11 +1,12 @@
 //! Shows a model in the cache of its hub's clients, where engines look for it.
 //!
-//! The model directory is `ossc` in the model's folder of the cache, and has the files that are being loaded. For a program
-//! that does not wait at the client's locks (`blob_locks`), their entries in the cache are symbolic links into it. A complete file replaces its link (`placement`), so after a load the
-//! cache is that of a client, and the model directory has only the ready files. A model in memory keeps its links.
-//! `leftovers` shows the hub's tools what an incomplete load leaves.
+//! The model directory is `ossc` in the model's folder of the cache, and holds the files that are being loaded. For a
+//! program that does not wait at the client's locks (`blob_locks`), their entries in the cache are symbolic links into
+//! that directory. A complete file replaces its link (`placement`). So after a load the cache looks as if a client had
+//! filled it, and the model directory holds only the ready files. A model in memory keeps its links.
+//! `leftovers` makes the remains of an incomplete load visible to the hub's tools.
 //!
-//! A load calls this through its destination, and through the [`HubFiles`] of its listing.
+//! A load calls this crate through its destination, and through the [`HubFiles`] of its listing.
 
 mod blob_locks;
 mod choice;

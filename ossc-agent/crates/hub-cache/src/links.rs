@@ -12,7 +12,7 @@ use crate::error::Result;
 use ossc_base::Object;
 use ossc_spec::{Hub, HubCache, is_commit};
 
-/// Removes the links to blobs and to files of the model directory that are gone, because clients take them for a damaged cache.
+/// Removes dangling links to blobs and into the model directory, because clients take them for a damaged cache.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     remove_links(folder, |_, target, is_broken| {
         is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
@@ -35,13 +35,14 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
     })
 }
 
-/// Gives a blob its name in a snapshot as a hard link, in place of any symbolic one. Moves it on a file system that has neither.
+/// Hard-links a blob into a snapshot, in place of any symbolic link. Falls back to moving the blob on a file system
+/// that supports neither kind of link.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
     let ((_snapshot, to), (_blobs, from)) = (folder.parent_of(name)?, folder.parent_of(blob)?);
     folder.hard_link(name, &folder.entry(blob)?, to.is_symlink()).or_else(|_| std::fs::rename(from, to))
 }
 
-/// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.
+/// Removes the links into the model directory that dangle, or lead to versions that these objects are about to replace.
 pub(crate) fn withdraw<'a>(
     cache: &HubCache,
     commit: &str,
@@ -50,17 +51,19 @@ pub(crate) fn withdraw<'a>(
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
     let new: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entries).collect();
     change(cache, |folder| {
-        // The ready files describe this commit from here on. A branch that names another one has all that it had.
+        // The ready files describe this commit from here on. A branch that names another commit keeps all its files.
         if cached_commit(cache).is_some_and(|named| named != commit) {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;
         } else {
             folder.remove(LOADED.as_ref())?;
         }
-        // `hf cache rm` removes a model by its snapshots, also one without a complete file. A client that is given the commit
-        // would take the empty snapshot for the model.
+
+        // `hf cache rm` removes a model by its snapshots, so a model without a complete file needs one too. But a
+        // client that is given the commit would take the empty snapshot for the model.
         if !is_commit(&cache.revision) {
             folder.child(&paths::snapshot(cache, commit))?;
         }
+
         remove_links(folder, |name, target, is_broken| {
             target.starts_with(HubCache::MODEL_DIR)
                 && (is_broken || new.get(target).is_some_and(|it| it != name))
@@ -76,11 +79,11 @@ pub fn unlink_staged(cache: &HubCache) -> Result<()> {
     })
 }
 
-/// Lets the clients find a visible file of the model directory through a symbolic link, unless it is handed over.
+/// Lets the clients find a visible file of the model directory through a symbolic link, unless it was handed over.
 pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
     change(cache, |folder| {
         let destination = paths::destination(cache, object)?;
-        // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
+        // A blob is the same file, whoever created it. A ModelScope snapshot may hold an earlier version.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
             folder.link(&destination, &paths::staged(object), true)?;
         }
@@ -88,8 +91,8 @@ pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
     })
 }
 
-/// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has
-/// made stays.
+/// Links the names of these objects in the snapshot to their blobs, if the blobs exist. Keeps an entry that a client or
+/// an editor created.
 ///
 /// # Errors
 /// If the folder of the model cannot be changed.

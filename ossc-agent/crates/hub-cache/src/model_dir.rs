@@ -13,8 +13,8 @@ use crate::error::Result;
 use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::FileSystem;
 
-/// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
-/// writers use the descriptor. The hidden files of the last load return to it.
+/// Opens the model directory, and creates it if it does not exist. Its user may replace it with a link at any moment,
+/// so writers use the descriptor. Moves the hidden files of the last load back into it.
 pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     let open = || {
         let folder = Folder::create(cache)?;
@@ -25,13 +25,15 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File> {
         if !is_mounted(cache) {
             folder.child(HubCache::MODEL_DIR.as_ref())?;
         }
+
         restore_hidden_files(cache);
         folder.open_mount(HubCache::MODEL_DIR)
     };
     open().map_err(failed(cache))
 }
 
-/// Fails if no agent can load files into the cache, because it is read-only or its file system holds no readers. Writes nothing.
+/// Fails if no agent can load files into the cache, because it is read-only or its file system cannot hold readers.
+/// Writes nothing.
 pub fn check_loadable(cache: &HubCache) -> Result<()> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);
@@ -39,6 +41,7 @@ pub fn check_loadable(cache: &HubCache) -> Result<()> {
         eaccess(existing, AccessFlags::W_OK)?;
         FileSystem::of(File::open(existing)?)
     };
+
     match examine().map_err(failed(cache))? {
         FileSystem::Other(found) => {
             Err(ossc_modeldir::Error::UnsupportedFileSystem { path: model_dir, found }.into())
@@ -54,7 +57,7 @@ pub(crate) fn is_free(cache: &HubCache) -> bool {
         && (!model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok())
 }
 
-/// A file name that tells the folder of a model from all others.
+/// A file name that is unique to the folder of a model.
 pub fn id_of(cache: &HubCache) -> String {
     ossc_sys::crc64::hex_id(cache.folder.as_os_str().as_encoded_bytes())
 }
@@ -64,7 +67,8 @@ pub fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
     of_folder(model_dir.parent()?, model_dir)
 }
 
-/// The same for a process that reaches the folder of the model by another path than the agent, whose model directory is `name`.
+/// Like [`of_model_dir`], for a process that reaches the model's folder by another path than the agent. `agent_dir` is
+/// the path of the model directory in the agent.
 pub(crate) fn of_folder(folder: &Path, name: &Path) -> Option<HubCache> {
     let named = name.parent().filter(|_| name.ends_with(HubCache::MODEL_DIR))?;
     let revision = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));

@@ -1,8 +1,9 @@
 //! Exchanges the beginnings of files with the clients that continue a download.
 //!
-//! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its `file_download.py`), and llama.cpp to
-//! `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes its blocks out of order, so it cannot use such a file itself. It
-//! copies the file at its start, removes it when the blob is complete, and extends it if it ends early.
+//! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its
+//! `file_download.py`), and llama.cpp appends to `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes
+//! its blocks out of order, so it cannot use such a file itself. It copies the file at its start, removes the file when
+//! the blob is complete, and extends the file if the load ends early.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -43,22 +44,25 @@ fn open(folder: &Folder, name: &Path) -> Option<fs::File> {
     fs::File::open(fd_path(&entry)).ok()
 }
 
-/// Whether no client writes a partial file. `has_lock`: this process has the client's lock of the blob.
+/// Whether no client is writing a partial file.
 fn is_idle(partial: &fs::File, has_lock: bool) -> bool {
     has_lock || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
 }
 
-/// The length of the partial file of an object of this size. 0 if it was not written in order, as by hf_transfer and hf_xet.
+/// The usable length of the partial file of an object of this size. It is 0 if the file was written out of order, as
+/// hf_transfer and hf_xet do.
 fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     let length = partial.metadata()?.len();
     Ok(if length >= size || ossc_sys::file::has_hole(partial)? { 0 } else { length })
 }
 
-/// Copies the whole blocks of the clients' partial files into the hidden files of a load. The digest of the object checks them.
+/// Copies the whole blocks of the clients' partial files into the hidden files of a load. The object's digest verifies
+/// them.
 pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
     let Ok(folder) = Folder::enter(cache) else { return };
     let may_resume =
         |file: &&File| file.lacks_bytes() && !file.is_visible() && file.object().digest.is_some();
+
     for file in model.files().iter().map(AsRef::as_ref).filter(may_resume) {
         let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP].map(|suffix| name_of(cache, file.object(), suffix));
         for partial in names.iter().flatten().filter_map(|name| open(&folder, name)) {
@@ -82,7 +86,7 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
     }
 }
 
-/// Returns the number of bytes that the file lacked.
+/// Copies the whole blocks that `file` lacks from a partial file. Returns the number of bytes that became ready.
 fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     // A client that is killed before its rename leaves the whole file.
     let (layout, before, mut buffer) = (file.layout(), file.ready().bytes(), AlignedBuffer::default());
@@ -96,7 +100,7 @@ fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     Ok(file.ready().bytes() - before)
 }
 
-/// Removes the partial files of a complete blob, which no client does. `has_lock`: this process has the client's lock of the blob.
+/// Removes the partial files of a complete blob, which no client does.
 pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
     let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP, TEMPORARY].map(|suffix| name_of(cache, object, suffix));
     for name in names.iter().flatten().filter(|name| cache.folder.join(name).exists()) {
@@ -109,9 +113,10 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: 
     }
 }
 
-/// Gives the beginnings of the incomplete files of a load that has ended to the hub's client, as its partial files.
+/// Passes the beginnings of a finished load's incomplete files to the hub's client, as its partial files.
 ///
-/// A file stays for the next load if most of its blocks are further ones, unless the client `is_next` or needs its space.
+/// A file stays for the next load if most of its ready blocks lie beyond that beginning, unless the client runs next
+/// (`is_next`) or needs the space.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -119,13 +124,16 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     if paths::is_mounted(cache) {
         return Ok(());
     }
+
     restore_hidden_files(cache);
     free_missing_blocks(model);
+
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
-    // The partial file of a file with invalidated blocks may have the wrong bytes, and clients check none.
+    // If blocks of a file were invalidated, its partial file may contain wrong bytes, and clients verify none.
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
         remove_partial_files(cache, file.object(), false);
     }
+
     let sum =
         |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
     // A client that does not continue a partial file needs the whole size beside it.
@@ -146,6 +154,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
             ),
         }
     }
+
     let is_needless = |object: &Object| is_next || spare.is_none() || given.contains(&&object.name);
     let discarded = discard(cache, &model.staging(), is_needless);
     park_hidden_files(cache, Some(model));
@@ -155,7 +164,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
 /// Removes the incomplete files of an earlier load, which may take the space that the client needs.
 ///
 /// # Errors
-/// If another load has the model directory, or a file cannot be removed.
+/// If another load holds the lock of the model directory, or a file cannot be removed.
 pub fn discard_hidden_files(cache: &HubCache) -> Result<()> {
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, Duration::ZERO)?;
     discard(cache, &staging, |_| true)
@@ -170,11 +179,12 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     let is_update =
         |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
     let (updates, others): (Vec<_>, Vec<_>) = needless.partition(is_update);
+
     staging.discard_data(updates)?;
     Ok(staging.discard(others)?)
 }
 
-/// Frees the space that an agent has reserved for the blocks that its files lack.
+/// Frees the space that an agent reserved for the blocks that its files lack.
 pub fn free_missing_blocks(model: &ModelFiles) {
     for file in model.files().iter().filter(|file| !file.is_complete()) {
         let (Ok(opened), layout) = (file.open(), file.layout()) else { continue };
@@ -183,18 +193,18 @@ pub fn free_missing_blocks(model: &ModelFiles) {
         for run in missing.chunk_by(|one, next| one.end() == next.start()) {
             let (start, length) = (run[0].start(), run.iter().map(|range| range.len()).sum::<u64>());
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-            // Some file systems have no holes.
+            // Some file systems do not support holes.
             fallocate(&opened, flags, start.cast_signed(), length.cast_signed()).ok();
         }
     }
 }
 
-/// Extends the partial file of a file to the ready blocks at its beginning, unless it is in use. Returns its length.
+/// Extends the partial file of `file` to the ready blocks at its beginning, unless it is in use. Returns its length.
 fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io::Result<u64> {
     let suffix = if cache.has_own_client { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
     let layout = file.layout();
-    // A client refuses to continue a file that has all bytes.
+    // A client refuses to continue a file that is already complete, so leave out the last block.
     let blocks = file.ready().first_missing(0).unwrap_or(layout.block_count().saturating_sub(1));
     let Some((name, temporary)) = names.filter(|_| blocks > 0) else { return Ok(0) };
     let (folder, source) = (Folder::enter(cache)?, file.open()?);

@@ -16,12 +16,12 @@ use ossc_spec::{Hub, HubCache, is_commit};
 pub(super) const BLOBS: &str = "blobs";
 /// Folder with a folder for each commit.
 pub(super) const SNAPSHOTS: &str = "snapshots";
-/// Folder with a file for each branch and tag, which has its commit.
+/// Folder with a file for each branch and tag, which contains its commit.
 pub(super) const REFS: &str = "refs";
 /// File with the commit that was loaded last.
 pub(super) const LOADED: &str = ".ossc-commit";
 
-/// Whether a text has the digits of a SHA-1 or a SHA-256.
+/// Whether a text is a SHA-1 or a SHA-256 in hexadecimal.
 pub(super) fn is_id(text: &str) -> bool {
     [40, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -35,19 +35,21 @@ pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
             object.name, object.etag
         )));
     }
+
     if cache.hub == Hub::ModelScope && is_commit(id) {
-        // It lists some files with nothing but their commit, which they share.
+        // ModelScope lists some files with nothing but their commit, which several files share.
         return Ok(format!("{id}-{}", ossc_sys::crc64::hex_id(object.name.as_bytes())));
     }
     Ok(id.to_owned())
 }
 
-/// The folder in which engines read the files of a commit.
+/// The folder in which engines read the files of a commit, relative to the folder of the model.
 pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
     if cache.is_flat { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
-/// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but version 0.1.0 made some in its cache.
+/// The entry that holds the file itself once it is complete. ModelScope's client uses no blobs, but version 0.1.0
+/// created some in its cache.
 pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
     let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
     if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {
@@ -61,7 +63,7 @@ pub(super) fn staged(object: &Object) -> PathBuf {
     Path::new(HubCache::MODEL_DIR).join(&object.name)
 }
 
-/// The commit whose files were loaded last; None also after a start that was interrupted.
+/// The commit whose files were loaded last. Also `None` after an interrupted start.
 pub(crate) fn loaded_commit(cache: &HubCache) -> Option<String> {
     Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
 }
@@ -72,11 +74,12 @@ pub(super) fn is_mounted(cache: &HubCache) -> bool {
     model_dir.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
+/// Turns an I/O error into one that names the folder of the model.
 pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Folder { path: cache.folder.clone(), source }
 }
 
-/// Enters the folder of the model for `work`, and names it in an error.
+/// Runs `work` in the folder of the model, and names that folder in an error.
 pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<T>) -> Result<T> {
     Folder::enter(cache).and_then(|folder| work(&folder)).map_err(failed(cache))
 }
@@ -96,11 +99,12 @@ pub(super) fn has_reference(cache: &HubCache) -> bool {
     cache.hub == Hub::HuggingFace && !is_commit(&cache.revision)
 }
 
-/// The commit that the clients take for the revision when they cannot ask the hub, if they have a snapshot of it.
+/// The commit that offline clients resolve the revision to, if the cache contains a snapshot of it.
 pub fn cached_commit(cache: &HubCache) -> Option<String> {
     if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) {
         return None;
     }
+
     let commit = if has_reference(cache) {
         let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
         // Any other text could lead out of the folder of the snapshots.
@@ -120,7 +124,7 @@ pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
     }
 }
 
-/// An `O_PATH` descriptor of the regular file at that path.
+/// An `O_PATH` descriptor of the regular file at [`path`].
 pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
     let found = ossc_sys::file::open_with_flags(&path(cache, commit, object), OFlag::O_PATH);
     found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))

@@ -1,8 +1,8 @@
 //! Moves files between the model directory and their places in the cache.
 //!
-//! A file that is complete gets its place as a hard link, so readers, peers and the page cache keep its inode. Then it loses its name
-//! in the model directory. The next agent links it there again for its start: so it is served to peers, observed and evicted like
-//! the file of any load.
+//! A complete file is hard-linked into its place, so readers, peers and the page cache keep its inode. Then its name in
+//! the model directory is removed. The next agent links it there again when it starts, so that it is served to peers,
+//! observed and evicted like the file of any load.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -31,12 +31,14 @@ use ossc_spec::{Hub, HubCache};
 const OWNER_WRITE: u32 = 0o200;
 const OTHERS_READ: u32 = 0o004;
 
-/// Gives a complete, visible file of a load its place in the cache. Returns false for a model in memory, whose files stay.
+/// Hands a complete, visible file of a load over to its place in the cache. Returns false for a model in memory, whose
+/// files stay in the model directory.
 pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> {
     if is_mounted(cache) {
         return Ok(false);
     }
-    // After a kill, a blob whose ready file is incomplete counts as damaged.
+
+    // Flush the record first: after a kill, a blob whose ready file is incomplete counts as damaged.
     file.flush_record()?;
     let placed = change(cache, |folder| {
         let object = file.object();
@@ -56,23 +58,25 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
     placed.map(|()| true)
 }
 
-/// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it, and
+/// Removes a file that was handed over from the model directory. The name stays while a symbolic link leads to it, and
 /// until [`release_cache`] if the load opens the file by that name.
 pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if !file.keeps_descriptor() {
         return Ok(());
     }
+
     change(cache, |folder| {
         let (destination, staged) = (paths::destination(cache, file.object())?, paths::staged(file.object()));
         if is_mounted(cache) || folder.target_of(&destination).as_ref() == Some(&staged) {
             return Ok(());
         }
+
         file.set_moved(true);
         folder.remove(&staged)
     })
 }
 
-/// Makes `file` the destination of an object. A blob that a client has made stays.
+/// Makes `file` the destination of an object. Keeps a blob that a client created.
 fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
     let destination = paths::destination(cache, object)?;
     let (parent, at) = folder.parent_of(&destination)?;
@@ -94,7 +98,7 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     })
 }
 
-/// Whether `file` has this name below the folder.
+/// Whether `name` below the folder is `file`.
 fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
     is_same(folder.entry(name).and_then(|found| found.metadata()), file.metadata())
 }
@@ -104,10 +108,10 @@ fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bo
     matches!((one, other), (Ok(one), Ok(other)) if one.dev() == other.dev() && one.ino() == other.ino())
 }
 
-/// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
-/// for the file. Fails if the eviction would destroy what the user has made of it.
+/// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with
+/// holes for the file. Fails if the eviction would destroy the user's edits or hard links.
 pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
-    // The files of a model in memory have never left the model directory.
+    // The files of a model in memory never leave the model directory.
     if is_mounted(cache) {
         return Ok(());
     }
@@ -150,8 +154,11 @@ pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Ob
 /// those cached files into it again whose condition is `wanted`, and returns their names. `None`: none of this was due,
 /// and nothing was written.
 ///
-/// `cached` are the files of the commit that the cache has, `duplicates` those that are identical to others, and `others` the rest, if
-/// the hub was asked.
+/// Hands over what earlier loads left in it, and discards what no load needs. Links the cached files whose condition is
+/// `wanted` into it again, and returns their names. Returns `None` if none of this was due, and nothing was written.
+///
+/// `cached` are the cached files of the commit, and `duplicates` are the files that are identical to others. `listed`
+/// holds the rest, if the hub was asked.
 pub(crate) fn prepare(
     cache: &HubCache,
     commit: &str,
@@ -193,6 +200,8 @@ pub(crate) fn prepare(
         let may_be_copied = condition == Condition::Unsynced && is_on_overlay;
         (wanted(condition) && !may_be_copied && file.metadata().is_ok_and(is_own)).then_some(file)
     };
+
+    // Take the lock only if there is something to do.
     let is_due = |record: &FileRecord| {
         is_needless(record)
             || is_damaged(&folder, cache, record)
@@ -202,6 +211,7 @@ pub(crate) fn prepare(
     if !contents.records().any(is_due) {
         return Ok(None);
     }
+
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;
     let (records, mut linked) = (staging.records()?, HashSet::new());
     settle(&folder, cache, &records).map_err(failed(cache))?;
@@ -263,7 +273,8 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
         }
         complete.push((staged, destination, is_complete || condition == Condition::Unsynced, was_placed));
     }
-    // Identical files share a blob, which has its file by now.
+
+    // This needs a second pass: identical files share a blob, which is in place only after the first one.
     for (staged, destination, is_intact, was_placed) in complete {
         let Ok(file) = folder.entry(&staged) else { continue };
         let has_blob = || {
@@ -333,11 +344,13 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
     let team = model_dir.team_bits(0o070)? & 0o070;
     let is_own = |about: &fs::Metadata| about.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
+
     model_dir.walk(Path::new(""), &mut |parent, name, kind| {
         let (leaf, is_state) = (Path::new(name.file_name().unwrap_or_default()), name.starts_with(STATE_DIR));
         if kind.is_dir() && !is_state && fs::remove_dir(parent.path_of(name)).is_ok() {
             return Ok(());
         }
+
         let entry = parent.entry(leaf)?;
         let about = entry.metadata()?;
         match (is_own(&about), about.is_dir()) {
@@ -351,13 +364,15 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
     })
 }
 
-/// Lets the clients find a complete, visible file. One in memory gets a symbolic link.
+/// Lets the clients find a complete, visible file. A file in memory is reached through a symbolic link.
 pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if place_file(cache, file)? { Ok(()) } else { link_staged(cache, file.object()) }
 }
 
-/// Returns a cache to its user, if an agent that has died had its model directory there. `path` leads to that directory in this
-/// process, and `name` did in the agent. The keeper service has other mounts, and reaches the cache only from the directory.
+/// Returns a cache to its user, if it contains the model directory of an agent that died.
+///
+/// `path` is that directory in this process, and `name` is its path in the agent. The keeper service sees other mounts,
+/// and reaches the cache only from the directory.
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
     let Some(cache) = of_folder(&folder.path(), name) else { return };

@@ -1,7 +1,8 @@
 //! Moves a branch to the loaded commit, and back when an update ends incomplete.
 //!
-//! An agent lets the branch name the new snapshot at once. Without this, offline programs would lose the whole model that they had.
-//! A branch that `run` has created is removed then, so that no program takes a part of the model for the whole.
+//! An agent points the branch to the new snapshot at once. Without the way back, offline programs would lose their
+//! whole model. A branch that `run` created is removed instead, so that no program takes a part of the model for the
+//! whole.
 
 use std::io;
 use std::path::Path;
@@ -11,10 +12,10 @@ use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, change, has_ref
 use crate::error::Result;
 use ossc_spec::{Hub, HubCache, is_commit};
 
-/// File with the lines branch, earlier commit and new commit, during an update. A new branch has an empty second line.
+/// File that records an update in three lines: branch, earlier commit and new commit.
 const UPDATE: &str = ".ossc-update";
 
-/// The branch, its earlier commit and its new one.
+/// The contents of [`UPDATE`].
 fn read(folder: &Folder) -> Option<[String; 3]> {
     let text = folder.read(UPDATE.as_ref())?;
     let lines: [String; 3] = text.lines().map(str::to_owned).collect::<Vec<_>>().try_into().ok()?;
@@ -38,13 +39,14 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     if !has_reference(cache) || cached_commit(cache).is_some() {
         return Ok(());
     }
+
     change(cache, |folder| {
         folder.write(UPDATE.as_ref(), format!("{}\n\n{commit}\n", cache.revision).as_bytes())
     })
 }
 
-/// Lets the branch name `earlier` again, or nothing, if its snapshot has lost files with the memory that they were in. A client that
-/// is offline would take the rest for the model.
+/// Points the branch back to `earlier`, or removes it, if its snapshot lost the files that were in memory. An offline
+/// client would take the rest for the model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
     let Some(named) = cached_commit(cache).filter(|_| has_reference(cache)) else { return Ok(()) };
     change(cache, |folder| {
@@ -61,22 +63,25 @@ pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> 
     })
 }
 
-/// Lets the branch name an earlier commit again, if the cache has its snapshot.
+/// Points the branch back to an earlier commit, if the cache contains its snapshot.
 pub fn return_to_commit(cache: &HubCache, commit: &str) -> Result<()> {
     if !has_reference(cache) {
         return Ok(());
     }
+
     change(cache, |folder| {
         folder.find(&Path::new(SNAPSHOTS).join(commit))?;
         folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())
     })
 }
 
-/// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.
+/// Ends a recorded update. Points the branch back to its earlier commit, unless the update is complete or a client
+/// moved the branch meanwhile.
 pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
     let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };
     let reference = Path::new(REFS).join(branch);
     let has_snapshot = folder.find(&Path::new(SNAPSHOTS).join(&earlier)).is_ok();
+
     if !is_complete && folder.read(&reference).is_some_and(|named| named == new) {
         if earlier.is_empty() {
             folder.remove(&reference)?;
@@ -84,18 +89,19 @@ pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
             folder.write(&reference, earlier.as_bytes())?;
         }
     }
+
     folder.remove(UPDATE.as_ref())
 }
 
 /// What a load does to the reference of its branch or tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reference {
-    /// It names the loaded commit.
+    /// Point it to the loaded commit.
     Move,
-    /// It goes on naming an earlier snapshot until a client asks the hub. The program of `run` may end before that, and an offline
-    /// start then needs the earlier files.
+    /// Create it if it is missing. Otherwise it keeps naming an earlier snapshot until a client asks the hub. The
+    /// program of `run` may exit before that, and an offline start then needs the earlier files.
     Create,
-    /// Only the client writes it. A program that tries the cache first would take a part of the repository for the whole.
+    /// Leave it to the client. A program that tries the cache first would take a part of the repository for the whole.
     Unchanged,
 }
 

@@ -1,7 +1,8 @@
-//! Finds the files in a snapshot of ModelScope that the hub has dropped.
+//! Finds the files in a ModelScope snapshot that the hub dropped.
 //!
-//! ModelScope has one snapshot for all commits of a branch. transformers prefers a stale `model.safetensors` there to the shards of a
-//! later commit. A ready file describes only the last version of its name, so a list has all files that loads may have put there.
+//! ModelScope uses one snapshot for all commits of a branch. transformers prefers a stale `model.safetensors` there to
+//! the shards of a later commit. A ready file describes only the last version of its name, so a list records all files
+//! that loads may have put there.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,7 +21,7 @@ use ossc_spec::{Hub, HubCache};
 
 /// The list, in the folder of the model.
 const LIST: &str = ".ossc-files";
-/// ModelScope lists at most 3,000 files, and a cache has a few revisions.
+/// Largest list that is read. ModelScope lists at most 3,000 files, and a cache holds a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
 /// The folder of an update. Version 0.3.0 keeps the replaced files of a gated update there.
 const UPDATE: &str = ".ossc-previous";
@@ -49,13 +50,14 @@ fn seconds(time: SystemTime) -> u64 {
 }
 
 impl<'a> LoadedFiles<'a> {
-    /// Reads the list, and adds what the ready files know: the caches of releases have no list. Empty for Hugging Face.
+    /// Reads the list, and adds what the ready files know, because the caches of earlier releases contain no list.
+    /// Empty for Hugging Face.
     pub(crate) fn read(cache: &'a HubCache) -> Self {
         let records = (cache.hub == Hub::ModelScope).then(|| ossc_modeldir::file_records(&cache.model_dir()));
         Self::with_records(cache, &records.and_then(Result::ok).unwrap_or_default())
     }
 
-    /// The same for a caller that has read the ready files.
+    /// Like [`Self::read`], for a caller that already read the ready files.
     pub(crate) fn with_records(cache: &'a HubCache, records: &[FileRecord]) -> Self {
         let mut loaded = Self { cache, files: BTreeSet::new() };
         let Some(folder) = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope) else {
@@ -101,7 +103,7 @@ impl<'a> LoadedFiles<'a> {
         self.files.iter().any(|file| file.path == own.path && file.etag != own.etag && self.is_there(file))
     }
 
-    /// Names of the unedited ones in the snapshot.
+    /// Names of the unedited files in the snapshot.
     fn present(&self) -> BTreeSet<String> {
         let snapshot = paths::snapshot(self.cache, &self.cache.revision);
         let name = |file: &LoadedFile| Some(file.path.strip_prefix(&snapshot).ok()?.to_str()?.to_owned());
@@ -113,7 +115,7 @@ impl<'a> LoadedFiles<'a> {
             .collect()
     }
 
-    /// Those of them that are not `listed`.
+    /// Names of the unedited files in the snapshot that are not `listed`.
     pub(crate) fn stale<'b>(&self, listed: impl Iterator<Item = &'b Object>) -> BTreeSet<String> {
         let mut names = self.present();
         listed.for_each(|object| _ = names.remove(&object.name));
@@ -129,12 +131,13 @@ impl<'a> LoadedFiles<'a> {
     }
 }
 
-/// Whether the snapshot still has the whole version that an interrupted download was to replace. The ready files describe the new one.
+/// Whether the snapshot still holds the whole version that an interrupted download was to replace. The ready files
+/// describe the new version.
 pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
     cache.folder.join(UPDATE_MARK).exists() && paths::loaded_commit(cache).is_none()
 }
 
-/// Records whether the snapshot has a whole version that a load is about to replace.
+/// Records whether the snapshot holds a whole version that a load is about to replace.
 pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
     let is_loaded = || {
         let records = ossc_modeldir::file_records(&cache.model_dir());
@@ -161,7 +164,7 @@ pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeS
     }
 }
 
-/// Whether a file has the size of its object, and its time to the second.
+/// Whether a file matches the size of its object, and its time to the second.
 pub(crate) fn is_unedited(file: &File, object: &Object) -> bool {
     file.metadata().is_ok_and(|about| {
         about.len() == object.size

@@ -10,13 +10,13 @@ const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
 /// Marks of the models for speculative decoding.
 const DRAFTS: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "dspark-"];
 
-/// Whether a file has the weights of a model or of a draft model, and not a projector or statistics.
+/// Whether a file holds the weights of a model or of a draft model, and not a projector or statistics.
 pub(super) fn is_weights(name: &str) -> bool {
     let (_, file) = split_folder(name);
     file.ends_with(".gguf") && !file.contains("mmproj") && !file.contains("imatrix")
 }
 
-/// Whether a file has the weights of a language model.
+/// Whether a file holds the weights of a language model.
 pub(super) fn is_model(name: &str) -> bool {
     is_weights(name) && !DRAFTS.iter().any(|mark| split_folder(name).1.contains(mark))
 }
@@ -33,6 +33,7 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
         let marks = ['.', '-'].map(|next| format!("{}{next}", tag.to_ascii_uppercase()));
         models.clone().find(|name| marks.iter().any(|mark| name.to_ascii_uppercase().contains(mark)))
     };
+
     match tag {
         Some(tag) => names.iter().copied().find(|name| *name == tag).or_else(|| with(tag)),
         None => USUAL_QUANTIZATIONS.into_iter().find_map(with).or_else(|| models.next()),
@@ -41,7 +42,7 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
 
 /// All parts of the model that this file is a part of.
 pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
-    // `00002.gguf`; a repository may have the same model in another number of parts.
+    // For example `00002.gguf`. A repository may contain the same model in another number of parts.
     let count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
     let is_part = |name: &&&str| {
         name.ends_with(".gguf") && without_part(name) == without_part(model) && count(name) == count(model)
@@ -49,7 +50,7 @@ pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
     names.iter().filter(is_part).map(|name| (*name).to_owned()).collect()
 }
 
-/// The projector of a model: in its folder or the nearest above it, of the precision that is next to that of the model.
+/// The projector of a model: the one in its folder or in the nearest folder above, with the closest precision.
 pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
     let bits = |name: &str| {
         let tag = without_part(name).rsplit(['-', '.']).next().unwrap_or_default();

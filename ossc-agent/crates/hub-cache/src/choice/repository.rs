@@ -17,22 +17,22 @@ use ossc_modeldir::{extension_of, split_folder};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
-/// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3 has 9 MB,
-/// and the `tokenizer.json` of Gemma 3 has 33 MB.
+/// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3
+/// is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
-/// Ends of the files with settings, vocabularies, templates and code.
+/// Suffixes of the files with settings, vocabularies, templates and code.
 const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
-/// Beginnings of the files that a training leaves beside a model.
+/// Prefixes of the files that training leaves beside a model.
 const TRAINING: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
 /// Names of the weights for transformers and diffusers, in the preferred format and in the other one.
 const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
-/// The name of an index is that of the weights, and this.
+/// Suffix that turns the name of the weights into the name of their index.
 const INDEX: &str = ".index.json";
 /// The index of the weights in Mistral's form.
 pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
-/// Most components of a pipeline, each of which may cost a request. Those of diffusers have about ten.
+/// Most components of a pipeline, each of which may cost a request. Pipelines of diffusers consist of about ten.
 const MAX_COMPONENTS: usize = 64;
 
 #[derive(Deserialize)]
@@ -103,6 +103,7 @@ impl<'a, R: Reader> Repository<'a, R> {
             Weights::AllSafetensors => self.all_safetensors().await?,
             Weights::Unknown => self.of_any_program().await?,
         };
+
         Ok(&weights | &self.settings(""))
     }
 
@@ -114,18 +115,19 @@ impl<'a, R: Reader> Repository<'a, R> {
         self.snapshot.as_ref().is_some_and(|snapshot| snapshot.join(path).exists())
     }
 
-    /// The files directly in a folder, as path and name. Patterns of engines do not match names that begin with a dot.
+    /// The files directly in a folder, as path and name. Engines' patterns do not match names that begin with a dot.
     fn in_folder(&self, folder: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let below = self.files.range::<str, _>((Bound::Included(folder), Bound::Unbounded));
         let names = below.map_while(move |(path, _)| Some((*path, path.strip_prefix(folder)?)));
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
     }
 
-    /// A JSON file. None if it is missing, too large, not of this form, or inside of a compressed layer.
+    /// Reads a JSON file. Returns `None` if it is missing, too large, not a valid `T`, or inside a compressed layer.
     async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         let Some(object) = self.files.get(path).filter(|object| !object.is_unpacked()) else {
             return Ok(None);
         };
+
         let parsed = if object.size <= MAX_DOCUMENT_BYTES {
             serde_json::from_slice(&self.reader.read(object).await?).ok()
         } else {
@@ -142,6 +144,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(parsed)
     }
 
+    /// The settings, vocabularies, templates and code directly in a folder.
     fn settings(&self, folder: &str) -> Names {
         let is_read = |(path, name): &(&str, &str)| {
             is_setting(name)
@@ -167,13 +170,16 @@ impl<'a, R: Reader> Repository<'a, R> {
         if !self.has(&path) {
             return Ok(None);
         }
+
         let (folder, _) = split_folder(weights);
-        // The choice decides which files of a layer are kept, so it cannot depend on their bytes. Any file of the format may be a shard.
+        // The choice decides which files of a layer are kept, so it cannot depend on their bytes. Any file of the
+        // format may be a shard.
         if self.files.get(path.as_str()).is_some_and(|index| index.is_unpacked()) {
             let shards =
                 self.in_folder(folder).filter(|(_, name)| extension_of(name) == extension_of(weights));
             return Ok(Some(shards.map(|(shard, _)| shard.to_owned()).chain([path]).collect()));
         }
+
         let Some(Index { weight_map }) = self.document(&path).await? else { return Ok(Some(Names::new())) };
         Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
     }
@@ -188,8 +194,9 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(formats.find(|names| !names.is_empty()).unwrap_or_default())
     }
 
-    /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot has the shards of the index, and then reads only the other
-    /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
+    /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot contains the shards of the index, and
+    /// then reads only the other weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its
+    /// `model_loader/weight_utils.py`).
     async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
         let is_skipped = !needed.is_empty()
@@ -199,7 +206,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(&needed | &self.in_root(is_read))
     }
 
-    /// The name of the weights of a folder among these `names`, if it has the file or its index.
+    /// The path of the first of these `names` for which the folder contains the file or its index.
     fn find(&self, folder: &str, names: &[&str]) -> Option<String> {
         names
             .iter()
@@ -207,8 +214,8 @@ impl<'a, R: Reader> Repository<'a, R> {
             .find(|path| self.has(path) || self.has(&format!("{path}{INDEX}")))
     }
 
-    /// The files of weights that `from_pretrained` reads. Empty if the folder has a variant, such as `model.fp16.safetensors`,
-    /// which the program may ask for instead.
+    /// The weight files that `from_pretrained` reads. Empty if the folder contains a variant, such as
+    /// `model.fp16.safetensors`, which the program may ask for instead.
     async fn of_library(&self, weights: &str) -> Result<Names> {
         let is_variant = |(_, name): (&str, &str)| {
             let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
@@ -220,6 +227,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         if self.in_folder(split_folder(weights).0).any(is_variant) {
             return Ok(Names::new());
         }
+
         if self.has(weights) {
             return Ok(Names::from([weights.to_owned()]));
         }
@@ -236,6 +244,7 @@ impl<'a, R: Reader> Repository<'a, R> {
             let has_shards = chosen.contains("model.safetensors.index.json");
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
+
         let all = self
             .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));
         let model =
@@ -244,16 +253,19 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(if is_one_model { all } else { Names::new() })
     }
 
-    /// The components that `model_index.json` names. Diffusers takes safetensors only if every component with weights has them.
+    /// The files of the components that `model_index.json` names. Diffusers uses safetensors only if every component
+    /// with weights offers them.
     async fn of_pipeline(&self) -> Result<Names> {
         let index: BTreeMap<String, Value> = self.document("model_index.json").await?.unwrap_or_default();
-        // `"vae": ["diffusers", "AutoencoderKL"]`; one that is not used has `[null, null]`.
+        // A component looks like `"vae": ["diffusers", "AutoencoderKL"]`. An unused one is `[null, null]`.
         let components = index.iter().filter(|(_, class)| class.get(1).is_some_and(Value::is_string));
         let folders: Vec<_> = components.take(MAX_COMPONENTS).map(|(name, _)| format!("{name}/")).collect();
+
         let lacks_safetensors = |folder: &String| {
             self.find(folder, &SAFETENSORS).is_none() && self.find(folder, &PICKLES).is_some()
         };
         let format = if folders.iter().any(lacks_safetensors) { PICKLES } else { SAFETENSORS };
+
         let mut chosen = Names::new();
         for folder in &folders {
             chosen.extend(self.settings(folder));
