@@ -15,6 +15,7 @@ use nix::fcntl::OFlag;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::folder::Folder;
+use super::partial_files::BlobLock;
 use super::{links, partial_files, paths, placement};
 use crate::error::{Error, Result};
 use ossc_base::Object;
@@ -58,14 +59,21 @@ impl BlobLocks {
     /// Starts without any lock. Without write permission, only [`Self::take`] fails, so a load still detects whether
     /// the model is complete.
     pub fn new(cache: &HubCache) -> Self {
-        let (commit, held, demands, last_wait) = Default::default();
-        Self { cache: cache.clone(), folder: LockFolder::create(cache), commit, held, demands, last_wait }
+        Self {
+            cache: cache.clone(),
+            commit: String::new(),
+            held: HashMap::new(),
+            folder: LockFolder::create(cache),
+            demands: None,
+            last_wait: None,
+        }
     }
 
     /// Reserves the model for this process. Returns false if another process reserved it.
     pub fn try_reserve(&self) -> bool {
-        // Some file systems lock no folders.
-        self.folder.as_ref().map_or(true, |folder| try_lock(&folder.handle).unwrap_or(true))
+        let Ok(folder) = &self.folder else { return true };
+        // Some file systems cannot lock folders.
+        try_lock(&folder.handle).unwrap_or(true)
     }
 
     /// Takes the locks of these objects, and returns those that the client does not fetch itself.
@@ -75,8 +83,10 @@ impl BlobLocks {
     pub fn take(&mut self, objects: impl IntoIterator<Item = Object>) -> Result<Vec<Object>> {
         let mut taken = Vec::new();
         for object in objects {
-            let is_taken = self.take_one(&object);
-            if is_taken.map_err(|source| Error::Folder { path: LockFolder::path_in(&self.cache), source })? {
+            let is_taken = self
+                .take_one(&object)
+                .map_err(|source| Error::Folder { path: LockFolder::path_in(&self.cache), source })?;
+            if is_taken {
                 taken.push(object);
             }
         }
@@ -113,7 +123,8 @@ impl BlobLocks {
     pub fn release(&mut self, object: &Object) {
         let name = self.name_of(object).unwrap_or_default();
         let Some(lock) = self.held.get_mut(&name) else { return };
-        partial_files::remove_partial_files(&self.cache, object, true);
+        partial_files::remove_partial_files(&self.cache, object, BlobLock::Held);
+
         if self.cache.has_no_symlinks && lock.undemanded.is_some() && self.demands.is_some() {
             lock.unlinked = Some(object.clone());
         } else {
@@ -196,7 +207,8 @@ impl LockFolder {
     /// Starts to watch for clients that poll a lock.
     fn watch(&self) -> Option<Inotify> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
-        inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok().map(|_| inotify)
+        inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok()?;
+        Some(inotify)
     }
 
     /// Locks the file with this name. Returns `None` if a client holds the lock.
@@ -206,7 +218,8 @@ impl LockFolder {
             Ok(file) => {
                 // Some file systems do not support modes.
                 file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
-                self.folder.give(&file, self.folder.team_bits(0o060)?).map(|()| file)?
+                self.folder.give(&file, self.folder.team_bits(0o060)?)?;
+                file
             }
             Err(error) if error.kind() == ErrorKind::AlreadyExists => File::options()
                 .write(true)
@@ -214,7 +227,8 @@ impl LockFolder {
                 .open(path)?,
             Err(error) => return Err(error),
         };
-        Ok(try_lock(&file)?.then_some(file))
+
+        if try_lock(&file)? { Ok(Some(file)) } else { Ok(None) }
     }
 }
 

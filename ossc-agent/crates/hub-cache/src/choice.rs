@@ -65,14 +65,15 @@ pub(super) async fn exclude_unread(
 
 /// Excludes the GGUF files of a source, except for the model that llama.cpp picks and its projector.
 fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
-    let of_source = listing.objects.iter().filter(|object| object.source == source);
-    let names: Vec<_> = of_source.map(|object| object.name.as_str()).collect();
+    let source_objects = listing.objects.iter().filter(|object| object.source == source);
+    let names: Vec<_> = source_objects.map(|object| object.name.as_str()).collect();
     let Some(chosen) = gguf::model(&names, None).map(str::to_owned) else { return };
-    let (parts, projector) =
-        (gguf::parts(&names, &chosen), gguf::projector(&names, &chosen).map(str::to_owned));
+    let parts = gguf::parts(&names, &chosen);
+    let projector = gguf::projector(&names, &chosen).map(str::to_owned);
+
     let is_other = |name: &str| {
-        gguf::is_weights(name) && !parts.contains(name)
-            || gguf::is_projector(name) && projector.as_ref().is_some_and(|projector| projector != name)
+        let is_other_model = gguf::is_weights(name) && !parts.contains(name);
+        is_other_model || (gguf::is_projector(name) && projector.as_ref().is_some_and(|it| it != name))
     };
     if let Some((files, bytes)) = skip(listing, |object| object.source == source && is_other(&object.name)) {
         tracing::info!(
@@ -88,7 +89,10 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
 /// Moves objects to the excluded ones. Returns their number and size, if there are any.
 fn skip(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
     let unread = exclude(&mut listing.objects, &mut listing.excluded, is_unread);
-    (!unread.is_empty()).then(|| (unread.len(), ByteSize(ossc_base::total_size(&unread))))
+    if unread.is_empty() {
+        return None;
+    }
+    Some((unread.len(), ByteSize(ossc_base::total_size(&unread))))
 }
 
 /// Moves the selected objects to the excluded ones, and returns them.

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::folder::Folder;
+use super::folder::{Existing, Folder};
 use super::index::{self, Index};
 use super::paths::{self, is_mounted, loaded_commit, locate, path};
 use super::stale_files::LoadedFiles;
@@ -36,10 +36,11 @@ pub struct Contents<'a> {
 impl<'a> Contents<'a> {
     /// Reads the cache as it is at this moment.
     pub fn read(cache: &'a HubCache, commit: &'a str) -> Self {
-        let mut records: HashMap<_, Vec<_>> = HashMap::new();
-        // There may be none, and those of another user may be closed.
+        // There may be no ready files, and those of another user may be unreadable.
         let all = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
         let loaded = LoadedFiles::with_records(cache, &all);
+
+        let mut records: HashMap<_, Vec<_>> = HashMap::new();
         for record in all {
             records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
         }
@@ -64,7 +65,7 @@ impl<'a> Contents<'a> {
         let file = locate(self.cache, self.commit, object)?;
         self.records_of(object)
             .map(|record| (record, record.condition_of(&file)))
-            .find(|(_, it)| *it != Condition::Unknown)
+            .find(|(_, condition)| *condition != Condition::Unknown)
     }
 
     /// Whether a load began the file of an object, or the snapshot contains a link for it.
@@ -87,9 +88,11 @@ impl<'a> Contents<'a> {
             self.records_of(object)
                 .any(|record| record.is_complete() && Path::new(&record.object().name) == name)
         };
-        let real = fs::read_link(fd_path(&file)).unwrap_or_default();
-        if let Some(name) = self.model_dir.as_ref().and_then(|model_dir| real.strip_prefix(model_dir).ok()) {
-            // It has not been handed over. A model in memory never is.
+        let real_path = fs::read_link(fd_path(&file)).unwrap_or_default();
+        if let Some(model_dir) = &self.model_dir
+            && let Ok(name) = real_path.strip_prefix(model_dir)
+        {
+            // The file was not handed over. A model in memory never is.
             return !self.is_mounted && was_loaded(name);
         }
 
@@ -116,21 +119,26 @@ impl<'a> Contents<'a> {
         let blob = paths::destination(self.cache, object).ok().filter(|it| it.starts_with(paths::BLOBS))?;
         let path = self.cache.folder.join(&blob);
         // A symbolic link may lead to a gate.
-        path.symlink_metadata().ok().filter(|about| about.is_file() && about.len() == object.size)?;
+        let metadata = path.symlink_metadata().ok()?;
+        if !metadata.is_file() || metadata.len() != object.size {
+            return None;
+        }
         if self.model_dir.is_none() || self.record_of(object).is_some() {
             return None;
         }
-        let (file, mut head) = (user_path::open(&path).ok()?, [0; 8]);
-        let has_zeros = has_hole(&file).ok()? || file.read_at(&mut head, 0).is_ok() && head == [0; 8];
-        (has_zeros && object.digest.is_some() && !self.has_digest(object)).then_some(blob)
+
+        let file = user_path::open(&path).ok()?;
+        let mut head = [0; 8];
+        let has_zeros = has_hole(&file).ok()? || (file.read_at(&mut head, 0).is_ok() && head == [0; 8]);
+
+        let is_lost = has_zeros && object.digest.is_some() && !self.has_digest(object);
+        if is_lost { Some(blob) } else { None }
     }
 
     fn has_digest(&self, object: &Object) -> bool {
-        let (Some(expected), Ok(file)) =
-            (&object.digest, user_path::open(&path(self.cache, self.commit, object)))
-        else {
-            return false;
-        };
+        let Ok(file) = user_path::open(&path(self.cache, self.commit, object)) else { return false };
+        let Some(expected) = &object.digest else { return false };
+
         file.metadata().is_ok_and(|found| found.len() == object.size)
             && ossc_modeldir::digest_of(&file, expected).is_ok_and(|found| found == *expected)
     }
@@ -139,19 +147,27 @@ impl<'a> Contents<'a> {
 /// Names of the blobs that other repositories keep in the shared store of huggingface_hub 2. The client links such a
 /// blob instead of downloading it (its `utils/_shared_blobs.py`).
 pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
-    let root = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir());
+    let mut shared = HashSet::new();
+    let Some(root) = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir()) else {
+        return shared;
+    };
+
+    // Folders and entries that cannot be read are skipped.
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    let blobs = root
-        .into_iter()
-        .flat_map(entries)
-        .flat_map(|repository| entries(&repository.path().join(paths::BLOBS)));
     let is_shared = |blob: &Path| {
         fs::read_link(blob).is_ok_and(|target| target.starts_with("../../blobs")) && blob.exists()
     };
-    blobs
-        .filter(|blob| is_shared(&blob.path()))
-        .filter_map(|blob| blob.file_name().into_string().ok())
-        .collect()
+
+    for repository in entries(root) {
+        for blob in entries(&repository.path().join(paths::BLOBS)) {
+            if is_shared(&blob.path())
+                && let Ok(name) = blob.file_name().into_string()
+            {
+                shared.insert(name);
+            }
+        }
+    }
+    shared
 }
 
 /// Makes the blob of a large file a hard link to the blob of another repository. Returns whether it did.
@@ -159,22 +175,36 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
 /// The other blob must have the same owner and the right digest. The shared store of huggingface_hub 2 would hold such
 /// a file once, but lacks the blobs of loads.
 pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
-    let link = || {
-        let expected = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
-        let blob = paths::destination(cache, object).ok()?;
-        let mut others =
-            fs::read_dir(cache.folder.parent()?).ok()?.flatten().filter(|it| it.path() != cache.folder);
-        others.find_map(|other| {
-            let entry = Folder::open(&other.path()).ok()?.entry(&blob).ok()?;
-            let about =
-                entry.metadata().ok().filter(|about| about.is_file() && about.len() == object.size)?;
-            let (folder, file) = (Folder::create(cache).ok()?, File::open(fd_path(&entry)).ok()?);
-            let is_same = fs::metadata(folder.path()).ok()?.uid() == about.uid()
-                && ossc_modeldir::digest_of(&file, expected).ok()? == *expected;
-            is_same.then(|| folder.hard_link(&blob, &file, false).ok())?
-        })
+    let Some(expected) = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)
+    else {
+        return false;
     };
-    link().is_some()
+    let Ok(blob) = paths::destination(cache, object) else { return false };
+    let Some(root) = cache.folder.parent() else { return false };
+    let Ok(repositories) = fs::read_dir(root) else { return false };
+
+    let link_from = |repository: &Path| {
+        let entry = Folder::open(repository).ok()?.entry(&blob).ok()?;
+        let metadata = entry.metadata().ok()?;
+        if !metadata.is_file() || metadata.len() != object.size {
+            return None;
+        }
+
+        let folder = Folder::create(cache).ok()?;
+        let file = File::open(fd_path(&entry)).ok()?;
+        let is_same = fs::metadata(folder.path()).ok()?.uid() == metadata.uid()
+            && ossc_modeldir::digest_of(&file, expected).ok()? == *expected;
+        if !is_same {
+            return None;
+        }
+
+        folder.hard_link(&blob, &file, Existing::Keep).ok()
+    };
+
+    repositories
+        .flatten()
+        .filter(|repository| repository.path() != cache.folder)
+        .any(|repository| link_from(&repository.path()).is_some())
 }
 
 /// Fills the new files of a model directory from the equal ones in the cache of their hub's clients.
@@ -185,16 +215,23 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
         let object = Object { name: file.object().key.clone(), ..file.object().clone() };
         let copy = || {
             let found = locate(cache, &cache.revision, &object)?;
-            found.metadata().ok().filter(|about| about.len() == object.size)?;
+            if found.metadata().ok()?.len() != object.size {
+                return None;
+            }
+
             // Opening a file that is being loaded would wait for a gate.
-            let from = fs::read_link(fd_path(&found))
-                .ok()
-                .filter(|real| !staging.iter().any(|it| real.starts_with(it)))?;
-            file.fill_from(File::open(fd_path(&found)).ok()?).then_some(from)
+            let real_path = fs::read_link(fd_path(&found)).ok()?;
+            if staging.as_ref().is_some_and(|staging| real_path.starts_with(staging)) {
+                return None;
+            }
+
+            let source = File::open(fd_path(&found)).ok()?;
+            if file.fill_from(source) { Some(real_path) } else { None }
         };
 
         if let Some(from) = copy() {
-            let (file, bytes) = (file.name(), ByteSize(object.size));
+            let file = file.name();
+            let bytes = ByteSize(object.size);
             tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");
         }
     }

@@ -15,6 +15,8 @@ use super::blob_locks::BlobLocks;
 use super::choice::{self, exclude};
 use super::contents::{self, Contents};
 use super::index::{self, Index};
+use super::partial_files::BlobLock;
+use super::placement::Listed;
 use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
 use super::{leftovers, links, model_dir, partial_files, paths, placement};
@@ -57,27 +59,36 @@ impl HubFiles {
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>> {
         let Some(cache) = &spec.hub_cache else {
-            return choice::exclude_unread(spec, client, listing, None).await.map(|()| None);
+            choice::exclude_unread(spec, client, listing, None).await?;
+            return Ok(None);
         };
 
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let of_program = spec.hub_client();
-        let snapshot = (of_program == HubClient::Locking).then(|| paths::snapshot_dir(cache, &commit));
+        let program_client = spec.hub_client();
+        let snapshot = match program_client {
+            HubClient::Locking => Some(paths::snapshot_dir(cache, &commit)),
+            _ => None,
+        };
         choice::exclude_unread(spec, client, listing, snapshot).await?;
 
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let lacks_weights =
             spec.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
-        let mut hub = Self { last_commits, client: of_program, lacks_weights, ..Self::new(cache, commit) };
+        let mut hub =
+            Self { last_commits, client: program_client, lacks_weights, ..Self::new(cache, commit) };
         hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
-        if of_program.is_online() {
-            // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
-            listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
+
+        if program_client.is_online() {
+            // Like the client, stamp files with the time of the download: scratch disks and cleaners remove old files.
+            for object in &mut listing.objects {
+                object.modified = SystemTime::now();
+            }
         }
-        if spec.weights.is_some() && of_program != HubClient::Offline && !listing.objects.is_empty() {
+
+        if spec.weights.is_some() && program_client != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
             let is_shared =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
@@ -90,20 +101,17 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, of_client, linked, stale, last_commits, lacks_weights) =
-            Default::default();
-        let (cache, client) = (cache.clone(), HubClient::None);
         Self {
-            cache,
+            cache: cache.clone(),
             commit,
-            downloaded,
-            duplicates,
-            of_client,
-            linked,
-            stale,
-            last_commits,
-            client,
-            lacks_weights,
+            downloaded: Vec::new(),
+            duplicates: Vec::new(),
+            of_client: Vec::new(),
+            linked: Vec::new(),
+            stale: BTreeSet::new(),
+            last_commits: Index::new(),
+            client: HubClient::None,
+            lacks_weights: false,
         }
     }
 
@@ -125,15 +133,19 @@ impl HubFiles {
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
     ) -> Option<(Self, bool)> {
-        let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, paths::cached_commit(cache)?));
+        let has_records = !objects.is_empty();
+        let mut hub = Self::new(cache, paths::cached_commit(cache)?);
         hub.exclude_downloaded(objects, excluded);
         if stale_files::has_version_before_update(cache) {
             return Some((hub, false));
         }
 
         let loaded = paths::loaded_commit(cache);
+        if loaded.is_none() && !objects.is_empty() {
+            return None;
+        }
         let is_described = has_records && loaded.as_ref() == Some(&hub.commit);
-        (loaded.is_some() || objects.is_empty()).then_some((hub, is_described))
+        Some((hub, is_described))
     }
 
     /// The folder in which engines read the files.
@@ -144,8 +156,8 @@ impl HubFiles {
     /// Moves the objects whose files are cached to the excluded ones.
     pub fn exclude_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
-        let is_there = |object: &Object| contents.has(object, self.last_commits.get(&object.name));
-        self.downloaded.extend(exclude(objects, excluded, is_there));
+        let is_cached = |object: &Object| contents.has(object, self.last_commits.get(&object.name));
+        self.downloaded.extend(exclude(objects, excluded, is_cached));
     }
 
     fn exclude_duplicates(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
@@ -175,7 +187,8 @@ impl HubFiles {
 
         // A model that is otherwise complete needs neither a write nor the lock.
         if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
-            return excluded.extend(added);
+            excluded.extend(added);
+            return;
         }
 
         objects.extend(added);
@@ -185,7 +198,8 @@ impl HubFiles {
     /// Changes the selection for `verify` to what the cache should contain. That includes the files that are cached or
     /// that a load began, but none that the last load left out. Returns the names of the files that were left out.
     pub fn select_loaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) -> Vec<String> {
-        let (cache, commit) = (self.cache.clone(), self.commit.clone());
+        let cache = self.cache.clone();
+        let commit = self.commit.clone();
         let contents = Contents::read(&cache, &commit);
 
         let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
@@ -218,31 +232,33 @@ impl HubFiles {
         if is_listed && self.cache.hub == Hub::ModelScope {
             self.prepare_snapshot(objects, excluded)?;
         }
-        let others = is_listed.then_some([&objects[..], &excluded[..]]);
+
+        let listed = if is_listed { Some(Listed { missing: objects, excluded }) } else { None };
         let linked = placement::prepare(
             &self.cache,
             &self.commit,
             &self.downloaded,
             &self.duplicates,
-            others,
+            listed,
             wanted,
         )?;
-        if let Some(names) = &linked {
-            self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
-            excluded.retain(|object| !names.contains(&object.name));
-            objects.extend(self.linked.iter().cloned());
-        }
-        Ok(linked.is_some())
+        let Some(names) = linked else { return Ok(false) };
+
+        self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
+        excluded.retain(|object| !names.contains(&object.name));
+        objects.extend(self.linked.iter().cloned());
+        Ok(true)
     }
 
     /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale ones.
     fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<()> {
-        let (cache, loaded) = (&self.cache, LoadedFiles::read(&self.cache));
+        let loaded = LoadedFiles::read(&self.cache);
         self.stale = loaded.stale(missing.iter().chain(excluded));
         if missing.is_empty() {
             return self.remove_from_snapshot(self.stale.iter().collect());
         }
-        stale_files::begin_update(cache, self.replaces_version(missing, excluded))?;
+
+        stale_files::begin_update(&self.cache, self.replaces_version(missing, excluded))?;
         loaded.add(missing.iter().chain(&self.downloaded))
     }
 
@@ -273,13 +289,15 @@ impl HubFiles {
     /// Whether programs find another version under the revision than that of this listing.
     pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
         let Self { cache, commit, .. } = self;
-        paths::cached_commit(cache).is_some_and(|cached| match cache.hub {
+        let Some(cached) = paths::cached_commit(cache) else { return false };
+
+        match cache.hub {
             Hub::HuggingFace => cached != *commit,
             Hub::ModelScope => {
                 objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists())
                     || !LoadedFiles::read(cache).stale(objects.iter().chain(excluded)).is_empty()
             }
-        })
+        }
     }
 
     /// Whether the version that programs find under the revision contains files, and every shard of each series that it
@@ -330,9 +348,11 @@ impl HubFiles {
 
         paths::change(&self.cache, |folder| {
             stale_files::end_update(folder)?;
-            names.iter().try_for_each(|name| {
-                folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
-            })
+            for name in &names {
+                folder.remove(&snapshot.join(name))?;
+                folder.remove_empty_parents(&snapshot, name);
+            }
+            Ok(())
         })
     }
 
@@ -342,17 +362,12 @@ impl HubFiles {
         let is_complete = model.is_complete();
         self.remove_outdated(model)?;
         if !is_complete {
-            if self.reference() == Reference::Move {
-                reference::remember(&self.cache, &self.commit)?;
-            }
-            if self.client != HubClient::None && self.reference() != Reference::Unchanged {
-                reference::remember_absence(&self.cache, &self.commit)?;
-            }
+            self.remember_reference()?;
         }
 
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(file.name()));
-        let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
+        let locks = if holds_locks && !is_complete { self.lock_incomplete(model) } else { None };
         for file in files {
             if file.is_complete() && file.is_visible() {
                 placement::show_complete(&self.cache, file)?;
@@ -360,10 +375,23 @@ impl HubFiles {
                 links::link_staged(&self.cache, file.object())?;
             }
         }
-        self.show(model.files()).map(|()| locks)
+
+        self.show(model.files())?;
+        Ok(locks)
     }
 
-    /// `None`: the cache has no flock(2).
+    /// Records the state of the branch, so that it can be restored if the load ends incomplete.
+    fn remember_reference(&self) -> Result<()> {
+        if self.reference() == Reference::Move {
+            reference::remember(&self.cache, &self.commit)?;
+        }
+        if self.client != HubClient::None && self.reference() != Reference::Unchanged {
+            reference::remember_absence(&self.cache, &self.commit)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the client's locks of the incomplete files. Returns `None` if the cache does not support flock(2).
     fn lock_incomplete(&self, model: &ModelFiles) -> Option<BlobLocks> {
         let mut locks = BlobLocks::new(&self.cache);
         self.commit.clone_into(&mut locks.commit);
@@ -371,7 +399,8 @@ impl HubFiles {
         locks.try_reserve();
 
         let incomplete = model.files().iter().filter(|file| !file.is_complete());
-        locks.take(incomplete.map(|file| file.object().clone())).ok().map(|_| locks)
+        locks.take(incomplete.map(|file| file.object().clone())).ok()?;
+        Some(locks)
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.
@@ -400,12 +429,13 @@ impl HubFiles {
     /// Links the blobs that huggingface_hub did not ask for. Only a whole model is linked: SGLang assumes that the
     /// weights in a snapshot are all of them, and so does a program that is given the commit and finds its snapshot.
     fn link_whole_model(&self, loaded: &[Arc<File>]) {
-        let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
-        let all =
-            || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
         if !is_complete(loaded) {
             return;
         }
+
+        let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
+        let all =
+            || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
         if self.client == HubClient::Locking
             && all().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())
@@ -421,7 +451,10 @@ impl HubFiles {
     pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<()> {
         self.link_whole_model(loaded);
         paths::change(&self.cache, |folder| {
-            reference::conclude(folder, true).and(stale_files::end_update(folder))
+            // Run both steps, even if the first one fails.
+            let concluded = reference::conclude(folder, true);
+            let ended = stale_files::end_update(folder);
+            concluded.and(ended)
         })
     }
 
@@ -435,30 +468,12 @@ impl HubFiles {
 
         self.link_snapshot(all())?;
         self.link_whole_model(loaded);
-        for object in downloaded {
-            partial_files::remove_partial_files(cache, object, false);
-            let path = paths::path(cache, commit, object);
-            if path.metadata().is_ok_and(|found| found.len() != object.size) {
-                tracing::warn!(
-                    event = "edited_file_kept",
-                    file = %object.name,
-                    real_path = %path.canonicalize().unwrap_or(path).display(),
-                    "file has another size than on the hub; it stays as it is. To load it again, remove its real path"
-                );
-            }
-        }
-        if !downloaded.is_empty() {
-            tracing::info!(
-                event = "downloaded_files_used",
-                files = downloaded.len(),
-                bytes = %ByteSize(ossc_base::total_size(downloaded)),
-                "files that the cache has already are used as they are"
-            );
-        }
-        let entry =
+        self.adopt_downloaded();
+
+        let index_entry =
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let updated = paths::change(cache, |folder| {
-            index::add(folder, all().filter_map(entry))?;
+            index::add(folder, all().filter_map(index_entry))?;
             reference::set_commit(folder, cache, commit, self.reference())?;
             if cache.hub == Hub::ModelScope && is_complete(loaded) {
                 stale_files::end_update(folder)?;
@@ -484,6 +499,33 @@ impl HubFiles {
             "engines find the model by its name"
         );
         Ok(())
+    }
+
+    /// Removes the partial files of the cached files, warns about edited ones, and logs how many are used.
+    fn adopt_downloaded(&self) {
+        let Self { cache, commit, downloaded, .. } = self;
+        for object in downloaded {
+            partial_files::remove_partial_files(cache, object, BlobLock::NotHeld);
+
+            let path = paths::path(cache, commit, object);
+            if path.metadata().is_ok_and(|found| found.len() != object.size) {
+                tracing::warn!(
+                    event = "edited_file_kept",
+                    file = %object.name,
+                    real_path = %path.canonicalize().unwrap_or(path).display(),
+                    "file has another size than on the hub; it stays as it is. To load it again, remove its real path"
+                );
+            }
+        }
+
+        if !downloaded.is_empty() {
+            tracing::info!(
+                event = "downloaded_files_used",
+                files = downloaded.len(),
+                bytes = %ByteSize(ossc_base::total_size(downloaded)),
+                "files that the cache has already are used as they are"
+            );
+        }
     }
 }
 

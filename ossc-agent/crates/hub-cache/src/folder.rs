@@ -27,7 +27,9 @@ use ossc_sys::{file, small_file, user_path};
 /// Mode bits (inode(7)).
 const SETGID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
+const OWNER_WRITE: u32 = 0o200;
 const GROUP_WRITE: u32 = 0o020;
+const OTHERS_WRITE: u32 = 0o002;
 const PERMISSIONS: u32 = 0o7777;
 /// Minimum modes of what root creates, because root's umask must not lock out the engine's user.
 const FOLDER_MODE: u32 = 0o755;
@@ -47,6 +49,15 @@ pub(super) struct Folder {
     caller: Option<Owner>,
 }
 
+/// What a new link does to an entry that already has its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    /// The entry stays, and no link is created.
+    Keep,
+    /// The link replaces the entry atomically.
+    Replace,
+}
+
 impl Folder {
     /// Opens a folder that exists, for reading.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
@@ -63,21 +74,25 @@ impl Folder {
     /// have created the link cannot write there. So no user can make the agent write where only root may.
     fn enter_at(cache: &HubCache, path: &Path) -> io::Result<Self> {
         let folder = Self { has_user_umask: cache.has_user_umask, caller: cache.caller, ..Self::open(path)? };
-        match user_path::redirecting_user(path, &folder.file)? {
-            Some(user) if !may_write(user, &folder.file.metadata()?) => Err(io::Error::other(format!(
+
+        if let Some(user) = user_path::redirecting_user(path, &folder.file)?
+            && !may_write(user, &folder.file.metadata()?)
+        {
+            return Err(io::Error::other(format!(
                 "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
                  cache",
                 fs::read_link(folder.path())?.display()
-            ))),
-            _ => Ok(folder),
+            )));
         }
+        Ok(folder)
     }
 
     /// Enters the folder of a model, and creates it if it does not exist.
     pub(super) fn create(cache: &HubCache) -> io::Result<Self> {
         let path = std::path::absolute(&cache.folder)?;
         let existing = nearest_folder(&path);
-        Self::enter_at(cache, existing)?.child(path.strip_prefix(existing).unwrap_or(&path))
+        let missing = path.strip_prefix(existing).unwrap_or(&path);
+        Self::enter_at(cache, existing)?.child(missing)
     }
 
     /// A path to this folder, which is valid as long as the folder is open.
@@ -125,13 +140,17 @@ impl Folder {
         let mut folder = Self { file: self.file.try_clone()?, ..*self };
         for part in below.components().filter(|part| matches!(part, Component::Normal(_))) {
             let created = folder.create_folder(part.as_ref());
-            let child = match (folder.find(part.as_ref()), &created) {
-                (Err(error), Err(_)) if error.kind() == io::ErrorKind::NotFound => {
-                    return created.and(Err(error));
+
+            // A failure to create the folder matters only if the folder does not exist.
+            folder = match folder.find(part.as_ref()) {
+                Ok(child) => child,
+                Err(error) => {
+                    if error.kind() == io::ErrorKind::NotFound {
+                        created?;
+                    }
+                    return Err(error);
                 }
-                (child, _) => child?,
             };
-            folder = child;
         }
         Ok(folder)
     }
@@ -144,63 +163,80 @@ impl Folder {
         }
 
         let temporary = PathBuf::from(temporary_name() + ".folder");
-        let (from, to) = (self.path_of(&temporary), self.path_of(name));
+        let from = self.path_of(&temporary);
+        let to = self.path_of(name);
         fs::create_dir(&from)?;
 
         let given =
             self.find(&temporary).and_then(|new| self.give(&new.file, self.added_bits(FOLDER_MODE, 0o070)?));
-        given.and_then(|()| rename_to_new(&from, &to)).inspect_err(|_| _ = fs::remove_dir(&from))
+        let renamed = given.and_then(|()| rename_to_new(&from, &to));
+        if renamed.is_err() {
+            // The caller needs the first error, not that of the cleanup.
+            fs::remove_dir(&from).ok();
+        }
+        renamed
     }
 
     /// Opens or creates the folder that contains `name`. Also returns the path of the entry, which is valid only as
     /// long as that folder is open.
     pub(super) fn parent_of(&self, name: &Path) -> io::Result<(Self, PathBuf)> {
         let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
-        let at = folder.path_of(name);
-        Ok((folder, at))
+        let path = folder.path_of(name);
+        Ok((folder, path))
     }
 
     /// The bits that root adds to the mode of a new entry, if its umask is not that of the user.
     fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
-        Ok(if self.has_user_umask { 0 } else { mode | self.team_bits(team)? })
+        if self.has_user_umask {
+            return Ok(0);
+        }
+        Ok(mode | self.team_bits(team)?)
     }
 
     /// Returns the group's `bits` if the members of this folder's group share its contents, plus the same bits for
     /// others if all users do.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
         let mode = self.file.metadata()?.mode();
-        let of = |write, bits| if mode & (STICKY | write) == write { bits } else { 0 };
-        Ok(of(GROUP_WRITE, bits) | of(GROUP_WRITE >> 3, bits >> 3))
+        let is_shared = |write_bit| mode & (STICKY | write_bit) == write_bit;
+
+        let for_group = if is_shared(GROUP_WRITE) { bits } else { 0 };
+        let for_others = if is_shared(OTHERS_WRITE) { bits >> 3 } else { 0 };
+        Ok(for_group | for_others)
     }
 
     /// User and group of a new entry, where `None` means that of this process. Root acts for the caller of sudo if that
     /// user may write here, and otherwise for the owner of the folder.
     fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
-        let here = self.file.metadata()?;
-        let group = Gid::from_raw(here.gid());
-        let inherited = (here.mode() & SETGID != 0).then_some(group);
+        let metadata = self.file.metadata()?;
+        let folder_group = Gid::from_raw(metadata.gid());
+        let inherited_group = if metadata.mode() & SETGID != 0 { Some(folder_group) } else { None };
         if !is_privileged() {
-            return Ok((None, inherited));
+            return Ok((None, inherited_group));
         }
-        Ok(match self.caller.filter(|caller| caller.user != 0 && may_write(caller.user, &here)) {
-            Some(Owner { user, group }) => {
-                (Some(Uid::from_raw(user)), inherited.or(Some(Gid::from_raw(group))))
-            }
-            None => (Some(Uid::from_raw(here.uid())), Some(group)),
-        })
+
+        if let Some(caller) = self.caller
+            && caller.user != 0
+            && may_write(caller.user, &metadata)
+        {
+            let group = inherited_group.unwrap_or(Gid::from_raw(caller.group));
+            return Ok((Some(Uid::from_raw(caller.user)), Some(group)));
+        }
+        Ok((Some(Uid::from_raw(metadata.uid())), Some(folder_group)))
     }
 
     /// Adds these mode bits to an entry, and gives it the owner of a new entry, as far as this process may. Takes a
     /// descriptor, because the user may have replaced the entry under its name meanwhile.
     pub(super) fn give(&self, entry: &File, bits: u32) -> io::Result<()> {
-        let (about, (user, mut group)) = (entry.metadata()?, self.owner_of_new()?);
-        if about.mode() & bits != bits {
-            if about.mode() & SETGID != 0 && is_privileged() {
+        let metadata = entry.metadata()?;
+        let (user, mut group) = self.owner_of_new()?;
+
+        if metadata.mode() & bits != bits {
+            if metadata.mode() & SETGID != 0 && is_privileged() {
                 // chmod(2) clears this bit unless the caller is in the group.
                 change_owner(entry, None, Some(getegid()))?;
-                group = group.or(Some(Gid::from_raw(about.gid())));
+                group = group.or(Some(Gid::from_raw(metadata.gid())));
             }
-            change_mode(entry, about.mode() & PERMISSIONS | bits)?;
+            change_mode(entry, metadata.mode() & PERMISSIONS | bits)?;
         }
 
         change_owner(entry, user, group)
@@ -238,7 +274,9 @@ impl Folder {
     pub(super) fn read_bytes(&self, name: &Path, limit: u64) -> Option<Vec<u8>> {
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK;
         let file = file::open_beneath(self.file.as_fd(), name, flags, Mode::empty()).ok()?;
-        file.metadata().ok().filter(fs::Metadata::is_file)?;
+        if !file.metadata().ok()?.is_file() {
+            return None;
+        }
         Some(small_file::read_open(&file, limit).ok()?.to_vec())
     }
 
@@ -252,62 +290,80 @@ impl Folder {
         if self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes) {
             return Ok(());
         }
-        let (_parent, at) = self.parent_of(name)?;
+
+        let (_parent, path) = self.parent_of(name)?;
         let (mut file, temporary) = self.new_file()?;
         file.write_all(bytes)?;
-        fs::rename(temporary, at)
+        fs::rename(temporary, path)
     }
 
     /// Makes `name` a relative symbolic link to `target`. Both are below this folder.
-    pub(super) fn link(&self, name: &Path, target: &Path, replaces: bool) -> io::Result<()> {
+    pub(super) fn link(&self, name: &Path, target: &Path, existing: Existing) -> io::Result<()> {
         let up = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
-        let ((parent, at), target) = (self.parent_of(name)?, up.join(target));
-        if fs::read_link(&at).is_ok_and(|found| found == target) {
+        let (parent, path) = self.parent_of(name)?;
+        let target = up.join(target);
+        if fs::read_link(&path).is_ok_and(|found| found == target) {
             return Ok(());
         }
-        let give = |name: &Path| match self.entry(name)? {
-            link if link.metadata()?.is_symlink() => parent.give(&link, 0),
-            _ => Err(io::Error::other("another program replaced a new link")),
+
+        let give_link = |name: &Path| {
+            let link = self.entry(name)?;
+            if !link.metadata()?.is_symlink() {
+                return Err(io::Error::other("another program replaced a new link"));
+            }
+            parent.give(&link, 0)
         };
-        if replaces {
-            let temporary = self.temporary()?;
-            symlink(target, &temporary)?;
-            give(temporary_name().as_ref())?;
-            return fs::rename(temporary, at);
-        }
-        match symlink(target, at) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            linked => linked.and_then(|()| give(name)),
+
+        match existing {
+            Existing::Replace => {
+                let temporary = self.temporary()?;
+                symlink(target, &temporary)?;
+                give_link(temporary_name().as_ref())?;
+                fs::rename(temporary, path)
+            }
+            Existing::Keep => match symlink(target, path) {
+                Ok(()) => give_link(name),
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+                Err(error) => Err(error),
+            },
         }
     }
 
     /// Makes `name`, which is below this folder, a hard link to an open file.
-    pub(super) fn hard_link(&self, name: &Path, file: &File, replaces: bool) -> io::Result<()> {
-        let (_parent, at) = self.parent_of(name)?;
+    pub(super) fn hard_link(&self, name: &Path, file: &File, existing: Existing) -> io::Result<()> {
+        let (_parent, path) = self.parent_of(name)?;
         let link = |to: &Path| linkat(AT_FDCWD, &fd_path(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
-        if replaces {
-            let temporary = self.temporary()?;
-            link(&temporary)?;
-            return fs::rename(temporary, at);
-        }
-        match link(&at) {
-            Err(Errno::EEXIST) => Ok(()),
-            linked => Ok(linked?),
+
+        match existing {
+            Existing::Replace => {
+                let temporary = self.temporary()?;
+                link(&temporary)?;
+                fs::rename(temporary, path)
+            }
+            Existing::Keep => match link(&path) {
+                Ok(()) | Err(Errno::EEXIST) => Ok(()),
+                Err(error) => Err(error.into()),
+            },
         }
     }
 
     /// Removes an entry below this folder that is not a folder, if it exists.
     pub(super) fn remove(&self, name: &Path) -> io::Result<()> {
-        let remove = |parent: Self| fs::remove_file(parent.path_of(name));
-        file::ignore_missing(self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove))
+        let parent = self.find(name.parent().unwrap_or(Path::new("")));
+        let removed = parent.and_then(|parent| fs::remove_file(parent.path_of(name)));
+        file::ignore_missing(removed)
     }
 
     /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their
     /// names.
     pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
         for above in Path::new(name).ancestors().skip(1) {
-            let (Some(parent), Some(leaf)) = (above.parent(), above.file_name()) else { return };
-            if self.find(&root.join(parent)).and_then(|it| fs::remove_dir(it.path().join(leaf))).is_err() {
+            let Some(parent) = above.parent() else { return };
+            let Some(leaf) = above.file_name() else { return };
+
+            let removed =
+                self.find(&root.join(parent)).and_then(|parent| fs::remove_dir(parent.path().join(leaf)));
+            if removed.is_err() {
                 return;
             }
         }
@@ -329,7 +385,9 @@ impl Folder {
     ) -> io::Result<()> {
         for entry in fs::read_dir(self.path())? {
             let entry = entry?;
-            let (name, kind) = (above.join(entry.file_name()), entry.file_type()?);
+            let name = above.join(entry.file_name());
+            let kind = entry.file_type()?;
+
             if kind.is_dir()
                 && name.components().count() < MAX_DEPTH
                 && let Ok(folder) = self.find(entry.file_name().as_ref())
@@ -394,11 +452,16 @@ fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
 
 /// Whether a user may write in a folder.
 pub fn may_write(user: u32, folder: &fs::Metadata) -> bool {
-    let has = |bit| folder.mode() & bit != 0;
-    let is_member = || {
-        let user = User::from_uid(Uid::from_raw(user)).ok().flatten()?;
-        let groups = getgrouplist(&CString::new(user.name).ok()?, user.gid).ok()?;
-        Some(groups.contains(&Gid::from_raw(folder.gid())))
-    };
-    has(0o002) || folder.uid() == user && has(0o200) || has(GROUP_WRITE) && is_member() == Some(true)
+    let has_bit = |bit| folder.mode() & bit != 0;
+
+    has_bit(OTHERS_WRITE)
+        || (folder.uid() == user && has_bit(OWNER_WRITE))
+        || (has_bit(GROUP_WRITE) && is_member(user, folder.gid()))
+}
+
+/// Whether a user belongs to a group. False if the user or the user's groups cannot be looked up.
+fn is_member(user: u32, group: u32) -> bool {
+    let Ok(Some(user)) = User::from_uid(Uid::from_raw(user)) else { return false };
+    let Ok(name) = CString::new(user.name) else { return false };
+    getgrouplist(&name, user.gid).is_ok_and(|groups| groups.contains(&Gid::from_raw(group)))
 }

@@ -17,5 +17,8 @@ pub(super) fn read(folder: &Folder) -> Index {
 /// Adds entries to the index of a model. Writes nothing if the index already contains them.
 pub(super) fn add(folder: &Folder, entries: impl Iterator<Item = (String, String)>) -> io::Result<()> {
     let index = read(folder).into_iter().chain(entries).collect();
-    if read(folder) == index { Ok(()) } else { folder.write(INDEX.as_ref(), &encode(&index)) }
+    if read(folder) == index {
+        return Ok(());
+    }
+    folder.write(INDEX.as_ref(), &encode(&index))
 }

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::folder::{Folder, rename_to_new};
+use super::folder::{Existing, Folder, rename_to_new};
 use super::paths::{self, BLOBS, SNAPSHOTS};
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
 use ossc_spec::{Hub, HubCache};
@@ -32,29 +32,42 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
     try_change(cache, |folder| {
         // Shell patterns skip a name that begins with a dot. `hf cache rm` finds a revision by its name alone, so each
         // model needs its own.
-        let own =
-            format!(".ossc-{}", fs::read_link(folder.path())?.file_name().unwrap_or_default().display());
-        let (own, mut linked, mut inodes) = (Path::new(SNAPSHOTS).join(own), HashSet::new(), HashSet::new());
+        let real_path = fs::read_link(folder.path())?;
+        let detached_name = format!(".ossc-{}", real_path.file_name().unwrap_or_default().display());
+        let detached = Path::new(SNAPSHOTS).join(detached_name);
+
+        // Collect what the snapshots refer to: by symbolic link, and by hard link.
+        let mut linked = HashSet::new();
+        let mut inodes = HashSet::new();
         folder.find(SNAPSHOTS.as_ref())?.walk(SNAPSHOTS.as_ref(), &mut |parent, name, _| {
-            linked.extend(folder.target_of(name).filter(|_| !name.starts_with(&own)));
-            inode_of(parent, name).map(|inode| _ = inodes.insert(inode))
+            if let Some(target) = folder.target_of(name)
+                && !name.starts_with(&detached)
+            {
+                linked.insert(target);
+            }
+            inodes.insert(inode_of(parent, name)?);
+            Ok(())
         })?;
 
         folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, id, kind| {
-            let (name, blob) = (own.join(id), Path::new(BLOBS).join(id));
+            let link = detached.join(id);
+            let blob = Path::new(BLOBS).join(id);
+
             if !kind.is_file() || linked.contains(&blob) {
-                folder.remove(&name)
+                folder.remove(&link)?;
             } else if inodes.contains(&inode_of(blobs, id)?) {
-                folder.remove(&name).and_then(|()| if removes_moved { folder.remove(&blob) } else { Ok(()) })
+                folder.remove(&link)?;
+                if removes_moved {
+                    folder.remove(&blob)?;
+                }
             } else if paths::is_id(&id.to_string_lossy()) {
-                folder.link(&name, &blob, false)
-            } else {
-                Ok(())
+                folder.link(&link, &blob, Existing::Keep)?;
             }
+            Ok(())
         })?;
 
         // This fails, as it should, if the detached snapshot contains links.
-        fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&own))
+        fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&detached))
     });
 }
 
@@ -66,7 +79,7 @@ fn try_change(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<()>) {
 }
 
 fn inode_of(parent: &Folder, name: &Path) -> io::Result<u64> {
-    parent.path_of(name).symlink_metadata().map(|about| about.ino())
+    parent.path_of(name).symlink_metadata().map(|metadata| metadata.ino())
 }
 
 fn incoming() -> PathBuf {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 
-use super::folder::Folder;
+use super::folder::{Existing, Folder};
 use super::paths::{self, BLOBS, LOADED, cached_commit, change};
 use crate::error::Result;
 use ossc_base::Object;
@@ -21,25 +21,35 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
 
 /// Whether a path leads to a file, or to a placeholder, which is a loop of links for this process.
 fn leads_to_file(path: &Path) -> bool {
-    path.metadata().map_or_else(|error| error.raw_os_error() == Some(Errno::ELOOP as i32), |_| true)
+    match path.metadata() {
+        Ok(_) => true,
+        Err(error) => error.raw_os_error() == Some(Errno::ELOOP as i32),
+    }
 }
 
 /// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
-        let at = parent.path_of(name);
-        match kind.is_symlink().then(|| folder.target_of(name)).flatten() {
-            Some(target) if is_unwanted(name, &target, !leads_to_file(&at)) => std::fs::remove_file(at),
-            _ => Ok(()),
+        let path = parent.path_of(name);
+        if kind.is_symlink()
+            && let Some(target) = folder.target_of(name)
+            && is_unwanted(name, &target, !leads_to_file(&path))
+        {
+            std::fs::remove_file(path)?;
         }
+        Ok(())
     })
 }
 
 /// Hard-links a blob into a snapshot, in place of any symbolic link. Falls back to moving the blob on a file system
 /// that supports neither kind of link.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
-    let ((_snapshot, to), (_blobs, from)) = (folder.parent_of(name)?, folder.parent_of(blob)?);
-    folder.hard_link(name, &folder.entry(blob)?, to.is_symlink()).or_else(|_| std::fs::rename(from, to))
+    let (_snapshot, to) = folder.parent_of(name)?;
+    let (_blobs, from) = folder.parent_of(blob)?;
+    let file = folder.entry(blob)?;
+
+    let existing = if to.is_symlink() { Existing::Replace } else { Existing::Keep };
+    folder.hard_link(name, &file, existing).or_else(|_| std::fs::rename(from, to))
 }
 
 /// Removes the links into the model directory that dangle, or lead to versions that these objects are about to replace.
@@ -48,8 +58,9 @@ pub(crate) fn withdraw<'a>(
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
 ) -> Result<()> {
-    let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
-    let new: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entries).collect();
+    let entry = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
+    let new_destinations: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entry).collect();
+
     change(cache, |folder| {
         // The ready files describe this commit from here on. A branch that names another commit keeps all its files.
         if cached_commit(cache).is_some_and(|named| named != commit) {
@@ -66,7 +77,7 @@ pub(crate) fn withdraw<'a>(
 
         remove_links(folder, |name, target, is_broken| {
             target.starts_with(HubCache::MODEL_DIR)
-                && (is_broken || new.get(target).is_some_and(|it| it != name))
+                && (is_broken || new_destinations.get(target).is_some_and(|it| it != name))
         })
     })
 }
@@ -85,7 +96,7 @@ pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
         let destination = paths::destination(cache, object)?;
         // A blob is the same file, whoever created it. A ModelScope snapshot may hold an earlier version.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
-            folder.link(&destination, &paths::staged(object), true)?;
+            folder.link(&destination, &paths::staged(object), Existing::Replace)?;
         }
         Ok(())
     })
@@ -103,21 +114,27 @@ pub(crate) fn link_snapshot<'a>(
 ) -> Result<()> {
     change(cache, |folder| {
         for object in objects {
-            let (name, blob) =
-                (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
-            let at = folder.path().join(&name);
-            let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
-            if name != blob
-                && (is_outdated || !leads_to_file(&at))
-                && leads_to_file(&folder.path().join(&blob))
-            {
-                if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
-                    link_without_symlink(folder, &name, &blob)?;
-                } else {
-                    folder.link(&name, &blob, at.is_symlink())?;
-                }
-            }
+            link_snapshot_entry(folder, cache, commit, object)?;
         }
         Ok(())
     })
+}
+
+/// [`link_snapshot`] for one object.
+fn link_snapshot_entry(folder: &Folder, cache: &HubCache, commit: &str, object: &Object) -> io::Result<()> {
+    let name = paths::snapshot(cache, commit).join(&object.name);
+    let blob = paths::destination(cache, object)?;
+    let path = folder.path().join(&name);
+
+    let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
+    let needs_link = name != blob && (is_outdated || !leads_to_file(&path));
+    if !needs_link || !leads_to_file(&folder.path().join(&blob)) {
+        return Ok(());
+    }
+
+    if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
+        return link_without_symlink(folder, &name, &blob);
+    }
+    let existing = if path.is_symlink() { Existing::Replace } else { Existing::Keep };
+    folder.link(&name, &blob, existing)
 }

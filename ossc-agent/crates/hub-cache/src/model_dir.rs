@@ -64,17 +64,25 @@ pub fn id_of(cache: &HubCache) -> String {
 
 /// The cache that a model directory is in, with the revision of its last load.
 pub fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
-    of_folder(model_dir.parent()?, model_dir)
+    from_folder(model_dir.parent()?, model_dir)
 }
 
 /// Like [`of_model_dir`], for a process that reaches the model's folder by another path than the agent. `agent_dir` is
 /// the path of the model directory in the agent.
-pub(crate) fn of_folder(folder: &Path, name: &Path) -> Option<HubCache> {
-    let named = name.parent().filter(|_| name.ends_with(HubCache::MODEL_DIR))?;
-    let revision = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
-    let is_hugging_face = named.file_name()?.to_str()?.starts_with("models--");
-    let revision =
-        revision.or_else(|| (is_hugging_face && folder.join(SNAPSHOTS).is_dir()).then(String::new))?;
+pub(crate) fn from_folder(folder: &Path, agent_dir: &Path) -> Option<HubCache> {
+    if !agent_dir.ends_with(HubCache::MODEL_DIR) {
+        return None;
+    }
+    let agent_folder = agent_dir.parent()?;
+
+    let loaded = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
+    let is_hugging_face = agent_folder.file_name()?.to_str()?.starts_with("models--");
+    let revision = match loaded {
+        Some(revision) => revision,
+        None if is_hugging_face && folder.join(SNAPSHOTS).is_dir() => String::new(),
+        None => return None,
+    };
+
     let hub = if is_hugging_face { Hub::HuggingFace } else { Hub::ModelScope };
-    Some(HubCache { folder: folder.to_owned(), ..HubCache::new(hub, named.to_owned(), revision) })
+    Some(HubCache { folder: folder.to_owned(), ..HubCache::new(hub, agent_folder.to_owned(), revision) })
 }

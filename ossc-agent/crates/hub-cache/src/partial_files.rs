@@ -25,35 +25,50 @@ use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::{AlignedBuffer, FreeSpace};
 use ossc_sys::procfs::fd_path;
 
-const OF_HUGGINGFACE_HUB: &str = "incomplete";
-const OF_LLAMA_CPP: &str = "downloadInProgress";
-/// Of a partial file while it is written here. huggingface_hub since 1.18 leaves such names when it is killed.
-const TEMPORARY: &str = "ossc.incomplete";
+const HUGGINGFACE_HUB_SUFFIX: &str = "incomplete";
+const LLAMA_CPP_SUFFIX: &str = "downloadInProgress";
+/// Suffix of a partial file while a load writes it. huggingface_hub since 1.18 leaves such names when it is killed.
+const TEMPORARY_SUFFIX: &str = "ossc.incomplete";
 /// How long the copies may delay the end of a `run` that its user waits for.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
-    let blob = paths::destination(cache, object).ok().filter(|_| cache.hub == Hub::HuggingFace)?;
-    Some(blob.with_extension(suffix))
+/// Whether this process holds the client's lock of a blob.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BlobLock {
+    Held,
+    NotHeld,
 }
 
-/// Opens a partial file. The user may have put a link to a file of root in its place.
+/// The name of an object's partial file with this suffix. Only caches of Hugging Face contain partial files.
+fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
+    let blob = paths::destination(cache, object).ok()?;
+    if cache.hub == Hub::HuggingFace { Some(blob.with_extension(suffix)) } else { None }
+}
+
+/// Opens a partial file. Refuses links, because the user may have put a link to a file of root in its place.
 fn open(folder: &Folder, name: &Path) -> Option<fs::File> {
     let entry = folder.entry(name).ok()?;
-    entry.metadata().ok().filter(|about| about.is_file() && about.nlink() == 1)?;
+    let metadata = entry.metadata().ok()?;
+    if !metadata.is_file() || metadata.nlink() != 1 {
+        return None;
+    }
     fs::File::open(fd_path(&entry)).ok()
 }
 
 /// Whether no client is writing a partial file.
-fn is_idle(partial: &fs::File, has_lock: bool) -> bool {
-    has_lock || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
+fn is_idle(partial: &fs::File, lock: BlobLock) -> bool {
+    lock == BlobLock::Held
+        || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
 }
 
 /// The usable length of the partial file of an object of this size. It is 0 if the file was written out of order, as
 /// hf_transfer and hf_xet do.
 fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     let length = partial.metadata()?.len();
-    Ok(if length >= size || ossc_sys::file::has_hole(partial)? { 0 } else { length })
+    if length >= size || ossc_sys::file::has_hole(partial)? {
+        return Ok(0);
+    }
+    Ok(length)
 }
 
 /// Copies the whole blocks of the clients' partial files into the hidden files of a load. The object's digest verifies
@@ -64,7 +79,8 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
         |file: &&File| file.lacks_bytes() && !file.is_visible() && file.object().digest.is_some();
 
     for file in model.files().iter().map(AsRef::as_ref).filter(may_resume) {
-        let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP].map(|suffix| name_of(cache, file.object(), suffix));
+        let names =
+            [HUGGINGFACE_HUB_SUFFIX, LLAMA_CPP_SUFFIX].map(|suffix| name_of(cache, file.object(), suffix));
         for partial in names.iter().flatten().filter_map(|name| open(&folder, name)) {
             let name = file.name();
             match copy_blocks(&partial, file) {
@@ -88,24 +104,27 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
 
 /// Copies the whole blocks that `file` lacks from a partial file. Returns the number of bytes that became ready.
 fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
-    // A client that is killed before its rename leaves the whole file.
-    let (layout, before, mut buffer) = (file.layout(), file.ready().bytes(), AlignedBuffer::default());
+    let layout = file.layout();
+    let ready_before = file.ready().bytes();
+    let mut buffer = AlignedBuffer::default();
+
+    // Accept the full size too: a client that is killed before its rename leaves the whole file.
     let length = valid_length(partial, layout.size().saturating_add(1))?;
-    for block in layout
-        .blocks()
-        .filter(|block| layout.range_of(*block).end() <= length && !file.ready().is_ready(*block))
-    {
-        file.copy_block(partial, block, None, &mut buffer).map_err(io::Error::other)?;
+    for block in layout.blocks() {
+        if layout.range_of(block).end() <= length && !file.ready().is_ready(block) {
+            file.copy_block(partial, block, None, &mut buffer).map_err(io::Error::other)?;
+        }
     }
-    Ok(file.ready().bytes() - before)
+    Ok(file.ready().bytes() - ready_before)
 }
 
 /// Removes the partial files of a complete blob, which no client does.
-pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
-    let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP, TEMPORARY].map(|suffix| name_of(cache, object, suffix));
+pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: BlobLock) {
+    let names = [HUGGINGFACE_HUB_SUFFIX, LLAMA_CPP_SUFFIX, TEMPORARY_SUFFIX]
+        .map(|suffix| name_of(cache, object, suffix));
     for name in names.iter().flatten().filter(|name| cache.folder.join(name).exists()) {
         if let Ok(folder) = Folder::enter(cache)
-            && open(&folder, name).is_some_and(|partial| is_idle(&partial, has_lock))
+            && open(&folder, name).is_some_and(|partial| is_idle(&partial, lock))
         {
             // The cache may be read-only.
             folder.remove(name).ok();
@@ -131,7 +150,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     // If blocks of a file were invalidated, its partial file may contain wrong bytes, and clients verify none.
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
-        remove_partial_files(cache, file.object(), false);
+        remove_partial_files(cache, file.object(), BlobLock::NotHeld);
     }
 
     let sum =
@@ -139,19 +158,23 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     // A client that does not continue a partial file needs the whole size beside it.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
     let spare = free.checked_sub(sum(|file| file.size()));
-    let (has_room, mut given) = (spare >= Some(sum(|file| file.ready().bytes())), Vec::new());
-    let deadline = (!is_next).then(|| Instant::now() + COPY_TIMEOUT);
-    for file in incomplete.iter().filter(|_| has_room) {
-        match write_partial(cache, file, deadline) {
-            // The client never removes the hidden file, which would be a second copy of these bytes.
-            Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(file.name()),
-            Ok(_) => {}
-            Err(error) => tracing::debug!(
-                event = "partial_file_not_written",
-                file = %file.name(),
-                %error,
-                "cannot give the beginning of a file to the hub's client"
-            ),
+    let has_room = spare >= Some(sum(|file| file.ready().bytes()));
+
+    let deadline = if is_next { None } else { Some(Instant::now() + COPY_TIMEOUT) };
+    let mut given = Vec::new();
+    if has_room {
+        for file in &incomplete {
+            match write_partial(cache, file, deadline) {
+                // The client never removes the hidden file, which would be a second copy of these bytes.
+                Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(file.name()),
+                Ok(_) => {}
+                Err(error) => tracing::debug!(
+                    event = "partial_file_not_written",
+                    file = %file.name(),
+                    %error,
+                    "cannot give the beginning of a file to the hub's client"
+                ),
+            }
         }
     }
 
@@ -173,8 +196,9 @@ pub fn discard_hidden_files(cache: &HubCache) -> Result<()> {
 /// Removes the incomplete files of these objects.
 fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) -> bool) -> Result<()> {
     let records = staging.records()?;
-    let needless = records.iter().filter(|it| !it.is_complete() && is_needless(it.object()));
-    // Their ready files tell which files of the snapshot are stale after the next commit.
+    let needless = records.iter().filter(|record| !record.is_complete() && is_needless(record.object()));
+
+    // Keep the ready files of updates: they tell which files of the snapshot are stale after the next commit.
     let snapshot = paths::snapshot_dir(cache, &cache.revision);
     let is_update =
         |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
@@ -187,11 +211,17 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
 /// Frees the space that an agent reserved for the blocks that its files lack.
 pub fn free_missing_blocks(model: &ModelFiles) {
     for file in model.files().iter().filter(|file| !file.is_complete()) {
-        let (Ok(opened), layout) = (file.open(), file.layout()) else { continue };
-        let missing: Vec<_> =
-            layout.blocks().filter(|it| !file.ready().is_ready(*it)).map(|it| layout.range_of(it)).collect();
+        let Ok(opened) = file.open() else { continue };
+        let layout = file.layout();
+        let missing: Vec<_> = layout
+            .blocks()
+            .filter(|block| !file.ready().is_ready(*block))
+            .map(|block| layout.range_of(block))
+            .collect();
+
         for run in missing.chunk_by(|one, next| one.end() == next.start()) {
-            let (start, length) = (run[0].start(), run.iter().map(|range| range.len()).sum::<u64>());
+            let start = run[0].start();
+            let length: u64 = run.iter().map(|range| range.len()).sum();
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
             // Some file systems do not support holes.
             fallocate(&opened, flags, start.cast_signed(), length.cast_signed()).ok();
@@ -201,40 +231,67 @@ pub fn free_missing_blocks(model: &ModelFiles) {
 
 /// Extends the partial file of `file` to the ready blocks at its beginning, unless it is in use. Returns its length.
 fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io::Result<u64> {
-    let suffix = if cache.has_own_client { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
-    let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
+    let suffix = if cache.has_own_client { LLAMA_CPP_SUFFIX } else { HUGGINGFACE_HUB_SUFFIX };
+    let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY_SUFFIX));
     let layout = file.layout();
     // A client refuses to continue a file that is already complete, so leave out the last block.
     let blocks = file.ready().first_missing(0).unwrap_or(layout.block_count().saturating_sub(1));
-    let Some((name, temporary)) = names.filter(|_| blocks > 0) else { return Ok(0) };
-    let (folder, source) = (Folder::enter(cache)?, file.open()?);
-    let earlier = open(&folder, &name);
-    if earlier.as_ref().is_some_and(|partial| !is_idle(partial, false)) {
-        return Err(io::Error::other("a client writes it"));
+    let Some((name, temporary)) = names else { return Ok(0) };
+    if blocks == 0 {
+        return Ok(0);
     }
-    let before = earlier.as_ref().map_or(Ok(0), |partial| valid_length(partial, layout.size()))?;
-    let ((blobs, hidden), (_blobs, visible)) = (folder.parent_of(&temporary)?, folder.parent_of(&name)?);
-    // That of another user may be read-only.
-    let reopen = |partial: fs::File| fs::File::options().append(true).open(fd_path(&partial)).ok();
-    let (mut copy, path, mut length) = match earlier.filter(|_| before > 0).and_then(reopen) {
-        Some(partial) => (partial, visible.clone(), before),
-        None => blobs.new_file().map(|(new, path)| (new, path, 0))?,
+
+    let folder = Folder::enter(cache)?;
+    let source = file.open()?;
+    let earlier = open(&folder, &name);
+    let earlier_length = match &earlier {
+        Some(partial) if !is_idle(partial, BlobLock::NotHeld) => {
+            return Err(io::Error::other("a client writes it"));
+        }
+        Some(partial) => valid_length(partial, layout.size())?,
+        None => 0,
     };
-    // A client may begin to append at any moment.
+
+    // Append to the earlier partial file, or else start a new one. The file of another user may be read-only.
+    let (blobs, hidden) = folder.parent_of(&temporary)?;
+    let (_blobs, visible) = folder.parent_of(&name)?;
+    let reopen = |partial: fs::File| {
+        if earlier_length == 0 {
+            return None;
+        }
+        fs::File::options().append(true).open(fd_path(&partial)).ok()
+    };
+    let (mut copy, path, mut length) = match earlier.and_then(reopen) {
+        Some(partial) => (partial, visible.clone(), earlier_length),
+        None => {
+            let (new, path) = blobs.new_file()?;
+            (new, path, 0)
+        }
+    };
+
+    // Write under the temporary name, because a client may begin to append at any moment.
     fs::rename(path, &hidden)?;
     let mut bytes = Vec::new();
     let is_in_time = |_: &u32| deadline.is_none_or(|deadline| Instant::now() < deadline);
-    let appended = (0..blocks).take_while(is_in_time).try_for_each(|block| {
+    let appended = (0..blocks).take_while(is_in_time).try_for_each(|block| -> io::Result<()> {
         let end = layout.range_of(BlockIndex(block)).end().max(length);
         bytes.resize(usize::try_from(end - length).map_err(io::Error::other)?, 0);
         source.read_exact_at(&mut bytes, length)?;
-        copy.write_all(&bytes).map(|()| length = end)
+        copy.write_all(&bytes)?;
+        length = end;
+        Ok(())
     });
     drop(copy);
-    let is_better =
-        |other: &fs::File| !is_idle(other, false) || valid_length(other, layout.size()).unwrap_or(0) > length;
+
+    // Publish the copy even after an error, unless a client's own file appeared that is in use or longer.
+    let is_better = |other: &fs::File| {
+        !is_idle(other, BlobLock::NotHeld) || valid_length(other, layout.size()).unwrap_or(0) > length
+    };
     if !open(&folder, &name).as_ref().is_some_and(is_better) {
         fs::rename(&hidden, &visible)?;
     }
-    folder.remove(&temporary).and(appended).map(|()| length)
+    folder.remove(&temporary)?;
+
+    appended?;
+    Ok(length)
 }

@@ -112,7 +112,8 @@ pub fn cached_commit(cache: &HubCache) -> Option<String> {
     } else {
         cache.revision.clone()
     };
-    snapshot_dir(cache, &commit).is_dir().then_some(commit)
+
+    if snapshot_dir(cache, &commit).is_dir() { Some(commit) } else { None }
 }
 
 /// The path by which the client finds the file of an object.
@@ -126,6 +127,6 @@ pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
 
 /// An `O_PATH` descriptor of the regular file at [`path`].
 pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
-    let found = ossc_sys::file::open_with_flags(&path(cache, commit, object), OFlag::O_PATH);
-    found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))
+    let file = ossc_sys::file::open_with_flags(&path(cache, commit, object), OFlag::O_PATH).ok()?;
+    if file.metadata().ok()?.is_file() { Some(file) } else { None }
 }

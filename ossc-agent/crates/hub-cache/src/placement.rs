@@ -8,17 +8,17 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd::geteuid;
 
 use super::contents::Contents;
-use super::folder::{Folder, is_privileged};
+use super::folder::{Existing, Folder, is_privileged};
 use super::leftovers::{link_unnamed_blobs, park_hidden_files};
 use super::links::{link_staged, link_without_symlink, remove_broken_links};
-use super::model_dir::{of_folder, open_model_dir};
-use super::partial_files::remove_partial_files;
+use super::model_dir::{from_folder, open_model_dir};
+use super::partial_files::{BlobLock, remove_partial_files};
 use super::paths::{self, change, failed, is_mounted};
 use super::reference;
 use super::stale_files::is_unedited;
@@ -40,22 +40,23 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
 
     // Flush the record first: after a kill, a blob whose ready file is incomplete counts as damaged.
     file.flush_record()?;
-    let placed = change(cache, |folder| {
+
+    change(cache, |folder| {
         let object = file.object();
         place(folder, cache, object, &*file.open()?)?;
-        remove_partial_files(cache, object, false);
-        // Behind a gate, the snapshot needed a symbolic link until now.
-        let commit = cache.has_no_symlinks.then(|| paths::loaded_commit(cache)).flatten();
-        let (name, blob) = (
-            commit.map(|it| paths::snapshot(cache, &it).join(&object.name)),
-            paths::destination(cache, object)?,
-        );
-        match name.filter(|name| folder.target_of(name).as_ref() == Some(&blob)) {
-            Some(name) => link_without_symlink(folder, &name, &blob),
-            None => Ok(()),
+        remove_partial_files(cache, object, BlobLock::NotHeld);
+
+        // Behind a gate, the snapshot needs a symbolic link while the file is incomplete. Replace that link.
+        let commit = if cache.has_no_symlinks { paths::loaded_commit(cache) } else { None };
+        let blob = paths::destination(cache, object)?;
+        let Some(commit) = commit else { return Ok(()) };
+        let name = paths::snapshot(cache, &commit).join(&object.name);
+        if folder.target_of(&name).as_ref() == Some(&blob) {
+            link_without_symlink(folder, &name, &blob)?;
         }
-    });
-    placed.map(|()| true)
+        Ok(())
+    })?;
+    Ok(true)
 }
 
 /// Removes a file that was handed over from the model directory. The name stays while a symbolic link leads to it, and
@@ -66,7 +67,8 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     }
 
     change(cache, |folder| {
-        let (destination, staged) = (paths::destination(cache, file.object())?, paths::staged(file.object()));
+        let destination = paths::destination(cache, file.object())?;
+        let staged = paths::staged(file.object());
         if is_mounted(cache) || folder.target_of(&destination).as_ref() == Some(&staged) {
             return Ok(());
         }
@@ -79,23 +81,31 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
 /// Makes `file` the destination of an object. Keeps a blob that a client created.
 fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
     let destination = paths::destination(cache, object)?;
-    let (parent, at) = folder.parent_of(&destination)?;
+    let (parent, path) = folder.parent_of(&destination)?;
+
     let is_link =
         folder.target_of(&destination).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
-    let is_taken = !is_link && at.exists();
+    let is_taken = !is_link && path.exists();
     if is_taken && (cache.hub == Hub::HuggingFace || is_at(folder, &destination, file)) {
         return Ok(());
     }
-    let about = file.metadata()?;
+
+    let metadata = file.metadata()?;
     // The user may have put another file into the model directory.
-    if about.nlink() == 1 && about.mode() & OTHERS_READ != 0 {
+    if metadata.nlink() == 1 && metadata.mode() & OTHERS_READ != 0 {
         parent.give_file(file, folder)?;
     }
-    folder.hard_link(&destination, file, fs::symlink_metadata(&at).is_ok()).or_else(|error| {
-        // The file system has no hard links.
-        let staged = paths::staged(object);
-        if is_at(folder, &staged, file) { fs::rename(folder.parent_of(&staged)?.1, &at) } else { Err(error) }
-    })
+
+    let existing = if fs::symlink_metadata(&path).is_ok() { Existing::Replace } else { Existing::Keep };
+    let Err(error) = folder.hard_link(&destination, file, existing) else { return Ok(()) };
+
+    // Fall back to moving the file, for a file system without hard links.
+    let staged = paths::staged(object);
+    if !is_at(folder, &staged, file) {
+        return Err(error);
+    }
+    let (_staged_parent, staged_path) = folder.parent_of(&staged)?;
+    fs::rename(staged_path, &path)
 }
 
 /// Whether `name` below the folder is `file`.
@@ -105,7 +115,10 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 
 /// Whether two entries exist, and are one inode.
 fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
-    matches!((one, other), (Ok(one), Ok(other)) if one.dev() == other.dev() && one.ino() == other.ino())
+    match (one, other) {
+        (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
+        _ => false,
+    }
 }
 
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with
@@ -115,44 +128,83 @@ pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if is_mounted(cache) {
         return Ok(());
     }
-    let take_back = || {
-        let (folder, object) = (Folder::enter(cache)?, file.object());
-        let (destination, staged, opened) =
-            (paths::destination(cache, object)?, paths::staged(object), file.open()?);
-        let (about, is_placed) = (opened.metadata()?, is_at(&folder, &destination, &opened));
-        if !is_unedited(&opened, object) {
-            return Err(io::Error::other("the file was edited since it was loaded"));
-        }
-        let is_staged = is_at(&folder, &staged, &opened);
-        if is_staged && !is_placed {
-            return Ok(());
-        }
-        if !is_placed || about.nlink() != 1 + u64::from(is_staged) {
-            return Err(io::Error::other("another program has changed the hard links of the file"));
-        }
-        if !is_staged {
-            folder.hard_link(&staged, &opened, true)?;
-            folder.parent_of(&staged)?.0.sync()?;
-        }
-        file.set_moved(false);
-        folder.link(&destination, &staged, true)?;
-        folder.parent_of(&destination)?.0.sync()
-    };
-    take_back().map_err(|error| ossc_sys::Error::context("take a file back from the cache")(error).into())
+
+    move_to_model_dir(cache, file)
+        .map_err(|error| ossc_sys::Error::context("take a file back from the cache")(error).into())
 }
 
-/// Removes the destinations of files that `ModelFiles` has found to be damaged, and fetches again.
+/// [`take_back`] for a model on a disk.
+fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result<()> {
+    let folder = Folder::enter(cache)?;
+    let object = file.object();
+    let destination = paths::destination(cache, object)?;
+    let staged = paths::staged(object);
+    let opened = file.open()?;
+
+    let metadata = opened.metadata()?;
+    let is_placed = is_at(&folder, &destination, &opened);
+    if !is_unedited(&opened, object) {
+        return Err(io::Error::other("the file was edited since it was loaded"));
+    }
+    let is_staged = is_at(&folder, &staged, &opened);
+    if is_staged && !is_placed {
+        return Ok(());
+    }
+    if !is_placed || metadata.nlink() != 1 + u64::from(is_staged) {
+        return Err(io::Error::other("another program has changed the hard links of the file"));
+    }
+
+    // The name in the model directory must be on the disk before the link replaces the file's other name.
+    if !is_staged {
+        folder.hard_link(&staged, &opened, Existing::Replace)?;
+        let (staged_parent, _) = folder.parent_of(&staged)?;
+        staged_parent.sync()?;
+    }
+
+    file.set_moved(false);
+    folder.link(&destination, &staged, Existing::Replace)?;
+    let (destination_parent, _) = folder.parent_of(&destination)?;
+    destination_parent.sync()
+}
+
+/// Removes the destinations of files that `ModelFiles` found to be damaged, and fetches again.
 pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<()> {
-    let replaced = linked.iter().filter_map(|object| model.find(&object.name));
-    let mut replaced = replaced.filter(|file| file.lacks_bytes());
     change(cache, |folder| {
-        replaced.try_for_each(|file| folder.remove(&paths::destination(cache, file.object())?))
+        for object in linked {
+            if let Some(file) = model.find(&object.name)
+                && file.lacks_bytes()
+            {
+                folder.remove(&paths::destination(cache, file.object())?)?;
+            }
+        }
+        Ok(())
     })
 }
 
-/// Prepares the model directory for a start. Hands over what earlier loads have left in it, and discards what no load needs. Links
-/// those cached files into it again whose condition is `wanted`, and returns their names. `None`: none of this was due,
-/// and nothing was written.
+/// The objects that the hub lists for a commit.
+#[derive(Clone, Copy)]
+pub(crate) struct Listed<'a> {
+    /// The objects that the load must fetch.
+    pub(crate) missing: &'a [Object],
+    pub(crate) excluded: &'a [Object],
+}
+
+/// Objects by their names.
+struct Versions<'a>(HashMap<&'a str, &'a Object>);
+
+impl<'a> Versions<'a> {
+    fn new(objects: impl IntoIterator<Item = &'a Object>) -> Self {
+        Self(objects.into_iter().map(|object| (object.name.as_str(), object)).collect())
+    }
+
+    /// Whether one of the objects has the name and the version of this record.
+    fn contains(&self, record: &FileRecord) -> bool {
+        let recorded = record.object();
+        self.0.get(recorded.name.as_str()).is_some_and(|listed| listed.etag == recorded.etag)
+    }
+}
+
+/// Prepares the model directory for a start.
 ///
 /// Hands over what earlier loads left in it, and discards what no load needs. Links the cached files whose condition is
 /// `wanted` into it again, and returns their names. Returns `None` if none of this was due, and nothing was written.
@@ -164,75 +216,93 @@ pub(crate) fn prepare(
     commit: &str,
     cached: &[Object],
     duplicates: &[Object],
-    others: Option<[&[Object]; 2]>,
+    listed: Option<Listed<'_>>,
     wanted: impl Fn(Condition) -> bool,
 ) -> Result<Option<HashSet<String>>> {
-    let Some(folder) = Folder::enter(cache).ok().filter(|_| !is_mounted(cache)) else {
+    let Ok(folder) = Folder::enter(cache) else { return Ok(None) };
+    if is_mounted(cache) {
         return Ok(None);
-    };
-    fn versions<'a>(lists: impl IntoIterator<Item = &'a [Object]>) -> HashMap<&'a str, &'a Object> {
-        lists.into_iter().flatten().map(|object| (object.name.as_str(), object)).collect()
     }
-    // overlayfs copies a file of a lower layer when it gets a hard link.
+
+    // overlayfs copies up a file of a lower layer when the file is hard-linked.
     let is_on_overlay = folder.is_on_overlay();
-    let may_link = !is_on_overlay || others.is_some_and(|[missing, _]| !missing.is_empty());
+    let missing = listed.map(|listed| listed.missing).unwrap_or_default();
+    let may_link = !is_on_overlay || !missing.is_empty();
+
     let contents = Contents::read(cache, commit);
-    for blob in others.iter().flat_map(|[missing, _]| *missing).filter_map(|it| contents.lost_blob(it)) {
-        folder.remove(&blob).map_err(failed(cache))?;
+    for object in missing {
+        if let Some(blob) = contents.lost_blob(object) {
+            folder.remove(&blob).map_err(failed(cache))?;
+        }
     }
-    let (cached, duplicates) = (versions([cached]), versions([duplicates]));
-    let others = others.map(versions);
-    let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
-        objects.get(record.object().name.as_str()).is_some_and(|listed| listed.etag == record.object().etag)
+
+    let cached = Versions::new(cached);
+    let duplicates = Versions::new(duplicates);
+    let listed = listed.map(|listed| Versions::new(listed.missing.iter().chain(listed.excluded)));
+    let is_needless = |record: &FileRecord| {
+        if cached.contains(record) {
+            return !record.is_complete();
+        }
+        duplicates.contains(record) || listed.as_ref().is_some_and(|listed| !listed.contains(record))
     };
-    let is_needless = |record: &FileRecord| match &others {
-        _ if is_in(&cached, record) => !record.is_complete(),
-        _ if is_in(&duplicates, record) => true,
-        others => others.as_ref().is_some_and(|others| !is_in(others, record)),
-    };
-    let to_link = |record: &FileRecord| {
-        let file = destination_of(&folder, cache, record).filter(|_| is_in(&cached, record))?;
-        // `ModelFiles` opens it for writing, and an eviction would empty it under all of its names.
-        let is_own = |about: fs::Metadata| {
-            about.nlink() == 1 && (is_privileged() || about.uid() == geteuid().as_raw())
-        };
+    let file_to_link = |record: &FileRecord| {
+        let file = destination_of(&folder, cache, record)?;
+        if !cached.contains(record) {
+            return None;
+        }
         let condition = record.condition_of(&file);
         let may_be_copied = condition == Condition::Unsynced && is_on_overlay;
-        (wanted(condition) && !may_be_copied && file.metadata().is_ok_and(is_own)).then_some(file)
+        if wanted(condition) && !may_be_copied && is_exclusive(&file) { Some(file) } else { None }
     };
 
     // Take the lock only if there is something to do.
     let is_due = |record: &FileRecord| {
         is_needless(record)
             || is_damaged(&folder, cache, record)
-            || may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
-            || to_link(record).is_some()
+            || (may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok())
+            || file_to_link(record).is_some()
     };
     if !contents.records().any(is_due) {
         return Ok(None);
     }
 
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;
-    let (records, mut linked) = (staging.records()?, HashSet::new());
+    let records = staging.records()?;
     settle(&folder, cache, &records).map_err(failed(cache))?;
-    for record in records.iter().filter(|record| cache.hub == Hub::ModelScope && is_needless(record)) {
-        // A rollback has returned it to the model directory.
-        let staged = paths::staged(record.object());
-        if folder
-            .entry(&staged)
-            .is_ok_and(|file| matches!(record.condition_of(&file), Condition::Complete { .. }))
-        {
-            folder.remove(&staged).map_err(failed(cache))?;
-            folder.remove_empty_parents(HubCache::MODEL_DIR.as_ref(), &record.object().name);
+
+    if cache.hub == Hub::ModelScope {
+        for record in records.iter().filter(|record| is_needless(record)) {
+            remove_rolled_back(&folder, record).map_err(failed(cache))?;
         }
     }
     staging.discard(records.iter().filter(|record| is_needless(record)))?;
+
+    let mut linked = HashSet::new();
     for record in records.iter().filter(|record| !is_needless(record)) {
-        if to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
+        if file_to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
             linked.insert(record.object().name.clone());
         }
     }
     Ok(Some(linked))
+}
+
+/// Whether a cached file has a single name, and this process owns it or is privileged. `ModelFiles` opens the file for
+/// writing, and an eviction would empty it under all of its names.
+fn is_exclusive(file: &File) -> bool {
+    let Ok(metadata) = file.metadata() else { return false };
+    metadata.nlink() == 1 && (is_privileged() || metadata.uid() == geteuid().as_raw())
+}
+
+/// Removes the complete file of a record, if a rollback returned it to the model directory.
+fn remove_rolled_back(folder: &Folder, record: &FileRecord) -> io::Result<()> {
+    let staged = paths::staged(record.object());
+    let is_complete = |file: File| matches!(record.condition_of(&file), Condition::Complete { .. });
+
+    if folder.entry(&staged).is_ok_and(is_complete) {
+        folder.remove(&staged)?;
+        folder.remove_empty_parents(HubCache::MODEL_DIR.as_ref(), &record.object().name);
+    }
+    Ok(())
 }
 
 fn destination_of(folder: &Folder, cache: &HubCache, record: &FileRecord) -> Option<File> {
@@ -245,90 +315,88 @@ fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
     matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
 }
 
-/// Leaves no damaged file in the cache, and no file in the model directory that the cache has or links to. This also converts
-/// the caches of version 0.1.0, in which all blobs are symbolic links.
+/// A file in the model directory whose record is complete.
+struct StagedFile {
+    staged: PathBuf,
+    destination: PathBuf,
+    /// Its condition is complete or unsynced.
+    is_intact: bool,
+    /// It was handed over before, which made it writable.
+    was_placed: bool,
+}
+
+/// Leaves no damaged file in the cache, and no file in the model directory that the cache contains or links to. This
+/// also converts the caches of version 0.1.0, in which all blobs are symbolic links.
 fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Result<()> {
-    let mut complete = Vec::new();
+    let mut staged_files = Vec::new();
     for record in records {
-        let (object, staged) = (record.object(), paths::staged(record.object()));
-        let Ok(destination) = paths::destination(cache, object) else { continue };
-        if is_damaged(folder, cache, record) {
-            folder.remove(&destination)?;
+        if let Some(file) = settle_record(folder, cache, record)? {
+            staged_files.push(file);
         }
-        let is_file =
-            |file: &File| record.is_complete() && file.metadata().is_ok_and(|about| about.is_file());
-        let Some(file) = folder.entry(&staged).ok().filter(is_file) else { continue };
-        let condition = record.condition_of(&file);
-        if condition == Condition::Damaged {
-            folder.remove(&staged)?;
-            continue;
-        }
-        let (is_complete, was_placed) =
-            (matches!(condition, Condition::Complete { .. }), file.metadata()?.mode() & OWNER_WRITE != 0);
-        // At the client's locks, a file that arrives while the load ends has no link.
-        if cache.hub == Hub::HuggingFace && is_complete && !was_placed
-            || folder.target_of(&destination).as_ref() == Some(&staged)
-        {
-            place(folder, cache, object, &file)?;
-        }
-        complete.push((staged, destination, is_complete || condition == Condition::Unsynced, was_placed));
     }
 
     // This needs a second pass: identical files share a blob, which is in place only after the first one.
-    for (staged, destination, is_intact, was_placed) in complete {
-        let Ok(file) = folder.entry(&staged) else { continue };
-        let has_blob = || {
-            destination.starts_with(paths::BLOBS)
-                && folder.entry(&destination).and_then(|blob| blob.metadata()).is_ok_and(|it| it.is_file())
-        };
-        // A client may have removed or replaced the destination of a file that was handed over.
-        if is_at(folder, &destination, &file) || is_intact && (was_placed || has_blob()) {
-            folder.remove(&staged)?;
-        }
+    for file in staged_files {
+        unstage_settled(folder, &file)?;
     }
     Ok(())
 }
 
-/// Returns the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
-/// user can remove the rest with the hub's tools. Without the `model` of a load, does nothing while an agent has the model directory.
-pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
-    let release = || -> Result<()> {
-        let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
-        let model_dir = Path::new(HubCache::MODEL_DIR);
-        // Also if a tmpfs is mounted there, which the agent unmounts.
-        if folder.find(&model_dir.join(STATE_DIR)).is_err() {
-            return remove_broken_links(&folder).map_err(failed(cache));
-        }
-        let staging = match model {
-            Some(model) => {
-                // The last save may have set the time of a file, which would count as edited. It has reported any error.
-                model.flush_records().unwrap_or_default();
-                model.staging()
-            }
-            None => {
-                let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
-                match Staging::lock(&cache.model_dir(), root, Duration::ZERO) {
-                    Err(ossc_modeldir::Error::Busy { .. }) => return Ok(()),
-                    locked => locked?,
-                }
-            }
-        };
-        let records = staging.records()?;
-        let is_complete = match model {
-            Some(model) => model.is_complete(),
-            None => records.iter().all(FileRecord::is_complete),
-        };
-        let concluded = reference::conclude(&folder, is_complete);
-        let settled = concluded.and(settle(&folder, cache, &records)).and(remove_broken_links(&folder));
-        staging.share()?;
-        // It would lead to a directory without files.
-        ossc_modeldir::model_link::remove(&cache.model_dir());
-        let given = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
-        park_hidden_files(cache, model);
-        link_unnamed_blobs(cache, false);
-        settled.and(given).map_err(failed(cache))
+/// Removes the damaged files of a record, and hands over its file if that is due. Returns the file in the model
+/// directory, if the record is complete and the file is not damaged.
+fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::Result<Option<StagedFile>> {
+    let object = record.object();
+    let staged = paths::staged(object);
+    let Ok(destination) = paths::destination(cache, object) else { return Ok(None) };
+
+    if is_damaged(folder, cache, record) {
+        folder.remove(&destination)?;
+    }
+
+    let Ok(file) = folder.entry(&staged) else { return Ok(None) };
+    if !record.is_complete() || !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+        return Ok(None);
+    }
+    let condition = record.condition_of(&file);
+    if condition == Condition::Damaged {
+        folder.remove(&staged)?;
+        return Ok(None);
+    }
+
+    let is_complete = matches!(condition, Condition::Complete { .. });
+    let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
+    // If the client waits at the locks, no link leads to a file that completes while the load ends.
+    let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
+    if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
+        place(folder, cache, object, &file)?;
+    }
+
+    let is_intact = is_complete || condition == Condition::Unsynced;
+    Ok(Some(StagedFile { staged, destination, is_intact, was_placed }))
+}
+
+/// Removes a file from the model directory, if it was handed over or an identical file is its blob.
+fn unstage_settled(folder: &Folder, file: &StagedFile) -> io::Result<()> {
+    let StagedFile { staged, destination, is_intact, was_placed } = file;
+    let Ok(opened) = folder.entry(staged) else { return Ok(()) };
+    let has_blob = || {
+        destination.starts_with(paths::BLOBS)
+            && folder.entry(destination).and_then(|blob| blob.metadata()).is_ok_and(|it| it.is_file())
     };
-    if let Err(error) = release() {
+
+    // A client may have removed or replaced the destination of a file that was handed over.
+    if is_at(folder, destination, &opened) || (*is_intact && (*was_placed || has_blob())) {
+        folder.remove(staged)?;
+    }
+    Ok(())
+}
+
+/// Returns the cache to its user when a load ends.
+///
+/// Complete files are handed over, links to hidden files are removed, and the user can remove the rest with the hub's
+/// tools. Without the `model` of a load, this does nothing while an agent holds the lock of the model directory.
+pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
+    if let Err(error) = try_release_cache(cache, model) {
         tracing::warn!(
             event = "hub_cache_not_cleaned",
             folder = %cache.folder.display(),
@@ -338,35 +406,86 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
     }
 }
 
-/// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes
-/// the state over again.
+fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()> {
+    let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
+    let model_dir = Path::new(HubCache::MODEL_DIR);
+    // This also fails if a tmpfs is mounted there, which the agent unmounts.
+    if folder.find(&model_dir.join(STATE_DIR)).is_err() {
+        return remove_broken_links(&folder).map_err(failed(cache));
+    }
+
+    let staging = match model {
+        Some(model) => {
+            // The last save may have set the time of a file, which would count as edited. That save already reported
+            // any error.
+            model.flush_records().unwrap_or_default();
+            model.staging()
+        }
+        None => {
+            let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
+            match Staging::lock(&cache.model_dir(), root, Duration::ZERO) {
+                Err(ossc_modeldir::Error::Busy { .. }) => return Ok(()),
+                locked => locked?,
+            }
+        }
+    };
+    let records = staging.records()?;
+    let is_complete = match model {
+        Some(model) => model.is_complete(),
+        None => records.iter().all(FileRecord::is_complete),
+    };
+
+    // A failure of one of these steps does not stop the others. The first error is returned at the end.
+    let concluded = reference::conclude(&folder, is_complete);
+    let settled = settle(&folder, cache, &records);
+    let unlinked = remove_broken_links(&folder);
+
+    staging.share()?;
+    // The link would lead to a directory without files.
+    ossc_modeldir::model_link::remove(&cache.model_dir());
+    let given = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
+
+    park_hidden_files(cache, model);
+    link_unnamed_blobs(cache, false);
+    concluded.and(settled).and(unlinked).and(given).map_err(failed(cache))
+}
+
+/// Removes the empty folders of a model directory, and gives the other folders and the state to the users of the cache.
+/// The next load takes the state over again.
 fn chown_contents(model_dir: &Folder) -> io::Result<()> {
     let team = model_dir.team_bits(0o070)? & 0o070;
-    let is_own = |about: &fs::Metadata| about.uid() == geteuid().as_raw();
+    let is_own = |metadata: &fs::Metadata| metadata.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
 
     model_dir.walk(Path::new(""), &mut |parent, name, kind| {
-        let (leaf, is_state) = (Path::new(name.file_name().unwrap_or_default()), name.starts_with(STATE_DIR));
+        let leaf = Path::new(name.file_name().unwrap_or_default());
+        let is_state = name.starts_with(STATE_DIR);
         if kind.is_dir() && !is_state && fs::remove_dir(parent.path_of(name)).is_ok() {
             return Ok(());
         }
 
         let entry = parent.entry(leaf)?;
-        let about = entry.metadata()?;
-        match (is_own(&about), about.is_dir()) {
-            (true, true) => model_dir.give(&entry, team),
-            // The folder of such a file still belongs to this process alone.
-            (true, false) if is_state && is_own_state && about.is_file() && about.nlink() == 1 => {
-                model_dir.give(&entry, 0)
-            }
-            _ => Ok(()),
+        let metadata = entry.metadata()?;
+        if !is_own(&metadata) {
+            return Ok(());
         }
+
+        if metadata.is_dir() {
+            model_dir.give(&entry, team)?;
+        } else if is_state && is_own_state && metadata.is_file() && metadata.nlink() == 1 {
+            // The folder of such a file still belongs to this process alone.
+            model_dir.give(&entry, 0)?;
+        }
+        Ok(())
     })
 }
 
 /// Lets the clients find a complete, visible file. A file in memory is reached through a symbolic link.
 pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
-    if place_file(cache, file)? { Ok(()) } else { link_staged(cache, file.object()) }
+    if !place_file(cache, file)? {
+        link_staged(cache, file.object())?;
+    }
+    Ok(())
 }
 
 /// Returns a cache to its user, if it contains the model directory of an agent that died.
@@ -375,8 +494,9 @@ pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Res
 /// and reaches the cache only from the directory.
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
-    let Some(cache) = of_folder(&folder.path(), name) else { return };
-    // The kernel may release the lock of a killed agent after it has closed the connection to the keeper.
+    let Some(cache) = from_folder(&folder.path(), name) else { return };
+
+    // The kernel may release the lock of a killed agent only after it closes the connection to the keeper.
     if is_same(path.metadata(), cache.model_dir().metadata())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {

@@ -16,20 +16,37 @@ use ossc_spec::{Hub, HubCache, is_commit};
 const UPDATE: &str = ".ossc-update";
 
 /// The contents of [`UPDATE`].
-fn read(folder: &Folder) -> Option<[String; 3]> {
+struct Update {
+    branch: String,
+    /// The commit that the branch named before. Empty for a new branch.
+    earlier: String,
+    /// The commit that is being loaded.
+    new: String,
+}
+
+/// Reads the record of an update, if there is a valid one.
+fn read_update(folder: &Folder) -> Option<Update> {
     let text = folder.read(UPDATE.as_ref())?;
-    let lines: [String; 3] = text.lines().map(str::to_owned).collect::<Vec<_>>().try_into().ok()?;
-    Some(lines).filter(|[branch, earlier, _]| is_plain(branch) && (is_commit(earlier) || earlier.is_empty()))
+    let lines: Vec<_> = text.lines().map(str::to_owned).collect();
+    let [branch, earlier, new]: [String; 3] = lines.try_into().ok()?;
+
+    let is_valid = is_plain(&branch) && (is_commit(&earlier) || earlier.is_empty());
+    if is_valid { Some(Update { branch, earlier, new }) } else { None }
 }
 
 /// Records the commit that the branch names, before it moves to `commit`.
 pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
-    let is_other = |earlier: &String| cache.hub == Hub::HuggingFace && earlier != commit;
-    let Some(named) = cached_commit(cache).filter(is_other) else { return Ok(()) };
+    let Some(named) = cached_commit(cache) else { return Ok(()) };
+    if cache.hub != Hub::HuggingFace || named == commit {
+        return Ok(());
+    }
+
     change(cache, |folder| {
-        // An agent takes over from one whose commit is still incomplete.
-        let unfinished = read(folder).filter(|[branch, _, new]| *branch == cache.revision && *new == named);
-        let earlier = unfinished.map_or(named, |[_, earlier, _]| earlier);
+        let earlier = match read_update(folder) {
+            // This agent takes over from one whose commit is still incomplete.
+            Some(update) if update.branch == cache.revision && update.new == named => update.earlier,
+            _ => named,
+        };
         folder.write(UPDATE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
     })
 }
@@ -48,15 +65,23 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
 /// Points the branch back to `earlier`, or removes it, if its snapshot lost the files that were in memory. An offline
 /// client would take the rest for the model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
-    let Some(named) = cached_commit(cache).filter(|_| has_reference(cache)) else { return Ok(()) };
+    let Some(named) = cached_commit(cache) else { return Ok(()) };
+    if !has_reference(cache) {
+        return Ok(());
+    }
+
     change(cache, |folder| {
-        let (reference, mut has_lost) = (Path::new(REFS).join(&cache.revision), false);
+        let mut has_lost_files = false;
         folder.find(&Path::new(SNAPSHOTS).join(&named))?.walk(Path::new(""), &mut |parent, name, _| {
-            has_lost |= !parent.path_of(name).exists();
+            has_lost_files |= !parent.path_of(name).exists();
             Ok(())
         })?;
+        if !has_lost_files {
+            return Ok(());
+        }
+
+        let reference = Path::new(REFS).join(&cache.revision);
         match earlier {
-            _ if !has_lost => Ok(()),
             Some(earlier) => folder.write(&reference, earlier.as_bytes()),
             None => folder.remove(&reference),
         }
@@ -78,7 +103,7 @@ pub fn return_to_commit(cache: &HubCache, commit: &str) -> Result<()> {
 /// Ends a recorded update. Points the branch back to its earlier commit, unless the update is complete or a client
 /// moved the branch meanwhile.
 pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
-    let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };
+    let Some(Update { branch, earlier, new }) = read_update(folder) else { return Ok(()) };
     let reference = Path::new(REFS).join(branch);
     let has_snapshot = folder.find(&Path::new(SNAPSHOTS).join(&earlier)).is_ok();
 
@@ -119,5 +144,9 @@ pub(crate) fn set_commit(
             folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
         }
     }
-    if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
+
+    if cache.model_dir().is_dir() {
+        folder.write(LOADED.as_ref(), commit.as_bytes())?;
+    }
+    Ok(())
 }

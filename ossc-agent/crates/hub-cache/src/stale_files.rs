@@ -53,33 +53,46 @@ impl<'a> LoadedFiles<'a> {
     /// Reads the list, and adds what the ready files know, because the caches of earlier releases contain no list.
     /// Empty for Hugging Face.
     pub(crate) fn read(cache: &'a HubCache) -> Self {
-        let records = (cache.hub == Hub::ModelScope).then(|| ossc_modeldir::file_records(&cache.model_dir()));
-        Self::with_records(cache, &records.and_then(Result::ok).unwrap_or_default())
+        let records = match cache.hub {
+            Hub::ModelScope => ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default(),
+            Hub::HuggingFace => Vec::new(),
+        };
+        Self::with_records(cache, &records)
     }
 
     /// Like [`Self::read`], for a caller that already read the ready files.
     pub(crate) fn with_records(cache: &'a HubCache, records: &[FileRecord]) -> Self {
         let mut loaded = Self { cache, files: BTreeSet::new() };
-        let Some(folder) = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope) else {
+        let Ok(folder) = Folder::open(&cache.folder) else { return loaded };
+        if cache.hub != Hub::ModelScope {
             return loaded;
-        };
+        }
+
         let stored = folder.read_bytes(LIST.as_ref(), MAX_LIST_BYTES);
         loaded.files = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-        let of_record = |record: &FileRecord| {
-            let file = loaded.of(record.object());
-            let found = paths::locate(cache, &cache.revision, record.object())?;
-            match record.condition_of(&found) {
-                // A copy of the cache has other inodes.
-                Condition::Edited | Condition::Unknown => Some(file),
-                _ => Some(LoadedFile { modified: seconds(found.metadata().ok()?.modified().ok()?), ..file }),
-            }
-        };
-        let recorded: Vec<_> = records.iter().filter_map(of_record).collect();
+
+        let recorded: Vec<_> = records.iter().filter_map(|record| loaded.entry_from_record(record)).collect();
         loaded.files.extend(recorded);
         loaded
     }
 
-    fn of(&self, object: &Object) -> LoadedFile {
+    /// The entry of the list for a ready file. Returns `None` if the cache lacks its file.
+    fn entry_from_record(&self, record: &FileRecord) -> Option<LoadedFile> {
+        let entry = self.entry_for(record.object());
+        let found = paths::locate(self.cache, &self.cache.revision, record.object())?;
+
+        match record.condition_of(&found) {
+            // The condition is unknown in a copy of the cache, whose inodes differ.
+            Condition::Edited | Condition::Unknown => Some(entry),
+            _ => {
+                let modified = found.metadata().ok()?.modified().ok()?;
+                Some(LoadedFile { modified: seconds(modified), ..entry })
+            }
+        }
+    }
+
+    /// The entry of the list for an object.
+    fn entry_for(&self, object: &Object) -> LoadedFile {
         let path = paths::snapshot(self.cache, &self.cache.revision).join(&object.name);
         LoadedFile {
             path,
@@ -89,7 +102,8 @@ impl<'a> LoadedFiles<'a> {
         }
     }
 
-    fn is_there(&self, file: &LoadedFile) -> bool {
+    /// Whether the file exists with its recorded size and time.
+    fn is_unchanged(&self, file: &LoadedFile) -> bool {
         self.cache.folder.join(&file.path).metadata().is_ok_and(|found| {
             found.is_file()
                 && found.len() == file.size
@@ -99,8 +113,10 @@ impl<'a> LoadedFiles<'a> {
 
     /// Whether the file in the place of this object may be that of another version.
     pub(crate) fn has_other_version(&self, object: &Object) -> bool {
-        let own = self.of(object);
-        self.files.iter().any(|file| file.path == own.path && file.etag != own.etag && self.is_there(file))
+        let own = self.entry_for(object);
+        self.files
+            .iter()
+            .any(|file| file.path == own.path && file.etag != own.etag && self.is_unchanged(file))
     }
 
     /// Names of the unedited files in the snapshot.
@@ -109,7 +125,7 @@ impl<'a> LoadedFiles<'a> {
         let name = |file: &LoadedFile| Some(file.path.strip_prefix(&snapshot).ok()?.to_str()?.to_owned());
         self.files
             .iter()
-            .filter(|file| self.is_there(file))
+            .filter(|file| self.is_unchanged(file))
             .filter_map(name)
             .filter(|it| paths::is_plain(it))
             .collect()
@@ -118,14 +134,17 @@ impl<'a> LoadedFiles<'a> {
     /// Names of the unedited files in the snapshot that are not `listed`.
     pub(crate) fn stale<'b>(&self, listed: impl Iterator<Item = &'b Object>) -> BTreeSet<String> {
         let mut names = self.present();
-        listed.for_each(|object| _ = names.remove(&object.name));
+        for object in listed {
+            names.remove(&object.name);
+        }
         names
     }
 
     /// Stores the list with these objects, and without the files that are gone.
     pub(crate) fn add<'b>(&self, objects: impl Iterator<Item = &'b Object>) -> Result<()> {
-        let known = self.files.iter().filter(|file| self.is_there(file)).cloned();
-        let files: BTreeSet<_> = known.chain(objects.map(|object| self.of(object))).collect();
+        let known = self.files.iter().filter(|file| self.is_unchanged(file)).cloned();
+        let files: BTreeSet<_> = known.chain(objects.map(|object| self.entry_for(object))).collect();
+
         let write = |folder: Folder| folder.write(LIST.as_ref(), &serde_json::to_vec(&files)?);
         Folder::create(self.cache).and_then(write).map_err(failed(self.cache))
     }
@@ -144,8 +163,9 @@ pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
         paths::loaded_commit(cache).is_some()
             && records.is_ok_and(|all| all.iter().all(FileRecord::is_complete))
     };
-    let is_of_client = !cache.model_dir().join(STATE_DIR).exists();
-    let is_whole = is_update && (has_version_before_update(cache) || is_of_client || is_loaded());
+    let is_filled_by_client = !cache.model_dir().join(STATE_DIR).exists();
+    let is_whole = is_update && (has_version_before_update(cache) || is_filled_by_client || is_loaded());
+
     let mark = UPDATE_MARK.as_ref();
     let record = |folder: Folder| if is_whole { folder.write(mark, b"") } else { folder.remove(mark) };
     Folder::create(cache).and_then(record).map_err(failed(cache))
@@ -166,8 +186,7 @@ pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeS
 
 /// Whether a file matches the size of its object, and its time to the second.
 pub(crate) fn is_unedited(file: &File, object: &Object) -> bool {
-    file.metadata().is_ok_and(|about| {
-        about.len() == object.size
-            && about.modified().is_ok_and(|time| seconds(time) == seconds(object.modified))
-    })
+    let Ok(metadata) = file.metadata() else { return false };
+    metadata.len() == object.size
+        && metadata.modified().is_ok_and(|time| seconds(time) == seconds(object.modified))
 }

@@ -4,7 +4,7 @@
 //! knows, such as `sparse_linear.pt` and `2_Dense/model.safetensors`. So only other formats of the same weights and
 //! training files are left out.
 
-use super::repository::{Names, is_of_training};
+use super::repository::{Names, is_training_file};
 use ossc_base::Object;
 use ossc_modeldir::{FileRole, is_weights, unsharded_name};
 
@@ -30,24 +30,27 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
 
     // The streamer of a URL ignores an index that an earlier upload left, while the loader of a folder fails on it.
     let has_other_weights =
-        all.contains(FORMS[0]) || !safetensors.is_empty() && read.is_disjoint(&safetensors);
+        all.contains(FORMS[0]) || (!safetensors.is_empty() && read.is_disjoint(&safetensors));
     if !read.is_subset(&all) && has_other_weights {
         read.retain(|name| FileRole::of(name) != FileRole::Index);
         read.extend(safetensors);
     }
 
     let has_known_weights = read.iter().any(|name| is_weights(name, 0));
-    let is_spare = |name: &str| match name.contains('/') {
-        true => SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder)),
-        false => has_known_weights && is_other_form(name),
+    let is_spare = |name: &str| {
+        if name.contains('/') {
+            SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder))
+        } else {
+            has_known_weights && is_other_form(name)
+        }
     };
     all.into_iter().filter(|name| read.contains(name) || !is_spare(name)).collect()
 }
 
 fn is_other_form(name: &str) -> bool {
-    let is_of_mistral = name.starts_with("consolidated.") && name.ends_with(".pth");
-    is_of_mistral
+    let is_mistral_checkpoint = name.starts_with("consolidated.") && name.ends_with(".pth");
+    is_mistral_checkpoint
         || name.ends_with(".gguf")
-        || is_of_training(name)
+        || is_training_file(name)
         || FORMS.contains(&&*unsharded_name(name))
 }

@@ -29,14 +29,14 @@ pub(super) fn is_projector(name: &str) -> bool {
 /// A file of the model with this quantization or path, else of the usual model. `names` are sorted.
 pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     let mut models = names.iter().copied().filter(|name| is_model(name));
-    let with = |tag: &str| {
+    let find_quantization = |tag: &str| {
         let marks = ['.', '-'].map(|next| format!("{}{next}", tag.to_ascii_uppercase()));
         models.clone().find(|name| marks.iter().any(|mark| name.to_ascii_uppercase().contains(mark)))
     };
 
     match tag {
-        Some(tag) => names.iter().copied().find(|name| *name == tag).or_else(|| with(tag)),
-        None => USUAL_QUANTIZATIONS.into_iter().find_map(with).or_else(|| models.next()),
+        Some(tag) => names.iter().copied().find(|name| *name == tag).or_else(|| find_quantization(tag)),
+        None => USUAL_QUANTIZATIONS.into_iter().find_map(find_quantization).or_else(|| models.next()),
     }
 }
 
@@ -52,21 +52,33 @@ pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
 
 /// The projector of a model: the one in its folder or in the nearest folder above, with the closest precision.
 pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
-    let bits = |name: &str| {
-        let tag = without_part(name).rsplit(['-', '.']).next().unwrap_or_default();
-        let digits = tag.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
-        digits.and_then(|bits| bits.parse::<u32>().ok()).unwrap_or(0)
-    };
-    let above =
+    let candidates =
         names.iter().copied().filter(|name| is_projector(name) && model.starts_with(split_folder(name).0));
-    above.min_by_key(|name| (Reverse(split_folder(name).0.len()), bits(name).abs_diff(bits(model))))
+
+    candidates.min_by_key(|name| {
+        let (folder, _) = split_folder(name);
+        (Reverse(folder.len()), precision_bits(name).abs_diff(precision_bits(model)))
+    })
+}
+
+/// The first number in the last tag of a name, such as 4 for `model-Q4_K_M.gguf`. 0 if there is none.
+fn precision_bits(name: &str) -> u32 {
+    let tag = without_part(name).rsplit(['-', '.']).next().unwrap_or_default();
+    let digits = tag.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
+    digits.and_then(|bits| bits.parse().ok()).unwrap_or(0)
 }
 
 /// A path without its suffix, and without the number of its part, as in `model-00001-of-00002.gguf`.
 pub(super) fn without_part(name: &str) -> &str {
     let name = name.rsplit_once('.').map_or(name, |(name, _)| name);
     let is_number = |text: &str| text.len() >= 5 && text.bytes().all(|byte| byte.is_ascii_digit());
-    let parts = name.rsplit_once("-of-").filter(|(_, count)| is_number(count));
-    let first = parts.and_then(|(rest, _)| rest.rsplit_once('-')).filter(|(_, part)| is_number(part));
-    first.map_or(name, |(model, _)| model)
+
+    if let Some((rest, count)) = name.rsplit_once("-of-")
+        && is_number(count)
+        && let Some((model, part)) = rest.rsplit_once('-')
+        && is_number(part)
+    {
+        return model;
+    }
+    name
 }

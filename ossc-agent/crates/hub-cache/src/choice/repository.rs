@@ -67,12 +67,22 @@ pub(crate) fn is_setting(name: &str) -> bool {
     SETTINGS.iter().any(|end| name.ends_with(end))
 }
 
-pub(super) fn is_of_training(name: &str) -> bool {
+pub(super) fn is_training_file(name: &str) -> bool {
     TRAINING.iter().any(|start| name.starts_with(start))
 }
 
 pub(super) fn is_consolidated(name: &str) -> bool {
     name.starts_with("consolidated") && name.ends_with(".safetensors")
+}
+
+/// Whether a file is a variant of the weights, such as `model.fp16.safetensors`.
+fn is_variant(name: &str) -> bool {
+    let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
+
+    stem.is_some_and(|stem| stem.contains('.'))
+        && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| name.starts_with(start))
+        // Shards of Qwen3.5: `model.safetensors-00001-of-00002.safetensors`.
+        && !name.starts_with("model.safetensors")
 }
 
 impl<'a, R: Reader> Repository<'a, R> {
@@ -87,24 +97,34 @@ impl<'a, R: Reader> Repository<'a, R> {
         let weights = match weights {
             Weights::All | Weights::AllFormats => names.into_iter().map(str::to_owned).collect(),
             Weights::Gguf { tag, has_projector } => {
-                // With `preset.ini`, llama.cpp reads nothing else, and that file names the models.
-                let model = gguf::model(&names, tag.as_deref()).filter(|_| !self.has("preset.ini"));
-                let Some(model) = model else { return Ok(Names::new()) };
-                let mut files = gguf::parts(&names, model);
-                files.extend(gguf::projector(&names, model).filter(|_| *has_projector).map(str::to_owned));
-                return Ok(files);
+                return Ok(self.gguf_files(&names, tag.as_deref(), *has_projector));
             }
             Weights::Other => Names::new(),
-            _ if self.has("model_index.json") => self.of_pipeline().await?,
+            _ if self.has("model_index.json") => self.pipeline_files().await?,
             Weights::Consolidated if self.has_consolidated() => {
                 self.in_root(|name| is_consolidated(name) || name == CONSOLIDATED_INDEX)
             }
             Weights::Consolidated | Weights::Indexed => self.indexed().await?,
             Weights::AllSafetensors => self.all_safetensors().await?,
-            Weights::Unknown => self.of_any_program().await?,
+            Weights::Unknown => self.weights_for_any_program().await?,
         };
 
         Ok(&weights | &self.settings(""))
+    }
+
+    /// [`Weights::Gguf`]. `names` are the paths of all files.
+    fn gguf_files(&self, names: &[&str], tag: Option<&str>, has_projector: bool) -> Names {
+        let Some(model) = gguf::model(names, tag) else { return Names::new() };
+        // With `preset.ini`, llama.cpp reads nothing else, and that file names the models.
+        if self.has("preset.ini") {
+            return Names::new();
+        }
+
+        let mut files = gguf::parts(names, model);
+        if has_projector && let Some(projector) = gguf::projector(names, model) {
+            files.insert(projector.to_owned());
+        }
+        files
     }
 
     fn has(&self, path: &str) -> bool {
@@ -149,7 +169,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         let is_read = |(path, name): &(&str, &str)| {
             is_setting(name)
                 && !name.contains(".index.")
-                && !is_of_training(name)
+                && !is_training_file(name)
                 && self.files.get(path).is_some_and(|object| object.size <= MAX_DOCUMENT_BYTES)
         };
         self.in_folder(folder).filter(is_read).map(|(path, _)| path.to_owned()).collect()
@@ -157,7 +177,7 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     fn in_root(&self, is_wanted: impl Fn(&str) -> bool) -> Names {
         let names = self.in_folder("").map(|(path, _)| path);
-        names.filter(|name| is_wanted(name) && !is_of_training(name)).map(str::to_owned).collect()
+        names.filter(|name| is_wanted(name) && !is_training_file(name)).map(str::to_owned).collect()
     }
 
     fn has_consolidated(&self) -> bool {
@@ -165,7 +185,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     }
 
     /// The index of these weights and the files that it names; None if there is no index.
-    async fn of_index(&self, weights: &str) -> Result<Option<Names>> {
+    async fn index_and_shards(&self, weights: &str) -> Result<Option<Names>> {
         let path = format!("{weights}{INDEX}");
         if !self.has(&path) {
             return Ok(None);
@@ -186,12 +206,17 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// [`Weights::Indexed`].
     async fn indexed(&self) -> Result<Names> {
-        if let Some(names) = self.of_index("model.safetensors").await? {
+        if let Some(names) = self.index_and_shards("model.safetensors").await? {
             return Ok(names);
         }
-        let mut formats =
-            [".safetensors", ".bin"].into_iter().map(|end| self.in_root(|name| name.ends_with(end)));
-        Ok(formats.find(|names| !names.is_empty()).unwrap_or_default())
+
+        for suffix in [".safetensors", ".bin"] {
+            let names = self.in_root(|name| name.ends_with(suffix));
+            if !names.is_empty() {
+                return Ok(names);
+            }
+        }
+        Ok(Names::new())
     }
 
     /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot contains the shards of the index, and
@@ -216,31 +241,26 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// The weight files that `from_pretrained` reads. Empty if the folder contains a variant, such as
     /// `model.fp16.safetensors`, which the program may ask for instead.
-    async fn of_library(&self, weights: &str) -> Result<Names> {
-        let is_variant = |(_, name): (&str, &str)| {
-            let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
-            stem.is_some_and(|stem| stem.contains('.'))
-            && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| name.starts_with(start))
-            // Shards of Qwen3.5: `model.safetensors-00001-of-00002.safetensors`.
-            && !name.starts_with("model.safetensors")
-        };
-        if self.in_folder(split_folder(weights).0).any(is_variant) {
+    async fn pretrained_files(&self, weights: &str) -> Result<Names> {
+        let (folder, _) = split_folder(weights);
+        if self.in_folder(folder).any(|(_, name)| is_variant(name)) {
             return Ok(Names::new());
         }
 
         if self.has(weights) {
             return Ok(Names::from([weights.to_owned()]));
         }
-        Ok(self.of_index(weights).await?.unwrap_or_default())
+        Ok(self.index_and_shards(weights).await?.unwrap_or_default())
     }
 
     /// The weights on which vLLM and transformers agree, else the only model of the repository.
-    async fn of_any_program(&self) -> Result<Names> {
+    async fn weights_for_any_program(&self) -> Result<Names> {
         if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
             let is_ambiguous =
-                self.has_consolidated() || self.has(&weights) && self.has(&format!("{weights}{INDEX}"));
-            let chosen = if is_ambiguous { Names::new() } else { self.of_library(&weights).await? };
-            // A script may start SGLang, which fetches no further weights once the snapshot has the shards.
+                self.has_consolidated() || (self.has(&weights) && self.has(&format!("{weights}{INDEX}")));
+            let chosen = if is_ambiguous { Names::new() } else { self.pretrained_files(&weights).await? };
+
+            // A script may start SGLang, which fetches no further weights once the snapshot contains the shards.
             let has_shards = chosen.contains("model.safetensors.index.json");
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
@@ -255,7 +275,7 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// The files of the components that `model_index.json` names. Diffusers uses safetensors only if every component
     /// with weights offers them.
-    async fn of_pipeline(&self) -> Result<Names> {
+    async fn pipeline_files(&self) -> Result<Names> {
         let index: BTreeMap<String, Value> = self.document("model_index.json").await?.unwrap_or_default();
         // A component looks like `"vae": ["diffusers", "AutoencoderKL"]`. An unused one is `[null, null]`.
         let components = index.iter().filter(|(_, class)| class.get(1).is_some_and(Value::is_string));
@@ -270,7 +290,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         for folder in &folders {
             chosen.extend(self.settings(folder));
             if let Some(weights) = self.find(folder, &format) {
-                chosen.extend(self.of_library(&weights).await?);
+                chosen.extend(self.pretrained_files(&weights).await?);
             }
         }
         Ok(chosen)
