@@ -14,7 +14,7 @@ use ossc_gate::{HiddenReaders, Mode, RangeAccuracy};
 use ossc_sys::privileges::Capability;
 use ossc_sys::{privileges, procfs};
 
-/// Capabilities without which a load has fewer features, and for what the agent uses them.
+/// Capabilities without which a load offers fewer features, each with its purpose.
 const OPTIONAL_CAPABILITIES: [(Capability, &str); 4] = [
     (Capability::CAP_BPF, "eBPF programs"),
     (Capability::CAP_PERFMON, "eBPF programs that read kernel memory"),
@@ -34,6 +34,7 @@ pub(super) fn checks(dir: Option<&Path>) -> Vec<Check> {
     checks.push(btf());
     checks.extend(dir.map(kernel_lock));
     checks.extend(probes());
+
     checks.push(cgroups());
     checks.push(open_files());
     checks
@@ -54,11 +55,13 @@ fn privileges() -> Check {
         let advice = "run as root, or grant it to the service (AmbientCapabilities=) or the container";
         return Check::fail("privileges", "missing: CAP_SYS_ADMIN (fanotify permission events)", advice);
     }
+
     let missing = OPTIONAL_CAPABILITIES.iter().filter(|(capability, _)| !privileges::has(*capability));
     let missing: Vec<_> = missing.map(|(capability, purpose)| format!("{capability} ({purpose})")).collect();
     if missing.is_empty() {
         return Check::ok("privileges", "all required capabilities");
     }
+
     let advice = "a load works without them; grant them for these features";
     Check::warn("privileges", format!("missing: {}", missing.join(", ")), advice)
 }
@@ -140,6 +143,7 @@ fn kernel_lock(dir: &Path) -> Check {
     let Ok(group) = ossc_gate::new_group() else {
         return Check::warn("kernel lock", "not tried, because there is no gate", advice);
     };
+
     let lock = KernelLock::new(dir, group.as_fd(), HeldCalls::Accesses);
     match lock.and_then(|lock| lock.remove()) {
         Ok(()) => {
@@ -158,6 +162,7 @@ fn probes() -> Vec<Check> {
             return vec![Check::warn("eBPF", error_chain(&error), advice)];
         }
     };
+
     let attached = format!("{} probes can be attached", summary.attached.len());
     let mut checks = vec![Check::ok("eBPF", attached)];
     checks.extend(summary.missing.into_iter().map(missing_feature));

@@ -1,11 +1,11 @@
-//! `ossc-agent doctor`: checks everything that a load depends on, before it starts. For each item it reports whether
-//! it is in order, what was found, and what to do. `cli` calls [`run_checks`] with the configuration of the load and
-//! prints the [`Report`].
+//! `ossc-agent doctor`: checks everything that a load depends on, before it starts.
 //!
-//! The checks change nothing but kernel locks that protect no file, which they remove:
-//! scratch files have no names, probes are detached again, and the few megabytes of the
-//! model that are read are discarded. A check that needs a result which an earlier one did not find is left out, not
-//! guessed.
+//! For each item it reports whether it is in order, what was found, and what to do. `cli` calls [`run_checks`] with the
+//! configuration of the load and prints the [`Report`].
+//!
+//! The only change that the checks make is to remove kernel locks that protect no file. Scratch files are unnamed,
+//! probes are detached again, and the few megabytes of the model that are read are discarded. A check is skipped if it
+//! needs a result that an earlier check did not find.
 
 mod kernel;
 mod memory;
@@ -25,10 +25,10 @@ pub use self::report::{Check, Report, Verdict};
 use ossc_base::{error_chain, total_size};
 use ossc_config::Config;
 
-/// Checks this machine, the model directory and the connections to the stores for the load that `config` describes. An invalid
-/// configuration is the first finding, and everything that does not depend on it is still checked.
+/// Checks this machine, the model directory and the connections to the stores for the load that `config` describes. An
+/// invalid configuration is the first finding, and everything that does not depend on it is still checked.
 ///
-/// `measure_time` is how long the throughput of each source and of the disk is measured; zero skips both measurements.
+/// `measure_time` is how long the throughput of each source and of the disk is measured. Zero skips both measurements.
 pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure_time: Duration) -> Report {
     let mut report = Report::default();
     let config = match config {
@@ -45,9 +45,11 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
             None
         }
     };
+
     let model_dir = config.map(|config| nearest_existing_dir(&config.files.model_dir));
     report.add("kernel", kernel::checks(model_dir.as_deref()));
     report.add("other programs", other_programs::checks());
+
     let OriginReport { objects, checks: network, speed } = match config {
         Some(config) => check_origin(config, measure_time).await,
         None => OriginReport::default(),
@@ -83,12 +85,14 @@ pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
 async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
     let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
     let mut report = check_source(config, first, measure_time).await;
+
     for source in others {
         let OriginReport { checks, objects, .. } = check_source(config, source, Duration::ZERO).await;
         let named = |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };
         report.checks.extend(checks.into_iter().map(named));
         report.objects = report.objects.zip(objects).map(|(all, more)| [all, more].concat());
     }
+
     if !others.is_empty() && report.objects.is_some() {
         let client = ossc_origin::Client::for_sources(config.sources.iter(), Default::default());
         let listed = match client {

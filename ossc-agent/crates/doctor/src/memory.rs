@@ -1,5 +1,6 @@
-//! Checks whether the model fits into memory. Readers find the model in the page cache, which is charged to the agent's
-//! cgroup, because the agent fills it.
+//! Checks whether the model fits into memory.
+//!
+//! Readers find the model in the page cache, which is charged to the agent's cgroup, because the agent fills it.
 
 use std::path::PathBuf;
 
@@ -13,6 +14,7 @@ const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 /// Without a listing, only reports the available memory.
 pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
     let model = objects.map(total_size);
+
     let mut checks = Vec::new();
     checks.extend(memory::available_bytes().map(|available| available_memory(available, model)));
     checks.extend(memory::dirty_limit().map(|limit| dirty_limit(limit, model)));
@@ -23,6 +25,7 @@ pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
 fn available_memory(available: u64, model: Option<u64>) -> Check {
     let seen = format!("{} available", ByteSize(available));
     let Some(model) = model else { return Check::ok("memory", seen) };
+
     let seen = format!("{seen} for a model of {}", ByteSize(model));
     if available >= model {
         return Check::ok("memory", seen);

@@ -14,9 +14,9 @@ use ossc_config::Config;
 use ossc_hub_cache::HubFiles;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
-/// OSS and S3 refuse signatures of clocks more than this off (`RequestTimeTooSkewed`, 15 minutes).
+/// OSS and S3 reject signatures if the clock skew exceeds this (`RequestTimeTooSkewed`, 15 minutes).
 const REFUSED_SKEW_SECONDS: i64 = 15 * 60;
-/// From here on a warning is shown: times in logs do not match, and the skew may grow.
+/// A larger skew is a warning: times in logs do not match, and the skew may grow.
 const WARN_SKEW_SECONDS: i64 = 60;
 /// Bytes of one request of the measurement: the size of a large block.
 const REQUEST_BYTES: u64 = 8 << 20;
@@ -61,6 +61,7 @@ pub(super) async fn checks(
     if let Some(first) = archived.first() {
         checks.push(check_archived_read(client, first, archived.len()).await);
     }
+
     let sample = objects.iter().max_by_key(|object| object.size).filter(|object| object.size > 0).cloned();
     let mut speed = None;
     if let Some(sample) = sample {
@@ -73,10 +74,11 @@ pub(super) async fn checks(
             speed = Some(sum).filter(|sum| *sum > 0);
         }
     }
+
     OriginReport { checks, objects: Some(objects), speed }
 }
 
-/// Adds the checks of the way to a server. The error is the check that shows that it does not answer.
+/// Adds the checks of the route, the endpoint and the clock. Returns the failed check if the server does not answer.
 async fn check_server(
     config: &Config,
     source: &ossc_origin::Config,
@@ -97,7 +99,9 @@ async fn check_server(
             return Err(Check::fail("endpoint", error_chain(&error), advice));
         }
     };
+
     checks.extend(config.fetch.nics.iter().map(|nic| route::check(nic, &addresses)));
+
     let advice = "check the endpoint, the sources, the firewall and the proxy";
     let reach = client
         .probe_endpoint()
@@ -108,7 +112,7 @@ async fn check_server(
     Ok(())
 }
 
-/// An empty name is that of AWS.
+/// An empty `name` means the endpoint of AWS.
 fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     let shown: Vec<String> = addresses.iter().take(4).map(ToString::to_string).collect();
     let name = if name.is_empty() { "S3 of AWS" } else { name };
@@ -121,15 +125,17 @@ fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
         let advice = "check whether a proxy changes the responses";
         return Check::warn("clock", "the endpoint's response contains no time", advice);
     };
+
     let store = kind.noun;
     let seen = match ahead {
         0 => format!("the same as {store}"),
         1.. => format!("{ahead} s behind {store}"),
         _ => format!("{} s ahead of {store}", ahead.unsigned_abs()),
     };
+
     let advice = "set the clock (chrony or systemd-timesyncd)";
     match ahead.saturating_abs() {
-        // A hub gets no signatures.
+        // Requests to a hub are not signed.
         off if off > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
         off if off > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
         _ => Check::ok("clock", seen),
@@ -155,10 +161,12 @@ async fn list(
         Err(error) if error.is_throttled() => Err(error),
         _ => client.list_with_archived().await,
     };
+
     match listing {
         Ok(mut listing) => {
-            // Asks for nothing after a listing, so that it cannot fail.
+            // The selection sends no request after a listing, so it cannot fail.
             drop(HubFiles::select(config, client, &mut listing).await);
+
             let objects = &listing.objects;
             let bytes = ByteSize(total_size(objects));
             let ms = began.elapsed().as_millis();
@@ -175,13 +183,14 @@ async fn list(
     }
 }
 
-/// Advice to put the bucket at another place in requests, if the store lists the objects with it.
+/// Advises another addressing style, if the store lists the objects with that style.
 async fn working_addressing(config: &ossc_origin::Config, error: &Error) -> Option<String> {
     let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
     let is_cname = config.addressing == Some(AddressingStyle::Cname);
     if *config.kind != S3 || is_cname || is_about_keys {
         return None;
     }
+
     for (way, style) in [("path", AddressingStyle::Path), ("host", AddressingStyle::VirtualHost)] {
         let other = ossc_origin::Config { addressing: Some(style), ..config.clone() };
         if let Ok(client) = Client::new(other)
@@ -226,6 +235,7 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
     if object.size == 0 {
         return Ok(());
     }
+
     let mut connection = client.connection(None);
     let range = ByteRange::new(0, object.size.min(SAMPLE_BYTES));
     let mut body = connection.get(object, range).await?;
@@ -239,8 +249,10 @@ fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> Stri
         .unwrap_or_else(|| "correct the cause of this error, then run the doctor again".to_owned())
 }
 
-/// Measures the throughput of each source, or of the default route. They are measured one after another, so that each
-/// has the store to itself. Returns the checks, with the time that the model will take, and the sum in bytes per second.
+/// Measures the throughput of each source, or of the default route. Sources are measured one after another, so that
+/// they do not compete for the store.
+///
+/// Returns the checks, including the time that the model will take, and the total rate in bytes per second.
 fn measure_sources(
     config: &Config,
     client: &Client,
@@ -269,6 +281,7 @@ fn measure_sources(
             }
         }
     }
+
     let model = total_size(objects);
     if let Some(seconds) = model.checked_div(sum) {
         let seen = format!("{} in about {seconds} s at {}/s", ByteSize(model), ByteSize(sum));
@@ -277,8 +290,8 @@ fn measure_sources(
     (checks, sum)
 }
 
-/// Bytes per second that arrive from `source` with as many threads and connections as in a load. An error only if none
-/// arrive. Blocks, because nothing else runs in the meantime.
+/// Measures the bytes per second that arrive from `source` with as many threads and connections as in a load. Fails
+/// only if no bytes arrive. It may block, because nothing else runs in the meantime.
 fn measure_source(
     client: &Client,
     sample: &Object,
@@ -322,6 +335,7 @@ fn read_by_thread(
             return Vec::new();
         }
     };
+
     runtime.block_on(async {
         let mut tasks = JoinSet::new();
         for index in connections {
@@ -334,7 +348,7 @@ fn read_by_thread(
     })
 }
 
-/// Reads the object repeatedly, from block number `index` on. Returns the received bytes, and why it ended early.
+/// Reads the object in a loop until the deadline, starting at block number `index`.
 async fn read_until(
     client: &Client,
     object: &Object,
@@ -345,6 +359,7 @@ async fn read_until(
     let mut connection = client.connection(source.cloned());
     let places = object.size.div_ceil(REQUEST_BYTES).max(1);
     let mut bytes = 0_u64;
+
     let read = async {
         let mut place = index;
         loop {
@@ -360,6 +375,7 @@ async fn read_until(
             place = place.wrapping_add(1);
         }
     };
+
     let time_limit = until.saturating_duration_since(Instant::now()) + REQUEST_TIMEOUT;
     let error = tokio::time::timeout(time_limit, read).await.ok().and_then(Result::err);
     (bytes, error)

@@ -20,7 +20,7 @@ use ossc_sys::procfs::{self, FanotifyGroup, FanotifyMark, MarkedObject};
 const SCANNERS: &str = "scanners";
 /// `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`: events without a descriptor.
 const FID_FLAGS: u32 = 0xe00;
-/// `FAN_EVENT_ON_CHILD`: the mark of a directory applies to its files, too. The agent's own marks are on single files.
+/// `FAN_EVENT_ON_CHILD`: the mark of a directory also applies to its files. The agent marks only single files.
 const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
 
 fn scanners() -> Check {
@@ -28,12 +28,13 @@ fn scanners() -> Check {
     if found.is_empty() {
         return Check::ok(SCANNERS, "no other program receives opened files");
     }
+
     let advice = "a virus scanner sees zeros in incomplete model files, and accepts them: exempt the model directory, \
                   and scan it after the load (docs/concepts/security.md)";
     Check::warn(SCANNERS, format!("programs with fanotify marks: {}", found.join(", ")), advice)
 }
 
-/// Processes with such a group, by name and pid.
+/// Names and pids of the processes with a fanotify group that [`reports_descriptors`].
 fn processes_with_groups() -> Vec<String> {
     let processes = procfs::process_ids().unwrap_or_default().into_iter();
     let found = processes.filter(|pid| procfs::fanotify_groups(*pid).iter().any(reports_descriptors));
@@ -53,14 +54,16 @@ const OTHER_USERS: &str = "other users";
 /// User and group `nobody` (`overflowuid` in proc_sys_kernel(5)).
 const NOBODY: u32 = 65534;
 
-/// `None` if the readers of all users are hidden, which the checks of the privileges and of the gate report.
+/// Checks whether the agent sees the system calls of other users. Returns `None` if the readers of all users are
+/// hidden, which the checks of the privileges and of the gate report.
 ///
 /// It inspects a process of another user, on a thread with the gate's capabilities. The packaged unit and a pod may not
-/// change their user, so there it takes a process that runs on the machine anyway.
+/// change their user, so there it falls back to a process that already runs on the machine.
 fn other_users() -> Option<Check> {
     if matches!(HiddenReaders::find(), Some(HiddenReaders::NoCapability | HiddenReaders::Yama)) {
         return None;
     }
+
     let child = start_as_nobody().ok();
     let own = child.as_ref().map(Child::id);
     let candidates = own.into_iter().chain(procfs::process_ids().unwrap_or_default());
@@ -88,7 +91,7 @@ fn start_as_nobody() -> io::Result<Child> {
     Ok(child)
 }
 
-/// `None` for a process of this user or of root, and for one that has ended.
+/// Tries to read the system call of a process. Returns `None` if the process belongs to this user or root, or exited.
 fn inspect(pid: u32) -> Option<Check> {
     let user = procfs::user_of(pid).ok().filter(|user| ![0, geteuid().as_raw()].contains(user))?;
     match procfs::thread_state(pid) {
@@ -120,11 +123,13 @@ fn leftover_locks() -> Check {
             );
         }
     };
+
     let kept = leftovers.kept().map(|(lock, model_dir)| match model_dir {
         Some(model_dir) => format!("{} for {}", lock.display(), model_dir.display()),
         None => lock.display().to_string(),
     });
     let kept: Vec<_> = kept.collect();
+
     match (&kept[..], leftovers.removed.len()) {
         ([], 0) => Check::ok(LEFTOVER_LOCKS, "no killed agent has left a kernel lock"),
         ([], removed) => Check::ok(

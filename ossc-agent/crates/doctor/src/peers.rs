@@ -5,7 +5,7 @@ use ossc_base::error_chain;
 use ossc_peer::Config;
 use ossc_peer::probe::{ProbeOutcome, SeedProbe, probe_seeds};
 
-/// One check for each seed. An unreachable peer is only a warning: a load works without it, and it may start later.
+/// Checks each seed. An unreachable peer is only a warning: a load works without it, and it may start later.
 pub(super) async fn checks(config: &Config) -> Vec<Check> {
     match probe_seeds(config).await {
         Ok(seeds) => seeds.iter().flat_map(seed).collect(),

@@ -1,5 +1,6 @@
-//! Report of the checks, as text for people and as JSON for programs. The JSON has a version number. As long as it
-//! stays the same, fields are only added, never renamed or removed.
+//! Report of the checks, as text for people and as JSON for programs.
+//!
+//! The JSON carries a version number. Within one version, fields are only added, never renamed or removed.
 
 use std::fmt;
 
@@ -119,6 +120,7 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let width = self.checks_in_text().map(|check| check.name.chars().count()).max().unwrap_or(0);
+
         for (group, checks) in &self.groups {
             writeln!(f, "{group}")?;
             for Check { name, verdict, seen, advice, .. } in

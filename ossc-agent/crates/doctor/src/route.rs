@@ -1,6 +1,7 @@
-//! Checks whether packets from a source address leave through the NIC that has it. Without a rule for each address, the
-//! kernel routes by destination alone, so that every connection leaves through the first NIC, whatever address it is
-//! bound to (docs/reference/network.md has the rules).
+//! Checks whether packets from a source address leave through the NIC that owns it.
+//!
+//! Without a rule for each address, the kernel routes by destination alone. Then every connection leaves through the
+//! first NIC, whatever address it is bound to. docs/reference/network.md lists the rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -11,7 +12,7 @@ use ossc_sys::interfaces::{interface_of, speed};
 use super::report::Check;
 use ossc_base::Nic;
 
-/// Checks the route of a source. Connections that are bound to an interface always use it, so it only has to exist.
+/// Checks the route of a source. A connection that is bound to an interface always uses it, so it only has to exist.
 pub(super) fn check(source: &Nic, endpoint: &[SocketAddr]) -> Check {
     let name = format!("source {source}");
     match source {
@@ -39,6 +40,7 @@ fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
         let advice = "use an IPv4 source, or an endpoint with IPv6";
         return Check::fail(name, "the endpoint has no address of this family", advice);
     };
+
     match outgoing_interface(source, target) {
         Ok(interface) => check_interface(name, &owner, &interface, &link_speed(&owner)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Check::warn(
@@ -58,6 +60,8 @@ fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
 fn outgoing_interface(source: IpAddr, target: IpAddr) -> io::Result<String> {
     let (source, target) = (source.to_string(), target.to_string());
     let output = Command::new("ip").args(["route", "get", &target, "from", &source]).output()?;
+
+    // The interface is the word after `dev`.
     let text = String::from_utf8_lossy(if output.status.success() { &output.stdout } else { &output.stderr });
     let mut words = text.split_whitespace().skip_while(|word| *word != "dev");
     words.nth(1).map(str::to_owned).ok_or_else(|| io::Error::other(text.trim().to_owned()))

@@ -28,6 +28,7 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
             return vec![Check::fail("model directory", format!("{}: {error}", dir.display()), advice)];
         }
     };
+
     let mut checks = vec![model_directory(model_dir, dir)];
     if config.in_memory && is_on_disk(dir) {
         checks.push(Check::ok("file system", "tmpfs, which will be mounted: the model takes memory"));
@@ -35,6 +36,7 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
         checks.extend(objects.map(|objects| free_space(memory, missing_bytes(model_dir, objects))));
         return checks;
     }
+
     checks.push(file_system(&opened));
     if let Some(objects) = objects {
         checks.push(match FreeSpace::of(&opened) {
@@ -83,6 +85,7 @@ fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
 fn free_space(space: FreeSpace, missing: u64) -> Check {
     let Some(free) = space.bytes else { return Check::ok("free space", "the file system has no limit") };
     let seen = format!("{} free, {} to be loaded", ByteSize(free), ByteSize(missing));
+
     if free < missing {
         let more = ByteSize(missing - free);
         return Check::fail(
@@ -124,6 +127,7 @@ pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -
             return Check::warn("place", format!("cannot measure the disk: {error}"), advice);
         }
     };
+
     let memory = memory::available_bytes().unwrap_or(0);
     recommend(Measurements {
         model,
@@ -143,6 +147,7 @@ fn recommend(measurements: Measurements) -> Check {
     if memory < model {
         return Check::ok("place", format!("{disk}; memory is too small for the model"));
     }
+
     let seen = format!("{disk}; {in_memory} s in memory");
     if on_disk > in_memory + in_memory / 5 + 1 {
         return Check::warn("place", seen, "use --in-memory to keep the model in memory");

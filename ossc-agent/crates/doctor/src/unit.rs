@@ -1,7 +1,7 @@
 //! Runs the doctor with the settings and privileges of a systemd unit.
 //!
-//! `cli` calls [`run_as`] for `--unit`. systemd starts a copy of the unit whose program is the doctor. The copy exists in
-//! /run until the doctor ends, and the unit itself is neither changed nor stopped.
+//! `cli` calls [`run_as`] for `--unit`. systemd starts a copy of the unit whose program is the doctor. The copy exists
+//! in /run until the doctor exits, and the unit itself is neither changed nor stopped.
 
 use std::path::PathBuf;
 use std::process::{self, Command};
@@ -19,17 +19,20 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     if !found.status.success() {
         return Err(io::Error::other(String::from_utf8_lossy(&found.stderr).trim().to_owned()));
     }
+
     let name = copy_name(unit);
     let (file, output) = (PathBuf::from(RUNTIME_UNITS).join(&name), PathBuf::from("/run").join(&name));
     let settings = String::from_utf8_lossy(&found.stdout);
     let copy = copy_of(&settings, arguments, &output.display().to_string())
         .ok_or_else(|| io::Error::other(format!("{unit} has no ExecStart=")))?;
+
     fs::create_dir_all(RUNTIME_UNITS)?;
     fs::write(&file, copy)?;
     let started = Command::new("systemctl").args(["start", "--quiet", "--", &name]).output();
     fs::remove_file(&file)?;
     let report = fs::read_to_string(&output).unwrap_or_default();
     fs::remove_file(&output).ok();
+
     let started = started?;
     if report.is_empty() {
         let reason = String::from_utf8_lossy(&started.stderr).trim().to_owned();
@@ -51,6 +54,7 @@ fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
     let mut commands = settings.lines().filter_map(|line| line.strip_prefix("ExecStart="));
     let command = commands.next_back().filter(|command| !command.is_empty())?;
     let (program, flags) = command.split_once(' ').unwrap_or((command, ""));
+
     Some(format!(
         "{settings}\n[Unit]\nCollectMode=inactive-or-failed\n[Service]\nType=oneshot\nRestart=no\nStandardOutput=file:{output}\n\
          ExecStart=\nExecStart={program} doctor {arguments} {flags}\n"
