@@ -28,11 +28,18 @@ const BTF: &str = "/sys/kernel/btf/vmlinux";
 /// `dir` is on the file system of the model directory, if that is known.
 pub(super) fn checks(dir: Option<&Path>) -> Vec<Check> {
     let mut checks = vec![release(), privileges()];
-    checks.extend(dir.map(gate));
-    checks.extend(dir.and_then(mark_removal));
+    if let Some(dir) = dir {
+        checks.push(gate(dir));
+        if let Some(check) = mark_removal(dir) {
+            checks.push(check);
+        }
+    }
+
     checks.push(lockdown());
     checks.push(btf());
-    checks.extend(dir.map(kernel_lock));
+    if let Some(dir) = dir {
+        checks.push(kernel_lock(dir));
+    }
     checks.extend(probes());
 
     checks.push(cgroups());
@@ -69,16 +76,16 @@ fn privileges() -> Check {
 /// Whether readers stay held when a virus scanner stops. `None` if that cannot be tried, which `gate` reports.
 fn mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
-    Some(if ossc_gate::drops_events_on_unmark(dir).ok()? {
-        Check::warn(
-            name,
-            "while a reader waits and another program removes its mark, the kernel does not hold later readers \
-             (CVE-2026-46150)",
-            "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"When readers can see zeros\")",
-        )
-    } else {
-        Check::ok(name, "readers wait also after other programs have removed theirs")
-    })
+    if !ossc_gate::drops_events_on_unmark(dir).ok()? {
+        return Some(Check::ok(name, "readers wait also after other programs have removed theirs"));
+    }
+
+    Some(Check::warn(
+        name,
+        "while a reader waits and another program removes its mark, the kernel does not hold later readers \
+         (CVE-2026-46150)",
+        "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"When readers can see zeros\")",
+    ))
 }
 
 fn gate(dir: &Path) -> Check {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use self::origin::OriginReport;
 pub use self::report::{Check, Report, Verdict};
-use ossc_base::{error_chain, total_size};
+use ossc_base::{Object, error_chain, total_size};
 use ossc_config::Config;
 
 /// Checks this machine, the model directory and the connections to the stores for the load that `config` describes. An
@@ -34,14 +34,8 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
     let config = match config {
         Ok(config) => Some(config),
         Err(error) => {
-            report.add(
-                "configuration",
-                vec![Check::fail(
-                    "settings",
-                    error_chain(error),
-                    "correct the configuration; everything that depends on it was not checked",
-                )],
-            );
+            let advice = "correct the configuration; everything that depends on it was not checked";
+            report.add("configuration", vec![Check::fail("settings", error_chain(error), advice)]);
             None
         }
     };
@@ -54,17 +48,11 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
         Some(config) => check_origin(config, measure_time).await,
         None => OriginReport::default(),
     };
-    if let (Some(config), Some(dir)) = (config, model_dir.as_deref()) {
-        let mut checks = storage::checks(config, dir, objects.as_deref());
-        let is_on_disk = !config.in_memory && storage::is_on_disk(dir);
-        if let (Some(objects), Some(speed), true) = (&objects, speed, is_on_disk) {
-            let model = total_size(objects);
-            checks.push(storage::disk_speed(dir, model, speed, measure_time));
-        }
-        let sizes = Vec::from_iter(objects.iter().flatten().map(|object| object.size));
-        let found = ossc_load::bottlenecks::find(config, Some(dir), &sizes, speed.is_some());
-        checks.extend(found.into_iter().map(|(seen, advice)| Check::warn("bottleneck", seen, advice)));
-        report.add("storage", checks);
+
+    if let Some(config) = config
+        && let Some(dir) = &model_dir
+    {
+        report.add("storage", check_storage(config, dir, objects.as_deref(), speed, measure_time));
     }
     report.add("memory", memory::checks(objects.as_deref()));
     report.add("network", network);
@@ -81,7 +69,32 @@ pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
     report
 }
 
-/// Checks the connection to each store of the model. The throughput is that of the first one.
+/// Checks the storage of the model directory. `network_speed` is in bytes per second, if it was measured.
+fn check_storage(
+    config: &Config,
+    dir: &Path,
+    objects: Option<&[Object]>,
+    network_speed: Option<u64>,
+    measure_time: Duration,
+) -> Vec<Check> {
+    let mut checks = storage::checks(config, dir, objects);
+
+    let is_on_disk = !config.in_memory && storage::is_on_disk(dir);
+    if is_on_disk
+        && let Some(objects) = objects
+        && let Some(network_speed) = network_speed
+    {
+        checks.push(storage::disk_speed(dir, total_size(objects), network_speed, measure_time));
+    }
+
+    let sizes: Vec<_> = objects.unwrap_or_default().iter().map(|object| object.size).collect();
+    for (seen, advice) in ossc_load::bottlenecks::find(config, Some(dir), &sizes, network_speed.is_some()) {
+        checks.push(Check::warn("bottleneck", seen, advice));
+    }
+    checks
+}
+
+/// Checks the connection to each store of the model. Measures the throughput of the first store only.
 async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
     let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
     let mut report = check_source(config, first, measure_time).await;
@@ -94,22 +107,27 @@ async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
     }
 
     if !others.is_empty() && report.objects.is_some() {
-        let client = ossc_origin::Client::for_sources(config.sources.iter(), Default::default());
-        let listed = match client {
-            Ok(client) => client.list_with_archived().await.map(drop),
-            Err(error) => Err(error),
-        };
-        report.checks.push(match listed {
-            Ok(()) => Check::ok("names", "each file of the model is in one source only"),
-            Err(error) => Check::fail("names", error_chain(&error), "the message above says what to do"),
-        });
+        report.checks.push(check_unique_names(config).await);
     }
     report
 }
 
-async fn check_source(config: &Config, source: &ossc_origin::Config, throughput: Duration) -> OriginReport {
+/// Lists all sources together, which fails if two of them contain the same file.
+async fn check_unique_names(config: &Config) -> Check {
+    let listed = match ossc_origin::Client::for_sources(config.sources.iter(), Default::default()) {
+        Ok(client) => client.list_with_archived().await.map(drop),
+        Err(error) => Err(error),
+    };
+
+    match listed {
+        Ok(()) => Check::ok("names", "each file of the model is in one source only"),
+        Err(error) => Check::fail("names", error_chain(&error), "the message above says what to do"),
+    }
+}
+
+async fn check_source(config: &Config, source: &ossc_origin::Config, measure_time: Duration) -> OriginReport {
     match ossc_origin::Client::new(source.clone()) {
-        Ok(client) => origin::checks(config, source, &client, throughput).await,
+        Ok(client) => origin::checks(config, source, &client, measure_time).await,
         Err(error) => {
             let advice = "correct the setting that the message names";
             OriginReport {

@@ -16,8 +16,12 @@ pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
     let model = objects.map(total_size);
 
     let mut checks = Vec::new();
-    checks.extend(memory::available_bytes().map(|available| available_memory(available, model)));
-    checks.extend(memory::dirty_limit().map(|limit| dirty_limit(limit, model)));
+    if let Some(available) = memory::available_bytes() {
+        checks.push(available_memory(available, model));
+    }
+    if let Some(limit) = memory::dirty_limit() {
+        checks.push(dirty_limit(limit, model));
+    }
     checks.push(cgroup_limit(memory::cgroup_limit(), model));
     checks
 }

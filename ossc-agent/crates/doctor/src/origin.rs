@@ -35,12 +35,19 @@ pub(super) struct OriginReport {
     pub(super) speed: Option<u64>,
 }
 
+/// What one connection of a measurement received.
+struct ReadOutcome {
+    bytes: u64,
+    /// Why the connection stopped early.
+    error: Option<Error>,
+}
+
 /// Checks each step of the connection to one source of the model.
 pub(super) async fn checks(
     config: &Config,
     source: &ossc_origin::Config,
     client: &Client,
-    throughput: Duration,
+    measure_time: Duration,
 ) -> OriginReport {
     let mut checks = Vec::new();
     let listed = async {
@@ -57,7 +64,10 @@ pub(super) async fn checks(
         }
     };
     checks.push(check);
-    checks.extend(region(source, client.region()));
+
+    if let Some(check) = region(source, client.region()) {
+        checks.push(check);
+    }
     if let Some(first) = archived.first() {
         checks.push(check_archived_read(client, first, archived.len()).await);
     }
@@ -68,10 +78,13 @@ pub(super) async fn checks(
         let read = check_read(client, source, &sample).await;
         let may_read = read.verdict == super::Verdict::Ok;
         checks.push(read);
-        if may_read && !throughput.is_zero() {
-            let (rates, sum) = measure_sources(config, client, &sample, &objects, throughput);
+
+        if may_read && !measure_time.is_zero() {
+            let (rates, total_rate) = measure_sources(config, client, &sample, &objects, measure_time);
             checks.extend(rates);
-            speed = Some(sum).filter(|sum| *sum > 0);
+            if total_rate > 0 {
+                speed = Some(total_rate);
+            }
         }
     }
 
@@ -136,18 +149,22 @@ fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
     let advice = "set the clock (chrony or systemd-timesyncd)";
     match ahead.saturating_abs() {
         // Requests to a hub are not signed.
-        off if off > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
-        off if off > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
+        skew if skew > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
+        skew if skew > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
         _ => Check::ok("clock", seen),
     }
 }
 
 /// A warning if the bucket of S3 is not in the region of the settings. Each connection then begins with a refusal.
 fn region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
-    let (given, found) = (config.region.as_deref()?, found?);
+    let given = config.region.as_deref()?;
+    let found = found?;
+    if *config.kind != S3 || given == found {
+        return None;
+    }
+
     let seen = format!("the bucket is in {found}, not in {given}");
-    let is_wrong = *config.kind == S3 && given != found;
-    is_wrong.then(|| Check::warn("region", seen, format!("set --region {found}, or AWS_REGION")))
+    Some(Check::warn("region", seen, format!("set --region {found}, or AWS_REGION")))
 }
 
 /// Lists the objects that the load needs.
@@ -264,13 +281,15 @@ fn measure_sources(
         [] => vec![None],
         sources => sources.iter().map(Some).collect(),
     };
-    let (threads, each) = (config.fetch.threads.get(), config.fetch.connections_per_thread.get());
-    let connections = threads.saturating_mul(each);
+    let threads = config.fetch.threads.get();
+    let connections_per_thread = config.fetch.connections_per_thread.get();
+    let connections = threads.saturating_mul(connections_per_thread);
+
     let mut checks = Vec::new();
     let mut sum = 0;
     for source in sources {
         let name = source.map_or("throughput".to_owned(), |source| format!("throughput {source}"));
-        match measure_source(client, sample, source, threads, each, time) {
+        match measure_source(client, sample, source, threads, connections_per_thread, time) {
             Ok(rate) => {
                 sum += rate;
                 let seen = format!("{}/s with {connections} connections", ByteSize(rate));
@@ -302,15 +321,20 @@ fn measure_source(
 ) -> Result<u64, Error> {
     let began = Instant::now();
     let until = began + time;
-    let work =
-        |first| move || read_by_thread(client, sample, source, first..first + connections_per_thread, until);
-    let ended: Vec<(u64, Option<Error>)> = thread::scope(|scope| {
-        let threads: Vec<_> =
-            (0..threads).map(|index| scope.spawn(work(index * connections_per_thread))).collect();
-        threads.into_iter().filter_map(|thread| thread.join().ok()).flatten().collect()
+
+    let outcomes: Vec<ReadOutcome> = thread::scope(|scope| {
+        let spawn = |index: u32| {
+            let first = index * connections_per_thread;
+            scope.spawn(move || {
+                read_by_thread(client, sample, source, first..first + connections_per_thread, until)
+            })
+        };
+        let handles: Vec<_> = (0..threads).map(spawn).collect();
+        handles.into_iter().filter_map(|handle| handle.join().ok()).flatten().collect()
     });
-    let bytes: u64 = ended.iter().map(|(bytes, _)| bytes).sum();
-    match ended.into_iter().find_map(|(_, error)| error) {
+
+    let bytes: u64 = outcomes.iter().map(|outcome| outcome.bytes).sum();
+    match outcomes.into_iter().find_map(|outcome| outcome.error) {
         Some(error) if bytes == 0 => Err(error),
         _ => Ok(per_second(bytes, began.elapsed().min(time))),
     }
@@ -323,7 +347,7 @@ fn read_by_thread(
     source: Option<&Nic>,
     connections: Range<u32>,
     until: Instant,
-) -> Vec<(u64, Option<Error>)> {
+) -> Vec<ReadOutcome> {
     let runtime = match ossc_sys::wait::event_loop() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -339,7 +363,9 @@ fn read_by_thread(
     runtime.block_on(async {
         let mut tasks = JoinSet::new();
         for index in connections {
-            let (client, object, source) = (client.clone(), sample.clone(), source.cloned());
+            let client = client.clone();
+            let object = sample.clone();
+            let source = source.cloned();
             tasks.spawn(
                 async move { read_until(&client, &object, source.as_ref(), index.into(), until).await },
             );
@@ -355,15 +381,15 @@ async fn read_until(
     source: Option<&Nic>,
     index: u64,
     until: Instant,
-) -> (u64, Option<Error>) {
+) -> ReadOutcome {
     let mut connection = client.connection(source.cloned());
-    let places = object.size.div_ceil(REQUEST_BYTES).max(1);
+    let block_count = object.size.div_ceil(REQUEST_BYTES).max(1);
     let mut bytes = 0_u64;
 
     let read = async {
-        let mut place = index;
+        let mut block = index;
         loop {
-            let start = place % places * REQUEST_BYTES;
+            let start = block % block_count * REQUEST_BYTES;
             let range = ByteRange::new(start, (start + REQUEST_BYTES).min(object.size));
             let mut body = connection.get(object, range).await?;
             while let Some(piece) = body.next(usize::MAX).await? {
@@ -372,13 +398,17 @@ async fn read_until(
                 }
                 bytes = bytes.saturating_add(piece.len() as u64);
             }
-            place = place.wrapping_add(1);
+            block = block.wrapping_add(1);
         }
     };
 
     let time_limit = until.saturating_duration_since(Instant::now()) + REQUEST_TIMEOUT;
-    let error = tokio::time::timeout(time_limit, read).await.ok().and_then(Result::err);
-    (bytes, error)
+    let error = match tokio::time::timeout(time_limit, read).await {
+        Ok(Err(error)) => Some(error),
+        // A timeout ends the measurement like the deadline does.
+        Ok(Ok(())) | Err(_) => None,
+    };
+    ReadOutcome { bytes, error }
 }
 
 #[cfg(test)]

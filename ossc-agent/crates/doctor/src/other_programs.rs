@@ -65,18 +65,22 @@ fn other_users() -> Option<Check> {
     }
 
     let child = start_as_nobody().ok();
-    let own = child.as_ref().map(Child::id);
-    let candidates = own.into_iter().chain(procfs::process_ids().unwrap_or_default());
-    let inspect = move || candidates.filter_map(inspect).next();
-    let thread = privileges::spawn("ossc-doctor", privileges::caller_inspection(), inspect);
-    let found = thread.ok().and_then(|thread| thread.join().ok()?);
-    // `wait` closes the input of the child, which then ends.
-    drop(child.map(|mut child| child.wait()));
-    Some(
-        found.unwrap_or_else(|| {
-            Check::ok(OTHER_USERS, "not tried, because no process of another user was found")
-        }),
-    )
+    let child_pid = child.as_ref().map(Child::id);
+    let candidates = child_pid.into_iter().chain(procfs::process_ids().unwrap_or_default());
+
+    let inspect_first = move || candidates.filter_map(inspect).next();
+    let found = match privileges::spawn("ossc-doctor", privileges::caller_inspection(), inspect_first) {
+        Ok(thread) => thread.join().unwrap_or_default(),
+        Err(_) => None,
+    };
+
+    if let Some(mut child) = child {
+        // `wait` closes the child's input, so the child exits. Its status does not matter.
+        child.wait().ok();
+    }
+
+    let not_tried = || Check::ok(OTHER_USERS, "not tried, because no process of another user was found");
+    Some(found.unwrap_or_else(not_tried))
 }
 
 /// Starts cat(1), and waits for its first answer: a process becomes visible to its user late in execve(2).
@@ -84,8 +88,11 @@ fn start_as_nobody() -> io::Result<Child> {
     let mut command = Command::new("cat");
     command.env_clear().uid(NOBODY).gid(NOBODY).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    if let Some((input, output)) = child.stdin.as_mut().zip(child.stdout.as_mut()) {
-        // A child that does not answer has ended, and `inspect` skips it.
+
+    if let Some(input) = &mut child.stdin
+        && let Some(output) = &mut child.stdout
+    {
+        // If the child does not answer, it has exited, and `inspect` skips it.
         drop(input.write_all(b"?").and_then(|()| output.read_exact(&mut [0])));
     }
     Ok(child)
@@ -93,7 +100,11 @@ fn start_as_nobody() -> io::Result<Child> {
 
 /// Tries to read the system call of a process. Returns `None` if the process belongs to this user or root, or exited.
 fn inspect(pid: u32) -> Option<Check> {
-    let user = procfs::user_of(pid).ok().filter(|user| ![0, geteuid().as_raw()].contains(user))?;
+    let user = procfs::user_of(pid).ok()?;
+    if [0, geteuid().as_raw()].contains(&user) {
+        return None;
+    }
+
     match procfs::thread_state(pid) {
         Ok(_) => Some(Check::ok(
             OTHER_USERS,
@@ -146,7 +157,12 @@ fn leftover_locks() -> Check {
 
 /// The checks of this group.
 pub(super) fn checks() -> Vec<Check> {
-    [Some(scanners()), other_users(), Some(leftover_locks())].into_iter().flatten().collect()
+    let mut checks = vec![scanners()];
+    if let Some(check) = other_users() {
+        checks.push(check);
+    }
+    checks.push(leftover_locks());
+    checks
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Checks whether the configured seeds answer and accept this node.
 
+use std::net::SocketAddr;
+
 use super::report::Check;
 use ossc_base::error_chain;
 use ossc_peer::Config;
@@ -8,7 +10,7 @@ use ossc_peer::probe::{ProbeOutcome, SeedProbe, probe_seeds};
 /// Checks each seed. An unreachable peer is only a warning: a load works without it, and it may start later.
 pub(super) async fn checks(config: &Config) -> Vec<Check> {
     match probe_seeds(config).await {
-        Ok(seeds) => seeds.iter().flat_map(seed).collect(),
+        Ok(seeds) => seeds.iter().flat_map(check_seed).collect(),
         Err(error) => {
             let advice = "the agent does not start without these keys; see docs/guides/peers.md";
             vec![Check::fail("keys for peers", error_chain(&error), advice)]
@@ -16,37 +18,42 @@ pub(super) async fn checks(config: &Config) -> Vec<Check> {
     }
 }
 
-fn seed(probe: &SeedProbe) -> Vec<Check> {
+/// Returns one check for each address of a seed.
+fn check_seed(probe: &SeedProbe) -> Vec<Check> {
     let name = format!("peer {}", probe.seed);
     let addresses = match &probe.addresses {
-        Ok(addresses) if addresses.is_empty() => return vec![unknown(name, "it has no address")],
+        Ok(addresses) if addresses.is_empty() => return vec![unresolved(name, "it has no address")],
         Ok(addresses) => addresses,
-        Err(error) => return vec![unknown(name, &error.to_string())],
+        Err(error) => return vec![unresolved(name, &error.to_string())],
     };
-    let answer = |(address, answer): &(std::net::SocketAddr, ProbeOutcome)| match answer {
+
+    addresses.iter().map(|(address, outcome)| check_address(&name, address, outcome)).collect()
+}
+
+fn check_address(name: &str, address: &SocketAddr, outcome: &ProbeOutcome) -> Check {
+    match outcome {
         ProbeOutcome::Reachable(node, time) => {
-            Check::ok(name.clone(), format!("{node} at {address} answers in {} ms", time.as_millis()))
+            Check::ok(name, format!("{node} at {address} answers in {} ms", time.as_millis()))
         }
         ProbeOutcome::NoBlock(node, error) => Check::warn(
-            name.clone(),
+            name,
             format!("{node} at {address} answers, but a block does not arrive: {error}"),
             "check that the MTU of both nodes fits the network between them; until then, blocks are read from the store",
         ),
         ProbeOutcome::Unreachable(error) => Check::warn(
-            name.clone(),
+            name,
             format!("no answer from {address}: {error}"),
             "allow TCP to that port, and start an agent there; until then, its blocks are read from the store",
         ),
         ProbeOutcome::Refused(error) => Check::fail(
-            name.clone(),
+            name,
             format!("{address} and this node do not accept each other: {error}"),
             "give both nodes the same --peers-cluster, and the same key or certificates of the same authority",
         ),
-    };
-    addresses.iter().map(answer).collect()
+    }
 }
 
-fn unknown(name: String, why: &str) -> Check {
+fn unresolved(name: String, why: &str) -> Check {
     Check::warn(
         name,
         why,

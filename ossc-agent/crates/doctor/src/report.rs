@@ -123,16 +123,17 @@ impl fmt::Display for Report {
 
         for (group, checks) in &self.groups {
             writeln!(f, "{group}")?;
-            for Check { name, verdict, seen, advice, .. } in
-                checks.iter().filter(|check| !check.is_only_in_json)
-            {
+            for check in checks.iter().filter(|check| !check.is_only_in_json) {
+                let Check { name, verdict, seen, advice, .. } = check;
                 writeln!(f, "  {verdict:<4}  {name:<width$}  {}", escape_control(seen))?;
                 if let Some(advice) = advice {
                     writeln!(f, "  {:<4}  {:<width$}  -> {}", "", "", escape_control(advice))?;
                 }
             }
         }
-        let (failed, warned) = (self.count(Verdict::Fail), self.count(Verdict::Warn));
+
+        let failed = self.count(Verdict::Fail);
+        let warned = self.count(Verdict::Warn);
         writeln!(f, "{} checks: {failed} failed, {warned} with a warning", self.checks_in_text().count())
     }
 }

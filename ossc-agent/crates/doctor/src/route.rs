@@ -58,7 +58,8 @@ fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
 
 /// The NIC through which packets from `source` to `target` leave (ip-route(8)).
 fn outgoing_interface(source: IpAddr, target: IpAddr) -> io::Result<String> {
-    let (source, target) = (source.to_string(), target.to_string());
+    let source = source.to_string();
+    let target = target.to_string();
     let output = Command::new("ip").args(["route", "get", &target, "from", &source]).output()?;
 
     // The interface is the word after `dev`.

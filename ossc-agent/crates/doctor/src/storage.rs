@@ -33,7 +33,9 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
     if config.in_memory && is_on_disk(dir) {
         checks.push(Check::ok("file system", "tmpfs, which will be mounted: the model takes memory"));
         let memory = FreeSpace { bytes: memory::available_bytes(), total: 0, inodes: None, is_memory: true };
-        checks.extend(objects.map(|objects| free_space(memory, missing_bytes(model_dir, objects))));
+        if let Some(objects) = objects {
+            checks.push(free_space(memory, missing_bytes(model_dir, objects)));
+        }
         return checks;
     }
 
@@ -88,11 +90,8 @@ fn free_space(space: FreeSpace, missing: u64) -> Check {
 
     if free < missing {
         let more = ByteSize(missing - free);
-        return Check::fail(
-            "free space",
-            seen,
-            format!("free {more} or more, or choose another file system"),
-        );
+        let advice = format!("free {more} or more, or choose another file system");
+        return Check::fail("free space", seen, advice);
     }
     if free - missing < missing / RESERVE_SHARE {
         return Check::warn("free space", seen, "free some space: a nearly full file system is slow");
@@ -139,10 +138,12 @@ pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -
 }
 
 fn recommend(measurements: Measurements) -> Check {
-    let Measurements { model, network, disk, dirty_limit: ahead, memory } = measurements;
+    let Measurements { model, network, disk, dirty_limit, memory } = measurements;
     let seconds = |bytes: u64, speed: u64| bytes / speed.max(1);
     let in_memory = seconds(model, network);
-    let on_disk = in_memory.max(seconds(model.saturating_sub(ahead), disk));
+    // The page cache absorbs the first `dirty_limit` bytes, so only the rest waits for the disk.
+    let on_disk = in_memory.max(seconds(model.saturating_sub(dirty_limit), disk));
+
     let disk = format!("about {on_disk} s on this disk, which writes {}/s", ByteSize(disk));
     if memory < model {
         return Check::ok("place", format!("{disk}; memory is too small for the model"));

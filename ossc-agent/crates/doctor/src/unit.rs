@@ -21,15 +21,18 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     }
 
     let name = copy_name(unit);
-    let (file, output) = (PathBuf::from(RUNTIME_UNITS).join(&name), PathBuf::from("/run").join(&name));
+    let unit_file = PathBuf::from(RUNTIME_UNITS).join(&name);
+    let output = PathBuf::from("/run").join(&name);
     let settings = String::from_utf8_lossy(&found.stdout);
     let copy = copy_of(&settings, arguments, &output.display().to_string())
         .ok_or_else(|| io::Error::other(format!("{unit} has no ExecStart=")))?;
 
     fs::create_dir_all(RUNTIME_UNITS)?;
-    fs::write(&file, copy)?;
+    fs::write(&unit_file, copy)?;
     let started = Command::new("systemctl").args(["start", "--quiet", "--", &name]).output();
-    fs::remove_file(&file)?;
+
+    // Clean up before checking the start. The output is missing if the copy did not run.
+    fs::remove_file(&unit_file)?;
     let report = fs::read_to_string(&output).unwrap_or_default();
     fs::remove_file(&output).ok();
 
