@@ -4,7 +4,7 @@ const STANDARD: &str = ".amazonaws.com";
 const CHINA: &str = ".amazonaws.com.cn";
 const EUROPEAN_SOVEREIGN_CLOUD: &str = ".amazonaws.eu";
 
-/// All of them, with a leading dot.
+/// All domains, with a leading dot.
 pub(crate) const AWS_DOMAINS: [&str; 3] = [STANDARD, CHINA, EUROPEAN_SOVEREIGN_CLOUD];
 
 /// The domain of a region, with a leading dot.

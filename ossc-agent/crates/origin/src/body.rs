@@ -1,6 +1,7 @@
 //! The bytes of a range of an object, lent to the consumer piece by piece.
 //!
-//! They come from a connection or a file into `piece_buffer`. A [`Sink`] receives those of plain HTTP without a buffer.
+//! The bytes come from a connection or a file into `piece_buffer`. With plain HTTP, a [`Sink`] can receive them without
+//! a buffer.
 //!
 //! A body that ends early, stalls or stays below the minimum rate is an error. After an error, and when a body is
 //! dropped before its end, the connection is closed, because the next response could not be told from the rest of the
@@ -25,13 +26,13 @@ use ossc_http::dial::Stream;
 use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::ObservedRequest;
 
-/// Longest wait for the end of the chunks.
+/// Timeout for the end of a chunked body.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
-/// Bytes of a term that are waited for at once, so that a fast connection does not wake up for each packet.
+/// Bytes of a term to wait for at once, so that a fast connection does not wake up for each packet.
 const TERM_BATCH: usize = 256 << 10;
-/// Minimum rate, bytes a second, over one and a half request timeouts of waiting. Below it, another connection does
-/// better. Far below the 100 KiB/s that is the least OSS lets a user throttle a request to (`x-oss-traffic-limit`),
-/// even if 50 share that.
+/// Minimum rate in bytes per second, measured over 1.5 request timeouts of waiting. Below it, another connection does
+/// better. It is far below the lowest throttle that OSS lets a user set, 100 KiB/s (`x-oss-traffic-limit`), even if 50
+/// requests share that.
 const MIN_BYTES_PER_SECOND: u64 = 2 << 10;
 
 /// A response whose head has been received, and whose body is still to come.
@@ -44,7 +45,7 @@ pub(super) struct Response {
 /// A response that was checked against its request.
 pub(super) struct Received {
     pub(super) response: Response,
-    /// Bytes of the object that its body gives.
+    /// Number of bytes of the object that the body delivers.
     pub(super) length: u64,
     /// See [`Body::object_digest`] and [`Body::has_checksums`].
     pub(super) digest: (Option<Digest>, bool),
@@ -61,14 +62,14 @@ pub(super) struct TermReader {
 /// A range while it is received. An error is final. If a future is dropped, no byte is lost: the next call continues.
 #[derive(Default)]
 pub struct Body<'a> {
-    /// Gets the connection back after the whole body was received. None if it cannot serve another request.
+    /// Where the connection is returned after the whole body. `None` if it cannot serve another request.
     idle: Option<&'a mut Option<Stream>>,
-    /// Longest silence of the server.
+    /// How long the server may stay silent.
     request_timeout: Duration,
     target: String,
     /// None after the whole body was received and the connection returned, or after an error.
     stream: Option<Stream>,
-    /// In place of a connection.
+    /// The file that is read in place of a connection.
     file: Option<FileReader>,
     /// Present if the body arrives in chunks, until the last one has ended.
     chunks: Option<ChunkedDecoder>,
@@ -95,7 +96,7 @@ struct MinRateCheck {
 }
 
 impl<'a> Body<'a> {
-    /// The body of a response. `idle` gets the connection back after its last byte.
+    /// Wraps a response. The connection is returned to `idle` after the last byte.
     pub(super) fn new(
         idle: &'a mut Option<Stream>,
         target: String,
@@ -126,19 +127,20 @@ impl<'a> Body<'a> {
         Self { file, observed, remaining: length, has_checksums: true, ..Self::default() }
     }
 
-    /// Whether another request would tell nothing more about the digest of the object.
+    /// Whether another request would reveal nothing more about the digest of the object.
     #[must_use]
     pub fn has_checksums(&self) -> bool {
         self.has_checksums
     }
 
-    /// Digest of the whole object, if the response had it.
+    /// Digest of the whole object, if the response included it.
     #[must_use]
     pub fn object_digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// The next bytes, lent from a buffer: `max`, or as many as the buffer (2 MiB) or the range still has. None at the end of the range.
+    /// Lends the next bytes from a buffer: `max`, or as many as remain in the buffer (2 MiB) or the range. Returns
+    /// `None` at the end of the range.
     pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>> {
         self.fill(max).await?;
         self.finish_if_received();
@@ -156,6 +158,7 @@ impl<'a> Body<'a> {
                 return Err(self.fail(error));
             }
         }
+
         if self.remaining == 0
             && let (Some(chunks), Some(stream)) = (self.chunks.take(), &mut self.stream)
         {
@@ -167,7 +170,8 @@ impl<'a> Body<'a> {
         Ok(())
     }
 
-    /// Waits for the first of these bytes, and receives those at hand. A consumer that takes them at once holds no buffer while it waits.
+    /// Waits for the first of these bytes, and receives those that are available. A consumer that takes them at once
+    /// holds no buffer while it waits.
     pub async fn fill_some(&mut self, max: usize) -> Result<()> {
         let wanted = self.pieces.missing(max, self.remaining);
         if wanted == 0 || !self.pieces.received().is_empty() {
@@ -187,8 +191,8 @@ impl<'a> Body<'a> {
         self.chunks.is_none() && self.term.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
     }
 
-    /// Has `sink` take the next bytes: at least one and at most `max`, as many as arrive soon. 0 at the end of the range. Only for
-    /// a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
+    /// Passes the next bytes to `sink`: at least one and at most `max`, as many as arrive soon. Returns 0 at the end of
+    /// the range. Only for a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize> {
         let count = self.try_receive_into(sink, max).await.map_err(|error| self.fail(error))?;
         self.finish_if_received();
@@ -219,7 +223,7 @@ impl<'a> Body<'a> {
         self.stream.as_mut()?.sample()
     }
 
-    /// Limits the receive window of the connection to so many bytes, or ends the limit.
+    /// Limits the receive window of the connection to this many bytes, or lifts the limit.
     pub fn limit_window(&mut self, bytes: Option<u32>) {
         if let Some(stream) = self.stream.as_mut() {
             stream.limit_window(bytes);
@@ -235,6 +239,7 @@ impl<'a> Body<'a> {
         if self.term.is_some() {
             return self.unpack(wanted).await;
         }
+
         self.wait_readable(wanted).await?;
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let received = match &mut self.chunks {
@@ -246,22 +251,25 @@ impl<'a> Body<'a> {
         self.record(received).map(|_| ())
     }
 
-    /// Receives chunks of a term until one has bytes of the range, and puts at most `wanted` of them into the buffer.
+    /// Receives chunks of a term until one contains bytes of the range, and puts at most `wanted` of them into the
+    /// buffer.
     async fn unpack(&mut self, wanted: usize) -> Result<()> {
         while let (Some(term), Some(stream)) = (&mut self.term, &mut self.stream) {
             if let Some(bytes) = term.decoder.take(wanted) {
                 self.pieces.push(bytes);
                 self.remaining -= bytes.len() as u64;
-                // The rest of the response would precede the next one.
+                // Do not reuse the connection if the rest of this response would precede the next one.
                 self.idle.take_if(|_| self.remaining == 0 && term.decoder.packed_left > 0);
                 return Ok(());
             }
+
             self.waiting_since.get_or_insert_with(Instant::now);
             if stream.unread_bytes() == 0 {
                 let batch = usize::try_from(term.decoder.packed_left).unwrap_or(usize::MAX).min(TERM_BATCH);
                 let waited = stream.wait_readable(batch).await;
                 waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))?;
             }
+
             let received = timeout(self.request_timeout, stream.receive(term.decoder.room())).await;
             if let Ok(Ok(count)) = received
                 && let Err(reason) = term.decoder.advance(count)
@@ -270,6 +278,7 @@ impl<'a> Body<'a> {
                 term.xet.on_failure(&term.key, &error);
                 return Err(error);
             }
+
             self.record(received)?;
             // Dropping the start of a term may take long, and the socket may never run empty.
             tokio::task::coop::consume_budget().await;
@@ -282,6 +291,7 @@ impl<'a> Body<'a> {
         if max == 0 {
             return Ok(0);
         }
+
         self.wait_readable(max).await?;
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let received = timeout(self.request_timeout, stream.receive_into(sink, max)).await;
@@ -304,12 +314,14 @@ impl<'a> Body<'a> {
             Ok(Err(error)) => return Err(Error::transport(&self.target, "receiving the body", error)),
             Err(_) => return Err(self.stalled(0, self.request_timeout)),
         };
+
         if self.term.is_none() {
             self.remaining = self.remaining.saturating_sub(count as u64);
         }
         if let Some(observed) = &mut self.observed {
             observed.on_bytes(count as u64);
         }
+
         match self.min_rate.record(count as u64, waited) {
             Some(bytes) => Err(self.stalled(bytes, self.min_rate.window)),
             None => Ok(count),
@@ -372,6 +384,7 @@ impl MinRateCheck {
         if self.waited < self.window {
             return None;
         }
+
         let bytes = std::mem::take(&mut self.bytes);
         self.waited = Duration::ZERO;
         (bytes < MIN_BYTES_PER_SECOND.saturating_mul(self.window.as_secs())).then_some(bytes)

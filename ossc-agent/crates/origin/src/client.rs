@@ -25,10 +25,11 @@ use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
-/// A store whose listing takes longer gets its connections ahead, because the controller will take it for distant.
+/// If a listing takes longer, connections to its store are opened ahead, because the controller will treat the store as
+/// distant.
 pub const DISTANT_FROM: Duration = ossc_flow::ConnectionController::FIRST_RESPONSE_TIMEOUT;
 
-/// Most bytes that [`Client::read`] takes from a response at a time.
+/// Maximum number of bytes that [`Client::read`] takes from a response at a time.
 const READ_BYTES: usize = 256 << 10;
 
 /// Lists objects, reads their metadata and makes connections. Cheap to clone; shared by all workers.
@@ -39,12 +40,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// The client of one source. Sends nothing; reads the trust stores if TLS is needed.
+    /// Creates the client for one source. Sends nothing; reads the trust stores if TLS is needed.
     pub fn new(config: Config) -> Result<Self> {
         Self::for_sources([&config], Observers::default())
     }
 
-    /// The same for all sources of a model; `observers` record each request.
+    /// Creates the client for all sources of a model. `observers` record each request.
     pub fn for_sources<'a>(
         configs: impl IntoIterator<Item = &'a Config>,
         observers: Observers,
@@ -73,7 +74,7 @@ impl Client {
         Connection::new(Arc::clone(&self.sources), nic)
     }
 
-    /// Records that the listing was late, and starts to open so many more connections to each source.
+    /// Records that the listing was late, and starts to open this many more connections to each source.
     pub fn on_late_listing(&self, connections: u32) {
         for located in self.sources.iter() {
             located.session().inspect(|session| session.dialer.stats.record_late_listing());
@@ -81,18 +82,19 @@ impl Client {
         }
     }
 
-    /// Current metadata of a listed object, with its digest if the source has one. May take a request for each part.
+    /// Fetches the current metadata of a listed object, with its digest if the source has one. May send a request for
+    /// each part.
     pub async fn head(&self, object: &Object) -> Result<Object> {
         let current = source_of(&self.sources, object)?.source.head(object).await?;
         Ok(Object { source: object.source, ..current })
     }
 
-    /// The contents of a listed object, with the retries of a listing. The caller limits its size.
+    /// Reads a listed object, and retries as a listing does. The caller limits its size.
     pub async fn read(&self, object: &Object) -> Result<Vec<u8>> {
         self.read_start(object, object.size).await
     }
 
-    /// The first bytes of a listed object, at most `length`, with the retries of a listing.
+    /// Reads at most the first `length` bytes of a listed object, and retries as a listing does.
     pub async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.read_pieces(object, length.min(object.size), |piece| bytes.extend_from_slice(piece)).await?;
@@ -108,6 +110,7 @@ impl Client {
     ) -> Result<()> {
         let (mut connection, mut retry) = (self.connection(None), RetryState::default());
         let mut received = 0;
+
         while received < length {
             let rest = async {
                 let mut body = connection.get(object, ByteRange::new(received, length)).await?;
@@ -123,12 +126,14 @@ impl Client {
         Ok(())
     }
 
-    /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
+    /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that
+    /// permission.
     pub async fn check_readable(&self, object: &Object) -> Result<()> {
         self.read_start(object, 1).await.map(drop)
     }
 
-    /// Fails if every listed source only adds files to a model that is somewhere else, as the ModelKit of an adapter does.
+    /// Fails if every listed source only adds files to a model that is somewhere else, as the ModelKit of an adapter
+    /// does.
     pub fn check_has_model(&self) -> Result<()> {
         let mut result = Ok(());
         for located in self.sources.iter() {
@@ -143,7 +148,7 @@ impl Client {
         result
     }
 
-    /// Lets later listings have the files of the layers that these indexes know, in place of those layers.
+    /// Makes later listings show the files of the layers that these indexes know, in place of those layers.
     pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
         self.sources
             .iter()
@@ -168,7 +173,7 @@ impl Client {
             && filter.classify(name, &mut filter.no_matches()) == FilterResult::Included
     }
 
-    /// Whether the object is a file of a directory that its owner may execute, as a listing of this client has seen it.
+    /// Whether the object is a file of a directory that its owner may execute, according to a listing of this client.
     #[must_use]
     pub fn is_executable(&self, object: &Object) -> bool {
         source_of(&self.sources, object).is_ok_and(
@@ -176,7 +181,8 @@ impl Client {
         )
     }
 
-    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its parent.
+    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its
+    /// parent.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         let server = |source: &Source| Some(source.http()?.session().endpoint.server.origin());
@@ -199,9 +205,11 @@ impl Client {
         self.sources.iter().filter_map(|it| it.source.http()).flat_map(|it| it.last_commits()).collect()
     }
 
-    /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
-    /// The log names archived objects and those that are left out. Meanwhile it opens connections to each source, so that the
-    /// first requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.
+    /// Lists all objects of the model under the prefix, or the one object that the prefix names.
+    ///
+    /// An empty result is an error. The log names archived objects and those that are left out. Meanwhile, connections
+    /// to each source are opened, so that the first requests for bytes need not wait for handshakes: the minimum of
+    /// `connections` at once, and the maximum if the store is distant.
     pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
@@ -217,7 +225,7 @@ impl Client {
         Ok(listing)
     }
 
-    /// The same without connections, and without a log line about archived objects.
+    /// Like [`Self::list_and_connect`], but opens no connections and does not log archived objects.
     pub async fn list_with_archived(&self) -> Result<Listing> {
         self.list_sources(0..=0).await
     }
@@ -227,6 +235,7 @@ impl Client {
         let (near, distant) = connections.into_inner();
         let mut listings: FuturesOrdered<_> =
             self.sources.iter().map(|source| list_source(source, near, distant)).collect();
+
         let mut all = Listing::default();
         for index in (0..).take(self.sources.len()) {
             let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
@@ -238,16 +247,19 @@ impl Client {
                 all.objects.push(object);
             }
         }
+
         let objects = &mut all.objects;
         if self.sources.len() > 1 {
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
         }
+
         let Some([one, other]) =
             objects.array_windows().find(|[a, b]| a.name == b.name && a.source != b.source)
         else {
             return Ok(all);
         };
+
         let url = |object| source_of(&self.sources, object).map(|found| found.source.url(&object.key));
         let reason = format!(
             "{} would be the same file of the model: remove one of them, or leave out both with --exclude",
@@ -277,7 +289,7 @@ impl Client {
         Ok(found.collect())
     }
 
-    /// Region for which requests are signed: the one of the settings, unless the store named another.
+    /// Region for which requests are signed: the configured one, unless the store named another.
     #[must_use]
     pub fn region(&self) -> Option<&str> {
         self.source().ok()?.session().endpoint.region()
@@ -288,6 +300,7 @@ impl Client {
         let (session, started_at) = (self.source()?.session(), Instant::now());
         let failed = |error| Error::transport(&session.endpoint.authority().host_header(), "HEAD /", error);
         let response = session.probe("/", PROBE_TIMEOUT).await.map_err(failed)?;
+
         let date = response.header("date").and_then(|date| httpdate::parse_http_date(date).ok());
         let clock_offset_seconds = date.map(|date| clock::clock_offset_seconds(date, SystemTime::now()));
         Ok(EndpointProbe { round_trip_time: started_at.elapsed(), clock_offset_seconds })
@@ -306,21 +319,24 @@ fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
     }
 }
 
-/// The objects of a source. Meanwhile, so many connections to a `near` or a `distant` store are opened.
+/// Lists a source. Meanwhile, opens `near` connections to it, or `distant` connections if it turns out to be distant.
 async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Selection> {
     let server = || located.session().map(|session| session.endpoint.authority());
     let assumed = server();
     connect_ahead(located, near);
+
     // The end of the listing cancels this task.
     let (mut timer, shared) = (JoinSet::new(), Arc::clone(located));
     timer.spawn(async move {
         tokio::time::sleep(DISTANT_FROM).await;
         connect_ahead(&shared, distant.saturating_sub(near));
     });
+
     located.locate_once().await;
     if server() != assumed {
         connect_ahead(located, distant);
     }
+
     let (listed, excluded) = located.source.list(&located.filter).await?;
     if listed.is_empty() {
         return Err(Error::NoObject { target: located.source.url(&located.prefix) });
@@ -328,7 +344,7 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     Ok((listed, excluded))
 }
 
-/// Limit for name lookup, connection, TLS and response.
+/// Timeout for name lookup, connection, TLS and response together.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of the endpoint check.

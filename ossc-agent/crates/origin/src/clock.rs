@@ -1,7 +1,8 @@
-//! Tracks the offset between the clock of the store and that of this machine. Stores and STS judge signatures and the
-//! expiry of credentials by their own clocks, and refuse requests that are some minutes off (`RequestTimeTooSkewed`). The
-//! `Date` header of such a response gives the offset, which all requests of a client share from then on. The machine's own
-//! clock is never changed.
+//! Tracks the offset between the clock of the store and that of this machine.
+//!
+//! Stores and STS judge signatures and the expiry of credentials by their own clocks, and reject requests that are some
+//! minutes off (`RequestTimeTooSkewed`). The `Date` header of such a response gives the offset, which all requests of a
+//! client share from then on. The machine's own clock is never changed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -54,12 +55,12 @@ impl ServerClock {
     }
 }
 
-/// The time in a text of RFC 3339.
+/// Parses an RFC 3339 time.
 pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
     text.parse::<Timestamp>().ok().map(SystemTime::from)
 }
 
-/// A time in whole seconds, as RFC 3339 writes it.
+/// Formats a time as RFC 3339, in whole seconds.
 pub(crate) fn format_time(time: SystemTime) -> String {
     format!("{:.0}", Timestamp::try_from(time).unwrap_or_default())
 }

@@ -1,7 +1,7 @@
 //! Settings of one source of a model, and the table row that describes its kind.
 //!
-//! The crate `config` fills in what all kinds share, and [`Kind::configure`] the rest. Secrets are wiped on drop and never
-//! printed.
+//! The crate `config` fills in what all kinds share, and [`Kind::configure`] the rest. Secrets are wiped on drop and
+//! never printed.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -41,26 +41,28 @@ pub struct Kind {
     pub noun: &'static str,
     /// What messages call a URL of this kind.
     pub url_noun: &'static str,
-    /// Variables of its own clients, and the keys of the configuration file that they replace. Of several for one key, the last
-    /// one counts. No other kind gets them, so that keys and endpoints of one cloud never go to another.
+    /// Environment variables of its own clients, and the keys of the configuration file that they override. Of several
+    /// for one key, the last one wins. No other kind sees them, so that keys and endpoints of one cloud never go to
+    /// another.
     pub variables: &'static [(&'static str, &'static str)],
-    /// Whether one of them does not count for this location.
+    /// Whether to ignore one of those variables for this location.
     pub ignores: fn(variable: &str, &Location, &dyn Variables) -> bool,
     /// Its variables whose values are secret.
     pub secret_variables: &'static [&'static CStr],
-    /// Its variables that hold keys or a token themselves. The secret of a pod may set these, so none may name a file or a program.
+    /// Its variables that hold keys or a token themselves. The secret of a pod may set these, so none may name a file
+    /// or a program.
     pub key_variables: &'static [&'static str],
     /// Its variables that name the endpoint or the region. The secret of a pod may set these, too.
     pub endpoint_variables: &'static [&'static str],
-    /// One account has the buckets at all endpoints.
+    /// One account's keys work for the buckets at all endpoints.
     pub has_global_keys: bool,
     /// The cache of its clients, if it is a hub.
     pub hub: Option<ClientCache>,
     /// Completes endpoint and region, and chooses the credentials.
     pub configure: fn(&mut Config, &mut Settings<'_>) -> Result<(), SettingError>,
-    /// What to do about the error of a listing, or of a read. None if the error says it.
+    /// Suggests what to do about the error of a listing or of a read. Returns `None` if the error already says so.
     pub advice: fn(&Error, &Config, is_listing: bool) -> Option<String>,
-    /// None if the URL is not of this kind.
+    /// Returns `None` if the URL is not of this kind.
     pub(crate) parse_url: fn(&str) -> Option<Parsed>,
     /// The provider at an endpoint.
     pub(crate) provider: fn(endpoint: &str) -> &'static Provider,
@@ -127,7 +129,7 @@ pub struct Config {
     pub uses_xet: bool,
     /// Sign with V1 even if the region is known.
     pub signature_v1: bool,
-    /// Where requests have the bucket; None = where the endpoint accepts it.
+    /// Where requests name the bucket; None = where the endpoint accepts it.
     pub addressing: Option<AddressingStyle>,
     /// The requester pays: say so with each request.
     pub request_payer: bool,
@@ -139,7 +141,7 @@ pub struct Config {
     pub exclude: Vec<String>,
     /// HTTP proxy for requests to the endpoint, `http://[user:password@]host:port`; None = no proxy.
     pub proxy: Option<Secret>,
-    /// Proxies in the environment, which count without `proxy`.
+    /// Proxies in the environment, which apply if `proxy` is not set.
     pub proxy_variables: ProxyVariables,
     /// PEM file of trusted root certificates in addition to the system's.
     pub ca_file: Option<PathBuf>,
@@ -178,8 +180,8 @@ impl Config {
         format!("{}{revision}", self.bucket)
     }
 
-    /// Name of the bucket that no bucket of another kind of store has; for OSS the bucket's own name. Nodes with the same
-    /// name have the same checksums of blocks.
+    /// An id of the bucket that is unique across kinds of stores; for OSS the bucket's own name. Nodes with the same id
+    /// compute the same checksums of blocks.
     #[must_use]
     pub fn bucket_id(&self) -> String {
         // Nodes mount a share at different paths.
@@ -209,7 +211,7 @@ impl Config {
         Ok(endpoint)
     }
 
-    /// The session for requests to this endpoint. Reads the trust stores if TLS is needed.
+    /// Creates the session for requests to this endpoint. Reads the trust stores if TLS is needed.
     pub(crate) fn session(
         &self,
         endpoint: Endpoint,
@@ -227,6 +229,7 @@ impl Config {
         let tls = needs_tls.then(|| tls::client_config(self.ca_file.as_deref())).transpose()?;
         let mut dialer = Dialer::new(tls, self.nics.clone(), observer);
         dialer.proxies = self.proxy_variables.clone();
+
         let clock = ServerClock::default();
         Ok(Session {
             endpoint: endpoint.with_proxy(first_hop),

@@ -1,10 +1,12 @@
 //! One kept-alive HTTP/1.1 connection for ranged GETs: the hot path.
 //!
-//! A fetch worker owns several of these and uses each for one range after another. This file writes the request head and parses
-//! the response head itself, without an HTTP library, so that the body can go from the socket into a reusable buffer (`body`).
-//! `get` is one attempt. It sends the request again only after a fault that it can correct, once each: the server closed the
-//! kept-alive connection meanwhile, clock skew, a wrong region, expired keys or an expired address. After any other failure the
-//! connection is closed, and the next `get` opens a new one.
+//! A fetch worker owns several of these and uses each for one range after another. This file writes the request head
+//! and parses the response head itself, without an HTTP library, so that the body can go from the socket into a
+//! reusable buffer (`body`).
+//!
+//! `get` is one attempt. It resends the request only after a fault that it can correct, once each: the server closed
+//! the kept-alive connection meanwhile, clock skew, a wrong region, expired keys or an expired address. After any other
+//! failure the connection is closed, and the next `get` opens a new one.
 
 mod signed_head;
 mod terms;
@@ -33,8 +35,8 @@ use ossc_http::dial::{DialStats, Stream};
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::with_timeout;
 
-/// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from about 400 GB on
-/// (github.com/huggingface/huggingface_hub/issues/4330).
+/// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from
+/// about 400 GB on (github.com/huggingface/huggingface_hub/issues/4330).
 const MAX_HUB_HTTP_BYTES: u64 = 50_000_000_000;
 /// Largest object that is received again for each range if the server ignores `Range`, bytes.
 const MAX_REPEATED_BYTES: u64 = 4 << 20;
@@ -85,7 +87,8 @@ impl Connection {
         Self { sources, nic, audit_context: (None, 1), ..Self::default() }
     }
 
-    /// Connects to the endpoint of an object's source, so that the next request takes one round trip. Returns whether that has worked.
+    /// Connects to the endpoint of an object's source, so that the next request takes one round trip. Returns whether
+    /// it succeeded.
     pub async fn open(&mut self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
         let Some(session) = located.session() else { return true };
@@ -95,11 +98,12 @@ impl Connection {
         self.idle.is_some()
     }
 
-    /// Leaves the open connection to other requests if connections are scarce, and a dial waits or the caller `is_sharing` the
-    /// path with requests that it cannot see. Returns whether it did.
+    /// Leaves the open connection to other requests if connections are scarce, and a dial waits or the caller
+    /// `is_sharing` the path with requests that it cannot see. Returns whether it did.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
         let Some((session, to)) = session.zip(self.server.as_ref()) else { return false };
+
         let dials = &session.dialer.stats;
         let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
         self.other.0.take_if(|_| is_needed);
@@ -107,8 +111,8 @@ impl Connection {
         idle.map(|stream| session.dialer.keep(to, self.nic.as_ref(), stream)).is_some()
     }
 
-    /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores `Range`. It
-    /// then drops the bytes before the range, and does not fail with [`Error::NoRanges`].
+    /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores
+    /// `Range`. It then drops the bytes before the range, and does not fail with [`Error::NoRanges`].
     pub fn accept_whole_object(&mut self) {
         self.accepts_whole = true;
     }
@@ -124,20 +128,23 @@ impl Connection {
         self.audit_context = (Some(priority), attempt);
     }
 
-    /// Requests `range` of `object` at its listed version. Returns when the head is checked: right start, end and total, right
-    /// ETag. One attempt, apart from the faults that it corrects (see the head of this file). If the future is dropped, the
-    /// connection is closed, and the next call opens a new one. The body of a file in Xet may end before the range
-    /// does.
+    /// Requests `range` of `object` at its listed version.
+    ///
+    /// Returns once the response head is checked for the right start, end, total and ETag. This is one attempt, apart
+    /// from the faults that it corrects (see the header of this file). If the future is dropped, the connection is
+    /// closed, and the next call opens a new one. The body of a file in Xet may end before the range does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {
             self.signed_head = None;
         }
+
         let target = located.source.url(&object.key);
         if range.is_empty() || range.end() > object.size {
             let (start, end, size) = (range.start(), range.end(), object.size);
             return Err(Error::Range { target, start, end, size });
         }
+
         let source = match &located.source {
             Source::Http(source) => &**source,
             Source::Directory(directory) => {
@@ -145,6 +152,7 @@ impl Connection {
                 return Ok(Body::of_file(file, range.len(), observed));
             }
         };
+
         located.locate_once().await;
         let received = self.request(source, &target, object, range).await?;
         Ok(Body::new(&mut self.idle, target, received, source.session().request_timeout))
@@ -178,6 +186,7 @@ impl Connection {
             has_renewed_route: false,
             accepts_whole,
         };
+
         let response = loop {
             let error = match self.attempt(&mut get).await {
                 Ok(Some(response)) => break response,
@@ -188,12 +197,13 @@ impl Connection {
             if get.recovery.recover(session, &error).await {
                 self.signed_head = None;
             } else if is_bad_request && get.form.headers != source.get_headers(false) {
-                // Some stores refuse the question for checksums.
+                // Some stores reject the request for checksums.
                 get.form.headers = source.get_headers(false);
             } else {
                 self.recover_etag(&get, error).await?;
             }
         };
+
         if get.form != form {
             source.on_refused_headers();
         }
@@ -206,7 +216,7 @@ impl Connection {
         RequestInfo { operation: Operation::Get, key: &object.key, range: Some(range), priority, attempt }
     }
 
-    /// Whether the digest of an object takes a request of its own, unless the whole object is requested at once.
+    /// Whether the digest of an object needs a request of its own, unless the whole object is requested at once.
     #[must_use]
     pub fn needs_digest_request(&self, object: &Object) -> bool {
         source_of(&self.sources, object)
@@ -225,6 +235,7 @@ impl Connection {
         let Some(source) = located.source.http().filter(|_| object.digest.is_none()) else {
             return Ok(object.digest.clone());
         };
+
         if !source.needs_digest_request() {
             return match self.get(object, ByteRange::new(0, 1)).await {
                 Err(Error::NoRanges { .. }) => Ok(None),
@@ -234,7 +245,7 @@ impl Connection {
         current_digest(source, object, Ask::FirstAndLast).await
     }
 
-    /// The same with the sizes of all parts, which may take a request for each.
+    /// Like [`Self::object_digest`], but with the sizes of all parts, which may need a request for each.
     pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>> {
         let Some(source) = source_of(&self.sources, object)?.source.http() else {
             return Ok(object.digest.clone());
@@ -242,13 +253,15 @@ impl Connection {
         current_digest(source, object, Ask::All).await
     }
 
-    /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The
-    /// error then names both versions. If it is the same version, but weak or in another letter case, the
-    /// next attempt sends it as the server writes it.
+    /// Fetches the current ETag with a HEAD if `error` is a failed `If-Match`, whose response does not contain it.
+    ///
+    /// The error then names both versions. If it is the same version, but weak or in another letter case, the next
+    /// attempt sends it as the server writes it.
     async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<()> {
         if error.service().is_none_or(|service| service.status != 412) {
             return Err(error);
         }
+
         let Ok(current) = get.source.head(get.object, Ask::FirstAndLast).await else { return Err(error) };
         if current.etag != get.object.etag {
             return Err(get.session.changed(get.object, &current));
@@ -256,13 +269,14 @@ impl Connection {
         if self.signed_head.as_ref().is_none_or(|sent| sent.etag.as_str() == current.etag.as_str()) {
             return Err(error);
         }
+
         let credentials = get.recovery.last_credentials.clone();
         self.signed_head =
             Some(SignedHead::new(get.session, get.target, &current, credentials, None, get.form)?);
         Ok(())
     }
 
-    /// Sends the request once. None if the object has another route now, at which it is to be requested.
+    /// Sends the request once. Returns `None` if the object's route changed, so that the request must be resent.
     async fn attempt(&mut self, get: &mut Get<'_>) -> Result<Option<Response>> {
         let &mut Get { source, session, object, range, target, .. } = get;
         let route = source.route(object).await?;
@@ -270,30 +284,36 @@ impl Connection {
         if !is_in_storage {
             session.wait_for_pause().await;
         }
+
         let credentials = session.credentials.get(&session.dialer).await?;
         get.recovery.last_credentials.clone_from(&credentials);
         let is_signed = credentials.is_some() && !is_in_storage;
         let request = self.signed_request_head(get, credentials, route.clone())?;
+
         let info = self.request_info(object, range);
         let mut response = self.exchange(session, target, &request, info).await?;
         response.observed.on_response(response.head.status, response.head.request_id());
+
         if (200..300).contains(&response.head.status) {
             return match get.select_range(&mut response, route.as_deref()).await {
                 Ok(()) => Ok(Some(response)),
                 Err(error) => Err(response.observed.fail(error)),
             };
         }
+
         let mut body = error_body(&mut response, session.request_timeout).await;
         let whole = response.head.error_body_length() == Some(body.len() as u64);
         let Response { stream, head, mut observed } = response;
         self.idle = (whole && head.keep_alive).then_some(stream);
         observed.on_bytes(body.len() as u64);
+
         let mut server = session.endpoint.authority();
         if let Some(route) = &route {
-            // The text of a redirect has the next address, which may be a secret.
+            // The body of a redirect contains the next address, which may be a secret.
             body = if head.location.is_some() { Vec::new() } else { route.redact(&body) };
             server = &route.server;
         }
+
         let response = ErrorResponse::of(
             session.endpoint.provider,
             head.status,
@@ -302,6 +322,7 @@ impl Connection {
             &body,
         );
         let mut error = session.service_error("GET", target, &response, is_signed);
+
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
             let follow = if object.is_layer() { Session::follow_anywhere } else { Session::follow };
             let next = follow(session, location.expose(), &route.server);
@@ -325,15 +346,15 @@ impl Connection {
                     observed.fail(Error::Service(Box::new(error)));
                     return Ok(None);
                 }
-                // The hub has just granted this address. Only its own 401 is about the token, which is renewed then.
+                // The hub just granted this address. Only its own 401 is about the token, which is then renewed.
                 error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
             }
         }
         Err(observed.fail(Error::Service(Box::new(error))))
     }
 
-    /// The whole request head. Signs again only if the last signature is for another object, clock offset or key, or is
-    /// too old.
+    /// Builds the whole request head. Signs again only if the last signature is for another object, clock offset or
+    /// key, or is too old.
     fn signed_request_head(
         &mut self,
         get: &Get<'_>,
@@ -364,6 +385,7 @@ impl Connection {
         let timeout = session.request_timeout;
         let route = self.signed_head.as_ref().and_then(|head| head.route.as_deref());
         let to = route.map_or_else(|| session.endpoint.authority(), |route| &route.server);
+
         if let Some(mut stream) = self.idle.take()
             && self.server.as_ref() == Some(to)
             && stream.is_reusable().await
@@ -387,6 +409,7 @@ impl Connection {
                 Err(error) => return Err(observed.fail(error)),
             }
         }
+
         self.server = Some(to.clone());
         let mut observed = session.dialer.observer.start(info);
         let hub = route.filter(|route| !route.is_at_hub).map(|_| session.endpoint.authority());
@@ -394,6 +417,7 @@ impl Connection {
         let mut stream =
             connected.map_err(|error| observed.fail(Error::transport(target, "connecting", error)))?;
         observed.on_connected(stream.local_address(), self.nic.as_ref());
+
         match round_trip(&mut stream, target, request, timeout).await {
             Ok(head) => Ok(Response { stream, head, observed }),
             Err(error) => Err(observed.fail(error)),
@@ -402,12 +426,13 @@ impl Connection {
 }
 
 impl Get<'_> {
-    /// Checks a successful response. If the server has sent the whole object, it drops the bytes before the range, and the
-    /// connection if more follow. That is done only for a small object, or if the caller accepts it.
+    /// Checks a successful response. If the server sent the whole object, discards the bytes before the range, and
+    /// closes the connection if more follow it. That is done only for a small object, or if the caller accepts it.
     async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<()> {
         let &Self { object, range, target, .. } = self;
         let Response { head, stream, .. } = response;
         head.check_range(target, object, range, route.map(|route| &*route.pin))?;
+
         let length = if head.is_whole() { object.size } else { range.len() };
         if !head.is_chunked() && stream.received.len() as u64 > length {
             return Err(Error::protocol(target, "the response has more bytes than the range"));
@@ -415,6 +440,7 @@ impl Get<'_> {
         if length == range.len() {
             return Ok(());
         }
+
         if !(self.accepts_whole && range.end() == object.size) && object.size > MAX_REPEATED_BYTES {
             return Err(Error::NoRanges { target: target.to_owned() });
         }
@@ -425,6 +451,7 @@ impl Get<'_> {
                 "the server sends the whole file in chunks instead of a range",
             ));
         }
+
         let mut missing = range.start();
         let mut part = vec![0; 64 << 10];
         while missing > 0 {
@@ -450,7 +477,8 @@ async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> R
     }
 }
 
-/// The body of an error response, as far as it can be read; an error here would hide the one in the response.
+/// Reads as much of an error response's body as it can. A read error is only logged, so that it does not hide the
+/// response's.
 async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Duration) -> Vec<u8> {
     let mut body = Vec::new();
     let read = async {
@@ -460,7 +488,8 @@ async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Durat
             let missing = length.saturating_sub(body.len() as u64);
             return (&mut stream.io).take(missing).read_to_end(&mut body).await.map(drop);
         }
-        // AWS sends its errors like this.
+
+        // AWS sends its errors in chunks.
         let (mut chunks, mut part) = (ChunkedDecoder::default(), vec![0; 4 << 10]);
         while (body.len() as u64) < MAX_ERROR_BODY {
             match chunks.receive(stream, &mut part).await? {
@@ -470,6 +499,7 @@ async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Durat
         }
         Ok(())
     };
+
     if let Err(error) = with_timeout(timeout, read).await {
         tracing::debug!(event = "error_body_truncated", %error, "cannot read the whole body of an error response");
     }

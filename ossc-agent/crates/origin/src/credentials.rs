@@ -1,7 +1,7 @@
-//! Credentials, the sources of them that several clouds have, and their cache.
+//! Credentials, the credential sources that several clouds share, and their cache.
 //!
-//! Each kind of source chooses one by its settings, and `cache` keeps its keys fresh for all connections. An error names the
-//! source and what to check. Secrets are wiped on drop and never printed.
+//! Each kind of source chooses one by its settings, and `cache` keeps its keys fresh for all connections. An error
+//! names the source and what to check. Secrets are wiped on drop and never printed.
 
 pub(crate) mod cache;
 pub(crate) mod file;
@@ -65,7 +65,7 @@ impl Credentials {
         (self.access_key_id == BEARER).then(|| self.access_key_secret.expose())
     }
 
-    /// Refuses keys that cannot be sent in a header, so that no key can add lines to a request.
+    /// Rejects keys that cannot be sent in a header, so that no key can add lines to a request.
     fn check(&self) -> Result<(), &'static str> {
         let printable = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
         let mut secrets = self.security_token.iter().chain([&self.access_key_secret]).map(Secret::expose);
@@ -76,7 +76,8 @@ impl Credentials {
     }
 }
 
-/// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the token.
+/// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the
+/// token.
 ///
 /// The metadata service, STS and the programs of `credential_process` send the same four fields. An error names the
 /// field that is wrong and never quotes its value, which may be a secret.
@@ -95,7 +96,7 @@ pub(crate) struct CredentialsDocument {
 }
 
 impl CredentialsDocument {
-    /// The credentials, or which field is wrong.
+    /// Converts the document. The error names the field that is wrong.
     pub(crate) fn into_credentials(self) -> Result<Credentials, &'static str> {
         let access_key_secret = self.access_key_secret.ok_or("AccessKeySecret is missing")?;
         let expiration = parse_expiration(&self.expiration.unwrap_or_default())?;
@@ -104,7 +105,7 @@ impl CredentialsDocument {
     }
 }
 
-/// None for an empty text.
+/// Returns `None` for an empty text.
 fn parse_expiration(text: &str) -> Result<Option<SystemTime>, &'static str> {
     (!text.is_empty())
         .then(|| parse_time(text).ok_or("Expiration is not a time like 2026-01-02T09:04:05Z"))

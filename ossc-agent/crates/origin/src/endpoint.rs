@@ -1,6 +1,7 @@
 //! Server, addressing style and region of a bucket or repository.
 //!
-//! Each kind of source resolves the user's endpoint into this, before anything is sent. Responses may correct it once. Pure.
+//! Each kind of source resolves the user's endpoint into this, before anything is sent. Responses may correct it once.
+//! Pure.
 
 use std::sync::{Arc, OnceLock};
 
@@ -40,7 +41,7 @@ pub(crate) struct Endpoint {
     pub(crate) base: String,
     /// Path style is used if the host name with the bucket does not exist.
     pub(crate) may_use_path_style: bool,
-    /// Gives the host name for another region, if the name contains the region.
+    /// Returns the host name for another region, if the name contains the region.
     pub(crate) host_in_region: fn(host: &str, region: &str) -> Option<String>,
     address: Address,
     /// Address that the client uses since it detected that the first one is wrong.
@@ -111,13 +112,15 @@ impl Endpoint {
 
     /// Signs for another region from now on. False if the region was corrected before.
     pub(crate) fn set_region(&self, region: &str) -> bool {
-        // It becomes part of a request header.
+        // The region becomes part of a request header.
         if !is_host_name(region) {
             return false;
         }
+
         if self.region.set(region.to_owned()).is_err() && self.region() != Some(region) {
             self.corrected_region.get_or_init(|| region.to_owned());
         }
+
         let style = self.address.style;
         if style != AddressingStyle::Cname
             && let Some(host) = (self.host_in_region)(&self.server.host, region)

@@ -1,8 +1,8 @@
 //! Error type of the client, with its classification for retries.
 //!
-//! Its methods say whether a retry can help, how long to wait, and whether the object was replaced. The retry loops (`session`, and those
-//! of `fetch`) branch on these methods only, never on error codes. Messages say what failed, on which object and why, and for the usual
-//! codes what to do.
+//! Its methods say whether a retry can help, how long to wait, and whether the object was replaced. The retry loops
+//! (`session`, and those of `fetch`) branch on these methods only, never on error codes. Messages say what failed, on
+//! which object and why, and for the usual codes what to do.
 
 mod service;
 
@@ -109,7 +109,7 @@ impl Error {
         Self::Protocol { target: target.to_owned(), reason: reason.into() }
     }
 
-    /// The error for an object whose response has another ETag. `looks_same`: size and time are those of the listing.
+    /// Builds the error for a response with another ETag. `looks_same` means that size and time match the listing.
     pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
         let advice = if looks_same {
             "its size and time are unchanged, so the store or a cache in front of it sends other ETags than it lists, unless it was \
@@ -146,7 +146,8 @@ impl Error {
         }
     }
 
-    /// Whether the store is down or limits requests, and so has made no decision about the keys. Status 401 is such a decision.
+    /// Whether the store is down or limits requests, and so has made no decision about the keys. Status 401 is such a
+    /// decision.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         let is_refusal = |error: &ServiceError| {
@@ -158,8 +159,8 @@ impl Error {
         self.is_retryable() && !self.service().is_some_and(is_refusal)
     }
 
-    /// Whether the store or STS asks for fewer requests or less bandwidth: wait 1 s, doubling, up to 60 s in sum, and use
-    /// fewer connections.
+    /// Whether the store or STS asks for fewer requests or less bandwidth: wait 1 s, doubling, up to 60 s in sum, and
+    /// use fewer connections.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.reaction() == Reaction::SlowDown
@@ -206,7 +207,7 @@ fn hint(target: &str) -> &'static str {
     }
 }
 
-/// The source returned no usable keys. Cheap to clone: all callers that wait get the same failure.
+/// The source returned no usable keys. Cheap to clone, because all waiting callers receive the same failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no credentials from {origin}: {reason}")]
 pub struct CredentialsError {
@@ -242,7 +243,7 @@ impl CredentialsError {
         }
     }
 
-    /// Says what to do if the failure is permanent.
+    /// Adds advice to a permanent failure.
     pub(crate) fn with_advice(self, advice: &str) -> Self {
         if self.is_retryable() { self } else { Self { reason: format!("{}; {advice}", self.reason), ..self } }
     }

@@ -1,6 +1,6 @@
 //! The trait of a server: what differs between buckets and hubs of each kind.
 //!
-//! `source` lists through it, and `connection` asks it for the form of each GET. `sources` has the implementations.
+//! `source` lists through it, and `connection` asks it for the form of each GET. The implementations are in `sources`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -29,10 +29,10 @@ pub(crate) const SYMLINK: &str = "Symlink";
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 
-/// The parts of a multipart upload to ask for. Each takes a request.
+/// Which parts of a multipart upload to ask for. Each needs a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// And the others, if these two show that the parts are unequal.
+    /// The first and the last part, and the others only if these two show that the parts are unequal.
     FirstAndLast,
     All,
 }
@@ -40,9 +40,9 @@ pub(crate) enum Ask {
 /// A tar archive with files that have no digests of their own.
 #[derive(Debug)]
 pub struct Archive {
-    /// Of all its bytes.
+    /// Digest of all its bytes.
     pub digest: Digest,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// The key of each such file, after the bytes that come before it.
     pub parts: Vec<(Vec<u8>, String)>,
@@ -50,22 +50,22 @@ pub struct Archive {
     pub tail: Vec<u8>,
 }
 
-/// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each object
-/// from its endpoint, and has no checksums beside those in its listing and the CRC-64 of OSS.
+/// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each
+/// object from its endpoint, and has no checksums beside those in its listing and the CRC-64 of OSS.
 #[async_trait]
 pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Signs and sends its requests.
     fn session(&self) -> &Session;
 
-    /// The objects at the prefix of the session, in key order.
+    /// Lists the objects at the prefix of the session, in key order.
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection>;
 
-    /// Fails if the last listing has shown that this source only adds files to a model that is somewhere else.
+    /// Fails if the last listing showed that this source only adds files to a model that is somewhere else.
     fn check_has_model(&self, _: &ObjectFilter) -> Result<()> {
         Ok(())
     }
 
-    /// Finds out what the settings do not say, such as the region. False if it has to be tried again.
+    /// Discovers what the settings leave open, such as the region. Returns `false` if it must be retried.
     async fn locate(&self) -> bool {
         true
     }
@@ -75,12 +75,12 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(object.clone())
     }
 
-    /// Headers of a GET. `is_whole`: it has no range.
+    /// Returns the headers of a GET. `is_whole` means that it has no range.
     fn get_headers(&self, _is_whole: bool) -> Headers {
         &[]
     }
 
-    /// Called if a GET of a whole object has succeeded only without these headers.
+    /// Called if a GET of a whole object succeeded only without those headers.
     fn on_refused_headers(&self) {}
 
     /// Whether digests come only with a HEAD, or with a GET that has no range.
@@ -88,7 +88,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         false
     }
 
-    /// The digest in the response to a GET, and whether a HEAD would tell nothing more.
+    /// Returns the digest in the response to a GET, and whether a HEAD would reveal nothing more.
     fn digest_in(&self, header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
         (crc64_xz(header), true)
     }
@@ -103,7 +103,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         None
     }
 
-    /// Lets later listings have the files of the layers that these indexes know.
+    /// Makes later listings show the files of the layers that these indexes know.
     fn set_layer_indexes(&self, _: &Arc<dyn LayerIndexes>) {}
 
     /// The layer that a listed object is, or is unpacked from.
@@ -116,7 +116,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// The Xet storage that has an object. Until the object's route is known, that of other objects.
+    /// Returns the Xet storage that holds an object. Until the object's route is known, returns that of other objects.
     fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
         None
     }

@@ -1,7 +1,7 @@
 //! Layers of a registry whose files are known only after unpacking.
 //!
-//! A listing has such a layer as one object ([`Object::is_layer`]). The caller unpacks it, and stores its entries. Once its
-//! [`LayerIndexes`] have them, the listing has the files.
+//! A listing shows such a layer as one object ([`Object::is_layer`]). The caller unpacks it, and stores its entries.
+//! Once they are in its [`LayerIndexes`], the listing shows the files.
 
 use std::fmt::Debug;
 
@@ -16,7 +16,8 @@ pub struct PackedLayer {
     pub id: String,
     /// Its bytes, with their SHA-256.
     pub object: Object,
-    /// The folder of its tar archive that has the model: empty, or with a `/` at its end. `None`: the layer is one file.
+    /// The folder of its tar archive that contains the model: empty, or with a trailing `/`. `None` if the layer is one
+    /// file.
     pub folder: Option<&'static str>,
 }
 
@@ -28,7 +29,8 @@ impl PackedLayer {
     }
 }
 
-/// A change that a layer makes in the folder of the model. All names are relative to that folder. Model directories store it as JSON.
+/// A change that a layer makes in the folder of the model. All names are relative to that folder. Model directories
+/// store it as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the variants explain the fields")]
@@ -41,11 +43,11 @@ pub enum LayerEntry {
     Symlink { name: String, target: String },
     /// Removes a file or folder of the lower layers.
     Whiteout { name: String },
-    /// Removes all that the lower layers have in a folder. The name is empty for the folder of the model.
+    /// Removes all that the lower layers put into a folder. The name is empty for the folder of the model.
     Opaque { name: String },
 }
 
-/// The layers that have been unpacked before.
+/// The layers that were unpacked before.
 pub trait LayerIndexes: Debug + Send + Sync {
     /// The entries of the layer with this [`PackedLayer::id`], in their order.
     fn entries(&self, id: &str) -> Option<Vec<LayerEntry>>;

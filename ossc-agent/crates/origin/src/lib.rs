@@ -1,9 +1,9 @@
 //! Client of object storage, model hubs and directories: lists objects, and reads their ranges.
 //!
 //! `sources` has a folder for each kind of source, behind the enum in `source`; the rest is shared. The agent makes one
-//! `Client` per model; each fetch worker has its own `Connection`s from it. The client checks every response against its
-//! request before it hands out a byte. Errors classify themselves (`Error::is_retryable` and its like). `fetch` chooses the
-//! ranges and retries failed reads.
+//! `Client` per model; each fetch worker has its own `Connection`s from it. The client checks every response against
+//! its request before it hands out a byte. Errors classify themselves (`Error::is_retryable` and its like). `fetch`
+//! chooses the ranges and retries failed reads.
 //!
 //! The client needs a tokio runtime with I/O and time, but keeps no handle of one: several threads may share it, each
 //! with its own current-thread runtime.

@@ -42,7 +42,7 @@ impl LocatedSource {
         Some(self.source.http()?.session())
     }
 
-    /// Locates the source, unless an earlier call has done so. After a failure, the next call tries again.
+    /// Locates the source, unless an earlier call did. After a failure, the next call retries.
     pub(crate) async fn locate_once(&self) {
         let Some(source) = self.source.http() else { return };
         self.is_located
@@ -52,7 +52,7 @@ impl LocatedSource {
     }
 }
 
-/// The source that has listed an object.
+/// Returns the source that listed an object.
 pub(crate) fn source_of<'a>(sources: &'a Sources, object: &Object) -> Result<&'a Arc<LocatedSource>> {
     sources.get(usize::from(object.source.0)).ok_or_else(|| Error::NoObject { target: object.key.clone() })
 }

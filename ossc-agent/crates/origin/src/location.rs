@@ -47,7 +47,7 @@ pub(crate) struct WebAddress<'a> {
 }
 
 impl<'a> WebAddress<'a> {
-    /// None for another scheme.
+    /// Returns `None` for any other scheme.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (scheme, rest) = text.split_once(':')?;
         let scheme =
@@ -65,7 +65,8 @@ impl<'a> WebAddress<'a> {
         pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| decode(value)).transpose()
     }
 
-    /// The decoded path. Refuses the address of one version of an object, because a listing has only the latest.
+    /// Returns the decoded path. Rejects the address of one version of an object, because a listing shows only the
+    /// latest.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
         if self.parameter("versionId")?.or(self.parameter("snapshot")?).is_some() {
             return Err(

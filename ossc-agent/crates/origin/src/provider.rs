@@ -36,7 +36,7 @@ pub(crate) enum Reaction {
     Retry,
     /// Send fewer requests.
     SlowDown,
-    /// Get new keys from their source.
+    /// Fetch new keys from their source.
     RenewKeys,
     /// Sign with the server's time.
     SetClock,
@@ -48,7 +48,7 @@ pub(crate) enum Reaction {
     Refuse,
 }
 
-/// End of a code, reaction, advice.
+/// The suffix of an error code, the reaction to it, and the advice for the user.
 pub(crate) type Row = (&'static str, Reaction, &'static str);
 
 /// Codes with the same meaning in all stores.

@@ -1,8 +1,8 @@
 //! Parses and validates the head of a response on the data path.
 //!
-//! It is strict on purpose: a response is used only if it has a known length and exactly the requested range, of an object with
-//! the size and ETag that were listed. A server that ignores `Range` sends the whole object, whose first bytes in the wrong
-//! place would be silent corruption.
+//! It is strict on purpose: a response is used only if it has a known length and exactly the requested range, of an
+//! object with the size and ETag that were listed. A server that ignores `Range` sends the whole object, whose first
+//! bytes in the wrong place would be silent corruption.
 
 use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
@@ -15,7 +15,7 @@ use ossc_http::secret::Secret;
 /// Longest response head, bytes. OSS's are under 1 KiB, plus at most 8 KiB of user metadata (help.aliyun.com "object
 /// metadata").
 pub(super) const MAX_HEAD: usize = 16 << 10;
-/// Most headers of a response; OSS sends about 20, and the user's `x-oss-meta-*`.
+/// Maximum number of headers in a response. OSS sends about 20, and the user's `x-oss-meta-*`.
 const MAX_HEADERS: usize = 128;
 
 /// The fields of a response head that the client uses.
@@ -30,17 +30,17 @@ pub(super) struct ResponseHead {
     pub(super) keep_alive: bool,
     /// `Transfer-Encoding`.
     transfer_encoding: Option<String>,
-    /// The store has unpacked the object (cloud.google.com "Transcoding of gzip-compressed files").
+    /// The store decompressed the object (cloud.google.com "Transcoding of gzip-compressed files").
     is_unpacked: bool,
     content_range: Option<String>,
     etag: Option<String>,
-    /// Where a hub has the file. It may be a secret.
+    /// Where a hub stores the file. It may be a secret.
     pub(super) location: Option<Secret>,
     /// The body is compressed.
     is_encoded: bool,
 }
 
-/// Parses a head at the start of `bytes`. None = not complete yet; else the head and its length in bytes.
+/// Parses a head at the start of `bytes`, and returns it with its length in bytes. Returns `None` if it is incomplete.
 /// The error says what is wrong.
 pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, String> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
@@ -49,19 +49,21 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, Strin
         httparse::Status::Partial => return Ok(None),
         httparse::Status::Complete(length) => length,
     };
+
     let status = response.code.ok_or("the response has no status")?;
     let mut head =
         ResponseHead { status, keep_alive: response.version == Some(1), ..ResponseHead::default() };
     for header in response.headers.iter() {
         head.parse_header(header.name, String::from_utf8_lossy(header.value).trim())?;
     }
+
     // Any other body ends with the connection.
     head.keep_alive &= head.content_length.is_some() || head.is_chunked();
     Ok(Some((head, length)))
 }
 
-/// Parses the head of the final response at the start of `bytes`, after those of interim responses (100 Continue and its
-/// like). The result is that of [`parse`], and the length is that of all heads.
+/// Parses the head of the final response at the start of `bytes`, after those of interim responses (100 Continue and
+/// its like). The result is that of [`parse`], and the length is that of all heads.
 pub(super) fn parse_final(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, String> {
     let mut begin = 0;
     while let Some((head, length)) = parse(bytes.get(begin..).unwrap_or_default())? {
@@ -70,6 +72,7 @@ pub(super) fn parse_final(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>,
             return Ok(Some((head, begin)));
         }
     }
+
     if bytes.len() < MAX_HEAD {
         Ok(None)
     } else {
@@ -150,8 +153,8 @@ impl ResponseHead {
     /// Checks that the body is exactly `range` of `object`. A `Content-Encoding` is accepted, because it is only
     /// metadata stored with the object; range, size and version show that the bytes are the object's own.
     ///
-    /// For a file of a hub, `pin` has the ETag of the first response. Mirrors send none; the address names the version,
-    /// too. A server that ignores `Range` sends the whole object, which is then checked as that.
+    /// For a file of a hub, `pin` holds the ETag of the first response. Mirrors send none; the address names the
+    /// version, too. A server that ignores `Range` sends the whole object, which is then checked as that.
     pub(super) fn check_range(
         &self,
         target: &str,
@@ -163,15 +166,18 @@ impl ResponseHead {
             let id = self.request_id().unwrap_or("none");
             Err(Error::protocol(target, format!("{reason} (request id {id})")))
         };
+
         if self.status == 200 && self.is_unpacked {
             return Err(Error::Unpacked { target: target.to_owned() });
         }
+
         let is_whole = self.is_whole();
         // A proxy may have compressed a whole object.
         let is_as_stored = !self.is_encoded || self.content_length.is_some();
         if !matches!(self.status, 200 | 206) || is_whole && !is_as_stored {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }
+
         let etag = self.etag.as_deref().and_then(parse_etag);
         if etag.is_none() && pin.is_none() {
             return refuse("no usable ETag".to_owned());
@@ -190,12 +196,14 @@ impl ResponseHead {
                 && modified.is_some_and(|modified| is_same_second(object.modified, modified));
             return Err(Error::changed(target, expected, found, looks_same));
         }
+
         let range = if is_whole { ByteRange::new(0, object.size) } else { range };
         let expected = format!("bytes {}-{}/{}", range.start(), range.end() - 1, object.size);
         let found = self.content_range.as_deref().unwrap_or("none");
         if found != expected && !is_whole {
             return refuse(format!("Content-Range '{found}' instead of '{expected}'"));
         }
+
         let fits = match (self.content_length, &self.transfer_encoding) {
             (Some(length), None) if length == range.len() => Ok(()),
             (Some(length), None) => {
@@ -207,14 +215,17 @@ impl ResponseHead {
                 refuse(format!("Transfer-Encoding '{}'", encoding.as_deref().unwrap_or_default()))
             }
         };
+
         if let (Ok(()), Some(pin), Some(found)) = (&fits, pin, etag) {
+            // Only the first response sets the pin.
             pin.set(found).ok();
         }
         fits
     }
 }
 
-/// OSS delays responses above the limit of an account, and tells the milliseconds (alibabacloud.com "Limits and performance metrics").
+/// Warns once that OSS delays responses above the account's limit. OSS reports the delay in milliseconds
+/// (alibabacloud.com "Limits and performance metrics").
 fn warn_of_bandwidth_limit(delay_ms: &str) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {

@@ -12,9 +12,9 @@ use ossc_http::authority::Authority;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Most redirects of one request, such as those of a renamed repository.
+/// Maximum number of redirects for one request, such as those of a renamed repository.
 pub(crate) const MAX_REDIRECTS: u32 = 5;
-/// How long a signed address is used if it does not say when it ends.
+/// How long a signed address is used if it does not say when it expires.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
 /// Shortest time between two requests for an address, in case a clock is wrong.
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
@@ -25,9 +25,9 @@ pub(crate) struct Route {
     pub(crate) server: Authority,
     /// Path and query. A signed one grants access to the file.
     target: Secret,
-    /// The hub sends the bytes itself, and wants the token.
+    /// The hub serves the bytes itself, and expects the token.
     pub(crate) is_at_hub: bool,
-    /// A redirect has named it, so it may be signed and end, even at the hub.
+    /// The address comes from a redirect, so it may be signed and expire, even at the hub.
     pub(crate) is_from_redirect: bool,
     /// None = it is used until it is refused.
     until: Option<Instant>,
@@ -48,7 +48,7 @@ impl Route {
         }
     }
 
-    /// The address in a `Location` header of the server `from`. The error does not quote it.
+    /// Parses the `Location` header of a response from the server `from`. The error does not quote it.
     pub(crate) fn parse(
         location: &str,
         from: &Authority,
@@ -58,6 +58,7 @@ impl Route {
         if location.is_empty() || !location.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("no address");
         }
+
         let (server, target) = if location.starts_with('/') && !location.starts_with("//") {
             (from.clone(), location.to_owned())
         } else {
@@ -67,12 +68,13 @@ impl Route {
             }
             (Authority { proxy: hub.proxy.clone(), ..Authority::parse(address)? }, target)
         };
+
         let is_at_hub = server == *hub;
         let until = (!is_at_hub).then(|| Instant::now() + lifetime(&target, now));
         Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
     }
 
-    /// The same address, for requests that must not have the hub's token.
+    /// The same address, for requests that must not carry the hub's token.
     pub(crate) fn without_token(self) -> Self {
         Self { is_at_hub: false, ..self }
     }
@@ -112,7 +114,7 @@ pub(crate) struct Routes {
 #[derive(Debug, Default)]
 pub(crate) struct FileRoute {
     current: Mutex<Option<Arc<Route>>>,
-    /// The request to the hub, which continues if the load gives up waiting: the next try then gets its result.
+    /// The request to the hub. It continues if the load stops waiting, so that a retry receives its result.
     pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route>>>>,
     /// ETag of the first response for a file that may change. All its addresses must have that version.
     pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
@@ -138,14 +140,14 @@ impl FileRoute {
         Arc::clone(lock(&self.current).insert(route.into()))
     }
 
-    /// Has the next request ask for a new address, unless another connection has replaced this one already.
+    /// Makes the next request ask for a new address, unless another connection already replaced this one.
     pub(crate) fn forget(&self, refused: &Arc<Route>) {
         lock(&self.current).take_if(|current| Arc::ptr_eq(current, refused));
     }
 }
 
-/// How long to use a signed address: nine tenths of its time. CloudFront and OSS write the end as `Expires=1767323045`, S3
-/// writes `X-Amz-Expires=3600`.
+/// How long to use a signed address: nine tenths of its lifetime. CloudFront and OSS write the expiry as
+/// `Expires=1767323045`, and S3 writes `X-Amz-Expires=3600`.
 fn lifetime(target: &str, now: SystemTime) -> Duration {
     let parameters = target.split(['?', '&']).filter_map(|pair| pair.split_once('='));
     let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));

@@ -1,7 +1,7 @@
 //! Signed requests to one source, for listings and metadata, with their retries.
 //!
-//! `AuthRecovery` corrects clock skew and region and renews rejected credentials, once per request, for these requests and
-//! for the data path. All connections of a source share its session.
+//! `AuthRecovery` corrects clock skew and region and renews rejected credentials, once per request, for these requests
+//! and for the data path. All connections of a source share its session.
 
 use std::fmt::Debug;
 use std::io;
@@ -31,7 +31,7 @@ use ossc_http::uri;
 
 /// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// How often a request is sent again because a hub had reached its limit.
+/// How often a request is retried because a hub reached its rate limit.
 const MAX_WAITS: u32 = 3;
 
 /// Headers with fixed values.
@@ -78,9 +78,9 @@ pub(crate) struct Session {
     pub(crate) credentials: CredentialCache,
     pub(crate) dialer: Dialer,
     pub(crate) routes: Routes,
-    /// Silence of the server after which a request fails.
+    /// How long the server may stay silent before a request fails.
     pub(crate) request_timeout: Duration,
-    /// When the server takes requests again, after it has refused one because of its limit.
+    /// When the server accepts requests again, after it rejected one because of its rate limit.
     pub(crate) paused_until: Mutex<Option<Instant>>,
 }
 
@@ -111,12 +111,12 @@ impl Session {
         exchange::send(&self.dialer, request, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES }).await
     }
 
-    /// `query`, and the parameters of each request.
+    /// Combines the parameters of each request with `query`.
     fn whole_query<'a>(&'a self, query: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
         self.query.iter().map(|(name, value)| (*name, value.as_str())).chain(query.iter().copied()).collect()
     }
 
-    /// Path and query of a request for a bucket or its object. They may have a signature.
+    /// Builds the path and query of a request for a bucket or its object. They may contain a signature.
     pub(crate) fn target(
         &self,
         key: &str,
@@ -127,7 +127,7 @@ impl Session {
         self.signer.sign_target(target.trim_end_matches('?'), credentials, self.clock.now())
     }
 
-    /// `headers`, those of each request, and those that sign the request.
+    /// Combines `headers`, the headers of each request, and those that sign the request.
     pub(crate) fn signed_headers(
         &self,
         method: &str,
@@ -139,6 +139,7 @@ impl Session {
         let headers = &[headers, self.signer.headers()].concat();
         let mut signed: Vec<Header> =
             headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
+
         if let Some(credentials) = credentials {
             let (endpoint, query) = (&self.endpoint, &self.whole_query(query));
             let (bucket, host, path) =
@@ -149,7 +150,7 @@ impl Session {
         Ok(signed)
     }
 
-    /// The error in a response, with the settings that probably cause it.
+    /// Parses the error in a response, and adds the settings that probably cause it.
     pub(crate) fn service_error(
         &self,
         operation: &'static str,
@@ -159,7 +160,8 @@ impl Session {
     ) -> ServiceError {
         let mut error = ServiceError::new(operation, target, response);
         error.wrong_settings = self.signer.wrong_settings(&self.endpoint, &error, is_signed);
-        // The last two are refusals of Azure.
+
+        // Azure refuses with 409 and `ResourceNotFound`, too.
         let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
         let advice = match self.endpoint.provider.keys {
             _ if error.is_from_proxy() => return error,
@@ -173,7 +175,7 @@ impl Session {
         error
     }
 
-    /// The error for an object that has another ETag now.
+    /// Builds the error for an object whose ETag changed.
     pub(crate) fn changed(&self, listed: &Object, current: &Object) -> Error {
         let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
         Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
@@ -188,7 +190,7 @@ impl Session {
         name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
     }
 
-    /// The address in a redirect of the server `from`, or what is wrong with it.
+    /// Parses the address in a redirect from the server `from`. The error says what is wrong with it.
     pub(crate) fn follow(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let route = self.follow_anywhere(location, from)?;
         if from.tls && !route.server.tls {
@@ -197,7 +199,8 @@ impl Session {
         Ok(route)
     }
 
-    /// [`Self::follow`] for bytes that are not used before their digest is checked, and so need no TLS. Such an address gets no token.
+    /// Like [`Self::follow`], for bytes that are not used before their digest is checked, and so need no TLS. Such an
+    /// address receives no token.
     pub(crate) fn follow_anywhere(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
@@ -208,7 +211,7 @@ impl Session {
         Ok(route)
     }
 
-    /// Has all requests to the server wait, as it has asked for. They do so even if the load gives up the refused one.
+    /// Pauses all requests to the server, as it asked. The pause holds even if the load abandons the rejected request.
     pub(crate) fn pause(&self, wait: Duration) {
         let (now, mut until) = (Instant::now(), lock(&self.paused_until));
         if until.is_none_or(|until| until <= now) {
@@ -221,12 +224,12 @@ impl Session {
         *until = (*until).max(Some(now + wait));
     }
 
-    /// Waits until the server takes requests again, if it has asked for a pause.
+    /// Waits until the server accepts requests again, if it asked for a pause.
     pub(crate) async fn wait_for_pause(&self) {
         let until = *lock(&self.paused_until);
         let wait = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
         if !wait.is_zero() {
-            // Others wait for the same moment.
+            // Add jitter, because other requests wait for the same moment.
             tokio::time::sleep(wait.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
         }
     }
@@ -253,9 +256,11 @@ impl Session {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             if recovery.recover(self, &error).await {
                 continue;
             }
+
             let Some(wait) = retry.next_delay(&error, fastrand::f64()) else { return Err(error) };
             tracing::warn!(
                 event = "control_request_failed",
@@ -278,6 +283,7 @@ impl Session {
     ) -> Result<Response> {
         let &ControlRequest { ref method, key, query, headers, route } = request;
         self.wait_for_pause().await;
+
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
         let in_storage = route.filter(|route| !route.is_at_hub);
@@ -290,6 +296,7 @@ impl Session {
             Some(route) => route.target().to_owned(),
             None => self.target(key, query, credentials.as_deref())?,
         };
+
         let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
         let kind = if key.is_empty() { Operation::List } else { Operation::Head };
         let request = exchange::Request {
@@ -301,17 +308,20 @@ impl Session {
             body: Bytes::new(),
             info: RequestInfo::control(kind, prefix, attempt),
         };
+
         let url = self.object_url(prefix);
         // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
         let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
         let mut response = exchange::send(&self.dialer, request, limits)
             .await
             .map_err(|error| exchange_error(&url, operation, error))?;
+
         let is_redirect = route.is_some() && (300..400).contains(&response.status);
         // A part of an object has status 206.
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
         }
+
         if let Some(route) = in_storage {
             *response.body = route.redact(&response.body);
         }
@@ -329,7 +339,8 @@ impl Session {
     }
 }
 
-/// The error for a request without a usable response. A response above the limit is no outage, because a retry would get it again.
+/// Builds the error for a request without a usable response. A response above the limit is not an outage, because a
+/// retry would receive it again.
 fn exchange_error(target: &str, operation: &'static str, error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::FileTooLarge {
         Error::ResponseTooLarge { target: target.to_owned(), limit: ByteSize(MAX_RESPONSE_BYTES as u64) }
@@ -355,7 +366,7 @@ pub(crate) struct ControlRequest<'a> {
 pub(crate) struct AuthRecovery {
     /// Credentials of the last attempt.
     pub(crate) last_credentials: Option<Arc<Credentials>>,
-    /// Number of responses of a hub that had reached its limit.
+    /// Number of rate-limit responses from a hub.
     waits: u32,
     has_corrected_clock: bool,
     has_corrected_region: bool,
@@ -373,6 +384,7 @@ impl AuthRecovery {
             client.pause(wait);
             return true;
         }
+
         if let Some(text) = service.string_to_sign() {
             tracing::debug!(
                 event = "signature_mismatched",
@@ -381,6 +393,7 @@ impl AuthRecovery {
                 "the signature does not match; string_to_sign is the text that the store signed"
             );
         }
+
         // The response to a HEAD does not say why.
         let is_clock_wrong = || {
             service.operation == "HEAD"
@@ -391,6 +404,7 @@ impl AuthRecovery {
             self.has_corrected_clock = true;
             return service.date.as_deref().is_some_and(|date| client.clock.sync_to_date_header(date));
         }
+
         if error.reaction() == Reaction::SetRegion && !self.has_corrected_region {
             self.has_corrected_region = true;
             let Some(region) = service.region.as_deref() else { return false };
@@ -401,6 +415,7 @@ impl AuthRecovery {
             );
             return client.endpoint.set_region(region);
         }
+
         if error.is_expired_credentials() && !self.has_renewed_credentials {
             self.has_renewed_credentials = true;
             let Some(used) = &self.last_credentials else { return false };
@@ -434,6 +449,7 @@ impl RetryState {
         if !error.is_retryable() || self.transient_retries >= MAX_TRANSIENT_RETRIES {
             return None;
         }
+
         let wait = TRANSIENT_BACKOFF.delay(self.transient_retries, jitter);
         self.transient_retries += 1;
         Some(wait)

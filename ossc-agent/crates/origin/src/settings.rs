@@ -47,7 +47,7 @@ pub enum SettingError {
 }
 
 impl SettingError {
-    /// The source of credentials that the user has chosen lacks these variables.
+    /// The chosen source of credentials lacks these environment variables.
     pub(crate) fn no_credentials(what: &'static str, env: &'static str) -> Self {
         Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
     }
@@ -68,7 +68,7 @@ pub struct Settings<'a> {
     pub credentials_file: Option<&'a Path>,
     /// `--profile`.
     pub profile: Option<&'a str>,
-    /// The profile is named on the command line, which counts more than keys in the environment.
+    /// The profile is named on the command line, which takes precedence over keys in the environment.
     pub is_profile_flag: bool,
     /// `--ecs-role`.
     pub ecs_role: Option<&'a str>,
@@ -117,11 +117,13 @@ impl<'a> Settings<'a> {
             [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
         };
         let value = |name: &str| find(name).and_then(|name| Some((env.get(&name)?, name)));
+
         let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {
             let (text, name) = value(name).or_else(|| value("ALL_PROXY"))?;
             let warn = |reason| self.warn(format!("{name} is not used: {reason}"));
             Proxy::parse(&Secret::new(text)).map_err(warn).ok().map(Arc::new)
         });
+
         ProxyVariables {
             http,
             https,
@@ -134,7 +136,7 @@ impl<'a> Settings<'a> {
         self.credentials_file.map(|path| self.env.path("credentials file", path)).transpose()
     }
 
-    /// The same, or else the file that systemd passes.
+    /// The file of `--credentials-file`, which falls back to the file that systemd passes.
     pub(crate) fn given_file(&self) -> Result<Option<PathBuf>, SettingError> {
         let of_unit =
             self.env.get("CREDENTIALS_DIRECTORY").map(|folder| Path::new(folder).join(SYSTEMD_CREDENTIAL));
@@ -146,7 +148,7 @@ impl<'a> Settings<'a> {
         self.env.get_raw(name).is_some_and(|value| unquote(value).is_empty())
     }
 
-    /// A key or token. These contain no blanks, so that everything behind one is a comment.
+    /// Reads a key or token. These contain no spaces, so everything after the first word is a comment.
     pub(crate) fn first_word(&self, name: &str) -> Option<&'a str> {
         self.env.get(name)?.split_whitespace().next()
     }

@@ -1,11 +1,13 @@
-//! Signs requests: V4 and V1 of OSS, V4 of S3. Pure: the input is the time and the credentials, the output is headers.
+//! Signs requests: V4 and V1 of OSS, V4 of S3.
 //!
-//! OSS signs `/<bucket>/<key>`, wherever the URL has the bucket. S3 signs the path and the host as they are sent. No
+//! Pure: the input is the time and the credentials, the output is headers.
+//!
+//! OSS signs `/<bucket>/<key>`, wherever the URL puts the bucket. S3 signs the path and the host as they are sent. No
 //! scheme signs `Range` or `If-Match`, so one signature serves all ranges of an object while it is fresh.
 //!
 //! Facts and test vectors: help.aliyun.com "signature version 4" and "signature version 1", the official SDKs
-//! (`alibabacloud_oss_v2/signer`, `oss2/auth.py`), and docs.aws.amazon.com "Signature Calculations for the Authorization
-//! Header".
+//! (`alibabacloud_oss_v2/signer`, `oss2/auth.py`), and docs.aws.amazon.com "Signature Calculations for the
+//! Authorization Header".
 
 pub(super) mod v1;
 pub(super) mod v4;

@@ -9,7 +9,7 @@ use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use ossc_base::Object;
 
-/// Lists objects and tells their versions. `connection` reads their bytes.
+/// Lists objects and reports their versions. `connection` reads their bytes.
 #[derive(Debug)]
 pub(crate) enum Source {
     Http(Box<dyn HttpSource>),

@@ -1,7 +1,7 @@
 //! The table of the kinds of sources.
 //!
-//! Each kind has a folder with its URLs, variables, credentials, listing and error codes. `bucket` has what OSS, S3 and Azure share,
-//! and `hub` what the hubs share. `tests/conformance.rs` has the tests that each kind must pass.
+//! Each kind has a module with its URLs, environment variables, credentials, listing and error codes. OSS, S3 and Azure
+//! share `bucket`, and the hubs share `hub`. Every kind must pass the tests in `tests/conformance.rs`.
 
 pub(crate) mod azure;
 pub(crate) mod bucket;
@@ -23,10 +23,10 @@ pub use self::s3::S3;
 use super::config::Kind;
 use super::location::Location;
 
-/// All kinds. A URL belongs to the first one that knows it.
+/// All kinds. A URL belongs to the first kind that recognizes it.
 pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &OCI, &DIRECTORY];
 
-/// The kind of a URL, and the location that it names or what is wrong with it. None if no kind knows the URL.
+/// Returns the kind of a URL, with its location or the reason why it is invalid. `None` if no kind recognizes it.
 #[must_use]
 pub fn parse_url(text: &str) -> Option<(&'static Kind, Result<Location, &'static str>)> {
     KINDS.iter().find_map(|kind| Some((*kind, (kind.parse_url)(text)?)))

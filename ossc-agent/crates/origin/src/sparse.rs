@@ -11,7 +11,7 @@ use tar::{Entry, EntryType};
 
 /// The map of version 1.0 is padded to a multiple of this size.
 const RECORD_BYTES: u64 = 512;
-/// Most regions of data in one file. Their map stays in memory, where it takes 16 MiB.
+/// Maximum number of data regions in one file. Their map stays in memory, where it takes 16 MiB.
 const MAX_REGIONS: u64 = 1 << 20;
 /// Longest line of that map: the digits of `u64::MAX`, and the line break.
 const MAX_LINE_BYTES: usize = 21;
@@ -65,7 +65,7 @@ impl SparseFile {
         Ok(Some(Self { path, size: size.ok_or_else(|| invalid("has no size"))?, map }))
     }
 
-    /// Whether this is a path that an archive has in place of that of a sparse file: `FOLDER/GNUSparseFile.N/NAME`.
+    /// Whether this is the path that an archive stores in place of a sparse file's: `FOLDER/GNUSparseFile.N/NAME`.
     #[must_use]
     pub fn is_stand_in(path: &str) -> bool {
         let number = path.rsplit('/').nth(1).and_then(|folder| folder.strip_prefix("GNUSparseFile."));
@@ -86,6 +86,7 @@ impl SparseFile {
             end = stop.ok_or_else(|| invalid("has regions that overlap, or end after the file"))?;
             regions.push(offset..end);
         }
+
         if !rest.is_empty() || regions.iter().map(|it| it.end - it.start).sum::<u64>() != data.limit() {
             return Err(invalid("has a map that does not fit its data"));
         }
@@ -131,11 +132,14 @@ fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
         }
         Err(invalid("has a damaged map"))
     };
+
     let count = next()?;
     if count > MAX_REGIONS {
         return Err(invalid(&format!("has more than {MAX_REGIONS} regions")));
     }
     let map = (0..2 * count).map(|_| next()).collect::<io::Result<_>>()?;
+
+    // Skip the padding.
     let read = stored - data.limit();
     io::copy(&mut data.take(read.next_multiple_of(RECORD_BYTES) - read), &mut io::sink())?;
     Ok(map)

@@ -1,9 +1,10 @@
 //! Finds the compressed chunks of a hub's files in Xet, Hugging Face's storage.
 //!
-//! A file is a sequence of terms of up to 64 MiB. Xet tells where each term begins, but not where its chunks do, so a
+//! A file is a sequence of terms of up to 64 MiB. Xet reports where each term begins, but not where its chunks do, so a
 //! term can only be read from its start. `fetch` therefore decides which requests take a whole term, and all others use
-//! plain HTTP. So does every request for a while after Xet has failed. A file that the hub refuses over HTTP comes only
-//! from Xet, at the price of dropping the bytes before each range. Protocol: huggingface.co/docs/xet/download-protocol.
+//! plain HTTP. After Xet fails, all requests fall back to plain HTTP for a while. A file that the hub refuses over HTTP
+//! comes only from Xet, at the price of dropping the bytes before each range. Protocol:
+//! huggingface.co/docs/xet/download-protocol.
 
 pub(crate) mod decoder;
 pub(crate) mod reconstruction;
@@ -24,13 +25,13 @@ use ossc_http::exchange::Response;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Most bytes of a file in one query, as the protocol recommends. hf_xet asks for 256 MB to 8 GB.
+/// Maximum number of bytes of a file in one query, as the protocol recommends. hf_xet asks for 256 MB to 8 GB.
 const QUERY_BYTES: u64 = 10 << 30;
 /// Largest reconstruction, and the size of all that are kept. A xorb takes about 1 KiB, and a term 130 bytes.
 const MAX_RECONSTRUCTION_BYTES: usize = 8 << 20;
-/// Seconds before its end at which a token is renewed (huggingface.co/docs/xet/auth).
+/// Seconds before its expiry at which a token is renewed (huggingface.co/docs/xet/auth).
 const TOKEN_MARGIN: u64 = 30;
-/// A term is worth a request of its own if it has this size, and compression saves one byte in so many.
+/// A term is only worth a request of its own if it is at least this large.
 const MIN_TERM: (u64, u64) = (4 << 20, 20);
 /// How long plain HTTP is used after a failure.
 const PAUSE: Duration = Duration::from_secs(300);
@@ -43,7 +44,7 @@ pub struct Xet {
     repository: Arc<Repository>,
     /// Path at which the hub issues tokens.
     token_target: String,
-    /// Path at which it has the files.
+    /// Path at which the hub serves the files.
     files_target: String,
     /// Locked during a query, so that there is one at a time.
     token: tokio::sync::Mutex<Option<Token>>,
@@ -173,7 +174,7 @@ impl Xet {
         Some(lock(&self.state).terms(object, offset)?.first()?.in_file.end())
     }
 
-    /// Returns to plain HTTP, and forgets the addresses of the file.
+    /// Falls back to plain HTTP, and forgets the addresses of the file.
     pub(crate) fn on_failure(&self, key: &str, error: &Error) {
         let mut state = lock(&self.state);
         state.reconstructions.retain(|it| it.key != key);
@@ -193,7 +194,8 @@ impl Xet {
         }
     }
 
-    /// The term that contains `offset`. Its query continues if the caller gives up, so that a retry gets the result.
+    /// Finds the term that contains `offset`. Its query continues if the caller gives up, so that a retry receives the
+    /// result.
     pub(crate) async fn term_at(self: &Arc<Self>, object: &Object, offset: u64) -> Result<Term> {
         let known = move |this: &Self, object: &Object| {
             lock(&this.state)
@@ -216,7 +218,7 @@ impl Xet {
         found.await.unwrap_or(Ok(None))?.ok_or_else(|| self.invalid(object, "the query was interrupted"))
     }
 
-    /// Asks for the terms at `offset`, and keeps them. After a failure, the next query gets a new token.
+    /// Queries the terms at `offset`, and caches them. After a failure, the next query fetches a new token.
     async fn query(&self, kept_token: &mut Option<Token>, object: &Object, offset: u64) -> Result<()> {
         let session = &self.repository.session;
         let now = session.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -225,16 +227,19 @@ impl Xet {
             Some(token) => token,
             None => self.new_token(object).await?,
         };
+
         // A query that begins at `offset` lets a term begin there.
         let first = offset - offset % QUERY_BYTES;
         let start = if self.is_required(object) { first } else { offset };
         let range = ByteRange::new(start, object.size.min(first + QUERY_BYTES));
+
         let hub = session.endpoint.authority();
-        // No address of Xet gets the hub's token, even on the hub's own server.
+        // No address of Xet receives the hub's token, even on the hub's own server.
         let parse_url = |url: &str| session.follow(url, hub).map(|route| Arc::new(route.without_token()));
         let hash = session.routes.of(&object.key).xet_hash.get().cloned().unwrap_or_default();
         let route = parse_url(&format!("{}/v2/reconstructions/{hash}", token.service.trim_end_matches('/')));
         let route = route.map_err(|reason| self.invalid(object, &reason))?;
+
         let bytes = format!("bytes={start}-{}", range.end() - 1);
         let headers = [("authorization", token.authorization.expose()), ("range", &bytes)];
         let body = self.ask(object, &route, &headers).await?.body;
@@ -249,8 +254,10 @@ impl Xet {
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;
             dialed.map_err(|error| Error::transport(&term.address.server.host, "connecting", error))?;
         }
+
         *kept_token = Some(token);
         tracing::debug!(event = "xet_queried", object = object.key, %range, terms = terms.len(), "Xet has listed terms");
+
         let kept = &mut lock(&self.state).reconstructions;
         kept.push_back(Reconstruction { key: object.key.clone(), range, terms, response_bytes: body.len() });
         while kept.iter().map(|it| it.response_bytes).sum::<usize>() > MAX_RECONSTRUCTION_BYTES {
@@ -267,6 +274,7 @@ impl Xet {
             access_token: String,
             exp: u64,
         }
+
         let response = self.ask(object, &self.repository.at_hub(&self.token_target), &[]).await?;
         let Issued { cas_url, access_token, exp } = serde_json::from_slice(&response.body)
             .map_err(|_| self.invalid(object, "the hub sent no token"))?;

@@ -20,7 +20,7 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
 /// How a GET asks for its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Form {
-    /// It has no range.
+    /// The request has no `Range` header.
     pub(super) is_whole: bool,
     pub(super) headers: Headers,
 }
@@ -31,7 +31,7 @@ pub(super) struct SignedHead {
     pub(super) etag: ETag,
     credentials: Option<Arc<Credentials>>,
     clock_offset: i64,
-    /// Where a hub has the file.
+    /// Where a hub stores the file.
     pub(super) route: Option<Arc<Route>>,
     pub(super) form: Form,
     signed_at: Instant,
@@ -50,6 +50,7 @@ impl SignedHead {
     ) -> Result<Self> {
         let etag = parse_etag(object.etag.as_str())
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
+
         let clock_offset = client.clock.offset_seconds();
         // A token must not leave the hub, and a signed address needs none.
         let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
@@ -58,6 +59,7 @@ impl SignedHead {
             Some(route) => (&route.server, route.target()),
             None => (client.endpoint.authority(), &*client.target(&object.key, &[], signing)?),
         };
+
         // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file. The
         // ETag of the response is checked in any case.
         let if_match =
@@ -66,12 +68,14 @@ impl SignedHead {
         let mut text = Zeroizing::new(format!(
             "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
         ));
+
         let headers = headers.iter().map(|(name, value)| (*name, value.as_str()));
         let proxy_authorization = to.forward_proxy().and_then(Proxy::authorization);
         let proxy_authorization = proxy_authorization.map(|value| ("proxy-authorization", value));
         for (name, value) in headers.chain(proxy_authorization) {
             text.push_str(&format!("{name}: {value}\r\n"));
         }
+
         Ok(Self {
             key: object.key.clone(),
             etag,
@@ -84,7 +88,8 @@ impl SignedHead {
         })
     }
 
-    /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object integrity").
+    /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object
+    /// integrity").
     pub(super) fn request(&self, range: ByteRange) -> Zeroizing<String> {
         let (text, first, last) = (&*self.text, range.start(), range.end().saturating_sub(1));
         Zeroizing::new(if self.form.is_whole {

@@ -13,12 +13,12 @@ use crate::xet::decoder::Decoder;
 use crate::xet::{Term, Xet};
 use ossc_base::{ByteRange, Object};
 
-/// Attempts for a range that may use Xet. The caller gives up a stalled request, so a silent server shows only in
-/// these.
+/// Attempts for a range that may use Xet. The caller abandons a stalled request, so only the number of attempts reveals
+/// a silent server.
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {
-    /// The Xet storage that may have an object. It is known after the first request for any object in it.
+    /// The Xet storage that may hold an object. It is known after the first request for any object in it.
     #[must_use]
     pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)
@@ -43,6 +43,7 @@ impl Connection {
         if let Some(xet) = xet.as_ref().filter(|xet| xet.is_required(object)) {
             return self.request_required(session, xet, object, range).await;
         }
+
         if let Some(xet) = xet.filter(|_| accepts_term)
             && let Some((term, bytes)) = xet.compressed_term(object, range)
         {
@@ -57,6 +58,7 @@ impl Connection {
                 }
             }
         }
+
         self.select_socket(false);
         match self.request_plain(source, target, object, range).await {
             Err(Error::Service(refusal))
@@ -99,10 +101,12 @@ impl Connection {
         let (form, route) = (Form { is_whole: false, headers: &[] }, Some(Arc::clone(&term.address)));
         let head = SignedHead::new(session, &target, object, None, route, form)?;
         let request = self.signed_head.insert(head).request(term.in_xorb);
+
         let mut response =
             self.exchange(session, &target, &request, self.request_info(object, range)).await?;
         let status = response.head.status;
         response.observed.on_response(status, response.head.request_id());
+
         let error = if matches!(status, 429 | 500..) {
             let refusal = ErrorResponse::new(session.endpoint.provider, status);
             Error::Service(Box::new(session.service_error("GET", &target, &refusal, false)))

@@ -1,7 +1,8 @@
-//! Credential cache shared by all connections of a client. It keeps the keys of a credential source fresh, whichever
-//! threads the connections run on. One caller renews the keys before they expire, while the others continue with the
-//! old ones. A failed renewal is not an error as long as the old keys are valid. Keys that the store rejects are renewed at once,
-//! and only once.
+//! Credential cache shared by all connections of a client.
+//!
+//! It keeps the keys of a credential source fresh, whichever threads the connections run on. One caller renews the keys
+//! before they expire, while the others continue with the old ones. A failed renewal is not an error as long as the old
+//! keys are valid. Keys that the store rejects are renewed at once, and only once.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
@@ -63,22 +64,23 @@ impl CredentialCache {
         }
     }
 
-    /// Makes requests anonymous, or ends that.
+    /// Suspends or resumes the credentials. While they are suspended, requests are anonymous.
     pub(crate) fn set_suspended(&self, is_suspended: bool) {
         self.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
-    /// The keys to sign with now. Queries the source if there are none or if they expire soon.
+    /// Returns the keys to sign with. Queries the source if there are none or if they expire soon.
     pub(crate) async fn get(&self, dialer: &Dialer) -> Result<ActiveCredentials, CredentialsError> {
         if self.is_suspended.load(Ordering::Relaxed) {
             return Ok(None);
         }
+
         let started_at = Instant::now();
         let usable = || {
             self.cached().filter(|cached| !self.has_come(cached.renew_at) || !self.has_come(cached.expires))
         };
         if let Some(cached) = usable() {
-            // Without the lock, another caller is renewing them.
+            // If the lock is taken, another caller is renewing the keys.
             if self.has_come(cached.renew_at)
                 && let Ok(mut last) = self.last_attempt.try_lock()
             {
@@ -86,6 +88,7 @@ impl CredentialCache {
             }
             return Ok(cached.credentials);
         }
+
         let mut last = self.last_attempt.lock().await;
         if let Some(cached) = usable() {
             return Ok(cached.credentials);
@@ -110,6 +113,7 @@ impl CredentialCache {
         if last.ended >= Some(started_at) {
             return false;
         }
+
         tracing::info!(
             event = "credentials_rejected",
             source = self.source.name(),
@@ -127,6 +131,7 @@ impl CredentialCache {
         let result = self.source.fetch(TokenClient::new(dialer, &self.clock)).await;
         last.ended = Some(Instant::now());
         last.failure = result.as_ref().err().cloned();
+
         let now = self.clock.now();
         let old = self.cached();
         if let (Ok(found), None) = (&result, &old) {
@@ -137,6 +142,7 @@ impl CredentialCache {
                 "source of the access keys or the token"
             );
         }
+
         let next = match (result, old) {
             (Ok(credentials), _) => CachedCredentials::new(credentials, now),
             (Err(error), Some(old)) if !self.has_come(old.expires) => {
@@ -149,6 +155,7 @@ impl CredentialCache {
             }
             (Err(error), _) => return Err(error),
         };
+
         *ignore_poison(self.cached.write()) = Some(next.clone());
         Ok(next.credentials)
     }

@@ -20,7 +20,7 @@ use ossc_base::text::{normalize_key, unquote};
 use ossc_http::secret::Secret;
 use ossc_sys::small_file;
 
-/// Largest credentials file, bytes; it has under a few KiB.
+/// Maximum size of a credentials file in bytes. A real one is a few KiB at most.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// Sections in the order of precedence; the first with keys is used. They belong to the SDKs and ossutil 2, to ossutil
 /// 1, and to files without sections.
@@ -30,7 +30,7 @@ const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
 /// Values of `type` and `mode` in the tools' files that mean an access key.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
-/// The text of a file that may contain secrets.
+/// Reads a file that may contain secrets.
 pub(crate) async fn read_text(
     path: &Path,
     open: fn(&Path) -> io::Result<File>,
@@ -82,7 +82,7 @@ impl ParsedKeys {
         self.id.is_none() && self.secret.is_none() && self.kind.is_empty()
     }
 
-    /// The credentials, or which fields are missing at `place`.
+    /// Builds the credentials. The error says which fields are missing at `place`.
     fn into_credentials(self, place: &str) -> Result<Credentials, String> {
         if !ACCESS_KEY_TYPES.contains(&normalize_key(&self.kind).as_str()) {
             let kind = sanitize_for_log(&self.kind);
@@ -90,6 +90,7 @@ impl ParsedKeys {
                 "credentials of type '{kind}' cannot be read from a file; choose that source with --credentials"
             ));
         }
+
         match (self.id, self.secret) {
             (Some(access_key_id), Some(access_key_secret)) => Ok(Credentials {
                 access_key_id,
@@ -117,6 +118,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
         }
         _ => (json, "in the file".to_owned()),
     };
+
     let mut found = ParsedKeys::default();
     if let Json::Object(entries) = keys {
         let mut spellings = HashMap::new();
@@ -140,10 +142,12 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
+
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             sections.push((unquote(name).to_owned(), ParsedKeys::default()));
             continue;
         }
+
         let Some((_, found)) = sections.last_mut() else { continue };
         if let Some((name, value)) = line.split_once('=') {
             found.set_field(unquote(name), strip_comment(value))?;
@@ -162,6 +166,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             found.set_field("access_key_secret", secret)?;
         }
     }
+
     let with_keys = |wanted: &str| {
         sections.iter().position(|(name, found)| name.eq_ignore_ascii_case(wanted) && !found.is_empty())
     };
@@ -174,6 +179,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             format!("in section [{name}]")
         });
     }
+
     sections.retain(|(_, found)| !found.is_empty());
     let names: Vec<String> =
         sections.iter().map(|(name, _)| format!("[{}]", sanitize_for_log(name))).collect();
@@ -183,7 +189,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     Err(format!("the keys are in {}, but ossc reads section [default]; rename the section", names.join(", ")))
 }
 
-/// A value without its trailing comment. Keys contain neither blanks nor quotes.
+/// Strips the trailing comment from a value. Keys contain neither spaces nor quotes.
 pub(crate) fn strip_comment(value: &str) -> &str {
     let value = value.trim();
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''));
@@ -192,6 +198,7 @@ pub(crate) fn strip_comment(value: &str) -> &str {
     {
         return inside;
     }
+
     let begins = |at: &usize| {
         value.get(..*at).is_some_and(|before| before.is_empty() || before.ends_with(char::is_whitespace))
     };
@@ -199,7 +206,7 @@ pub(crate) fn strip_comment(value: &str) -> &str {
     value.get(..comment.unwrap_or(value.len())).unwrap_or(value).trim_end()
 }
 
-/// The text of a file with a token, or why it cannot be read.
+/// Reads a file that contains a token.
 pub(crate) async fn read_token(path: &Path) -> Result<Zeroizing<String>, String> {
     let text = read_text(path, |path| File::open(path)).await;
     text.map_err(|error| format!("cannot read the token file {}: {error}", path.display()))

@@ -1,8 +1,8 @@
 //! Temporary keys of the role of a cloud instance, from the metadata service.
 //!
 //! Version 2 of the service needs a session token. If the service returns none, version 1 is used without a token,
-//! unless that is forbidden. The address is link-local: without a response, this is not an instance of the cloud, or the
-//! service is off. Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`;
+//! unless that is forbidden. The address is link-local: without a response, this is not an instance of the cloud, or
+//! the service is off. Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`;
 //! docs.aws.amazon.com "Use the Instance Metadata Service".
 
 use std::time::Duration;
@@ -78,6 +78,7 @@ impl InstanceRole {
         let token = self.session_token(client).await?;
         let MetadataService { roles_path, token_header, .. } = self.service;
         let header = token.as_ref().map(|token| (*token_header, token.as_str()));
+
         let roles = match &self.role {
             Some(role) => role,
             None => &*self.request(client, Method::GET, roles_path, header).await?,
@@ -86,18 +87,19 @@ impl InstanceRole {
             .lines()
             .next()
             .ok_or(CredentialsError::permanent("the instance has no role; bind one to it"))?;
+
         let path = format!("{roles_path}{}", uri::component(role));
         Ok(parse_credentials(self.request(client, Method::GET, &path, header).await?.as_bytes())?)
     }
 
-    /// The region of this instance.
+    /// Fetches the region of this instance.
     pub(crate) async fn region(&self, client: TokenClient<'_>) -> Result<String, CredentialsError> {
         let token = self.session_token(client).await?;
         let header = token.as_ref().map(|token| (self.service.token_header, token.as_str()));
         Ok(self.request(client, Method::GET, REGION_PATH, header).await?.to_string())
     }
 
-    /// The token that version 2 of the service returns.
+    /// Fetches the session token of version 2. Returns `None` to fall back to version 1.
     async fn session_token(
         &self,
         client: TokenClient<'_>,
@@ -116,7 +118,7 @@ impl InstanceRole {
         }
     }
 
-    /// The text at a path.
+    /// Fetches the text at a path.
     async fn request(
         &self,
         client: TokenClient<'_>,
@@ -137,7 +139,7 @@ impl InstanceRole {
     }
 }
 
-/// The keys in the service's response, or why there are none.
+/// Parses the keys in the service's response.
 pub(crate) fn parse_credentials(body: &[u8]) -> Result<Credentials, String> {
     let document: CredentialsDocument =
         serde_json::from_slice(body).map_err(|_| "the response of the metadata service is not JSON")?;

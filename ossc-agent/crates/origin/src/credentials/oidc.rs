@@ -90,6 +90,7 @@ impl Oidc {
     pub(crate) async fn fetch(&self, client: TokenClient<'_>) -> Result<Credentials, CredentialsError> {
         let token = read_token(&self.token_file).await?;
         let token = text::unquote(&token);
+
         let mut form = vec![("RoleArn", &*self.role_arn), ("RoleSessionName", &self.session_name), DURATION];
         if self.is_aws {
             let action = "AssumeRoleWithWebIdentity";
@@ -99,6 +100,7 @@ impl Oidc {
             })
             .await;
         }
+
         let action = "AssumeRoleWithOIDC";
         form.extend([("OIDCToken", token), ("OIDCProviderArn", &self.provider_arn)]);
         let (server, path) = uri::split_address(&self.sts_url);
@@ -111,8 +113,10 @@ impl Oidc {
     }
 }
 
-/// Posts a form to STS, with the URL and the headers that `build` makes for a time, and returns the keys in the response. If the
-/// clock may be the reason of a refusal, sends it once more with the time of the server.
+/// Posts a form to STS, and returns the keys in the response.
+///
+/// `build` makes the URL and the headers for a time. If clock skew may be the reason for a rejection, retries once with
+/// the time of the server.
 pub(crate) async fn request_keys(
     client: TokenClient<'_>,
     action: &str,
@@ -134,7 +138,7 @@ pub(crate) async fn request_keys(
     }
 }
 
-/// The keys in an STS response.
+/// Parses the keys in an STS response.
 pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials, CredentialsError> {
     let response = if body.trim_ascii_start().starts_with(b"<") {
         quick_xml::de::from_reader(body).ok().map(|response: AwsStsResponse| response.content)
@@ -143,6 +147,7 @@ pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials,
     };
     let StsResponse { credentials, code, message } =
         response.ok_or(format!("STS answered {status} without keys or an error"))?;
+
     let reaction = match (status, credentials) {
         (200, Some(document)) => return Ok(document.into_credentials()?),
         // These codes come with status 400: `Throttling`, `Throttling.User`, `Throttling.Api`.

@@ -17,13 +17,13 @@ use ossc_http::secret::Secret;
 /// Keys to sign with; None = requests are anonymous.
 pub(crate) type Fetched = Result<Option<Credentials>, CredentialsError>;
 
-/// A source of credentials that only one kind of store has.
+/// A source of credentials that is specific to one kind of store.
 #[async_trait]
 pub(crate) trait CredentialProvider: Debug + Send + Sync {
     /// Name in messages.
     fn name(&self) -> String;
 
-    /// Gets the keys.
+    /// Fetches the keys.
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched;
 }
 
@@ -57,7 +57,7 @@ impl CredentialSource {
         Self::Provider(SharedProvider(Arc::new(provider)))
     }
 
-    /// Gets keys from the source.
+    /// Fetches keys from the source.
     pub(crate) async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
         let fetch = async {
             let credentials = match self {
@@ -66,7 +66,7 @@ impl CredentialSource {
                 Self::File(path) => file::parse(&file::read_text(path, |path| File::open(path)).await?)?,
                 Self::Token(token, _) => Credentials::bearer(token.expose()),
                 Self::TokenFile(path) => match file::read_text(path, ossc_sys::user_path::open).await {
-                    // As its clients do.
+                    // Like the hub's clients, treat an empty or missing file as no token.
                     Ok(token) if token.trim().is_empty() => return Ok(None),
                     Err(_) if !path.exists() => return Ok(None),
                     token => Credentials::bearer(token?.trim()),
@@ -77,6 +77,7 @@ impl CredentialSource {
             };
             Ok(Some(credentials))
         };
+
         let credentials = fetch.await.map_err(|error| error.of(self.name()))?;
         let checked = credentials.iter().try_for_each(Credentials::check);
         checked.map_err(|reason| CredentialsError::permanent(reason).of(self.name()))?;

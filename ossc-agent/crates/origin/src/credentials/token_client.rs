@@ -1,7 +1,7 @@
 //! Sends the requests of all sources of credentials, and signs JWTs.
 //!
-//! Each source chooses its addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no error
-//! quotes a request.
+//! Each source chooses its addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no
+//! error quotes a request.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -27,8 +27,8 @@ use ossc_http::uri;
 /// The header of a request with a form.
 pub(crate) const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-/// Lifetime of a token whose end is not told, seconds. `az` before 2.54 tells it only in local time, and renews a token 5 minutes
-/// before its end.
+/// Lifetime in seconds of a token without a stated expiry. `az` before 2.54 states it only in local time, and renews a
+/// token 5 minutes before it expires.
 const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
 /// Client of the services that issue keys and tokens.
@@ -39,7 +39,7 @@ pub(crate) struct TokenClient<'a> {
     pub(crate) timeout: Duration,
     /// The service belongs to this machine, so no proxy can reach it.
     pub(crate) is_local: bool,
-    /// The registry that has named the service.
+    /// The registry that named the service.
     pub(crate) named_by: Option<&'a Authority>,
     /// What the audit log says of a request; None = its path.
     pub(crate) info: Option<RequestInfo<'a>>,
@@ -69,6 +69,7 @@ impl<'a> TokenClient<'a> {
         let (server, target) = uri::split_target(url);
         let server = Authority::parse(server)
             .map_err(|reason| CredentialsError::permanent(format!("its address: {reason}")))?;
+
         let authority = &if self.is_local { server } else { self.dialer.proxies.apply(server) };
         let path = target.split('?').next().unwrap_or_default();
         let info = self.info.unwrap_or(RequestInfo::control(Operation::Credentials, path, 1));
@@ -81,6 +82,7 @@ impl<'a> TokenClient<'a> {
             body: body.to_owned().into(),
             info,
         };
+
         let limits = Limits { timeout: self.timeout, max_body_bytes: MAX_RESPONSE_BYTES };
         exchange::send(self.dialer, request, limits).await.map_err(|error| {
             let server = authority.origin();
@@ -92,7 +94,7 @@ impl<'a> TokenClient<'a> {
         })
     }
 
-    /// The token that a service gives for a form.
+    /// Posts a form, and returns the token in the response.
     pub(crate) async fn post_form(
         self,
         url: &str,
@@ -101,20 +103,21 @@ impl<'a> TokenClient<'a> {
         self.token(&self.send(Method::POST, url, &[FORM], &uri::query(form)).await?)
     }
 
-    /// The token in a response.
+    /// Extracts the token from a response.
     pub(crate) fn token(&self, response: &Response) -> Result<Credentials, CredentialsError> {
         parse_token(&response.body, self.clock.now()).map_err(|text| {
             let reason = format!("the token service answered {}: {text}", response.status);
             match response.status {
                 429 => CredentialsError::new(Reaction::SlowDown, reason),
-                // Azure's metadata service answers 404 and 410 during its updates ("How to use managed identities", "Error handling").
+                // Azure's metadata service answers 404 and 410 during its updates ("How to use managed identities",
+                // "Error handling").
                 400..=403 => CredentialsError::permanent(reason),
                 _ => reason.into(),
             }
         })
     }
 
-    /// A JWT with these claims, signed with the RSA key in a PEM text. It is valid for 10 minutes, the most that Entra ID advises.
+    /// Signs a JWT with the RSA key in a PEM text. It is valid for 10 minutes, the maximum that Entra ID advises.
     pub(crate) fn sign_jwt(
         &self,
         mut header: Value,
@@ -139,7 +142,8 @@ impl<'a> TokenClient<'a> {
     }
 }
 
-/// The token in a JSON document, or the error that it describes. Beside the names of RFC 6749, those of `az`, Google's IAM and registries count.
+/// Parses the token in a JSON document, or the error that it describes. Accepts the field names of RFC 6749, `az`,
+/// Google's IAM and registries.
 pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, String> {
     let document: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |paths: &[&str]| paths.iter().find_map(|path| document.pointer(path)?.as_str());
@@ -148,6 +152,7 @@ pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, S
             text(&["/error_description", "/error/message", "/error", "/message", "/errors/0/message"]);
         return Err(sanitize_for_log(error.unwrap_or("the response has no token")));
     };
+
     // Azure writes some numbers as strings.
     let seconds =
         |name: &str| document[name].to_string().trim_matches('"').parse::<u32>().ok().map(u64::from);

@@ -1,6 +1,6 @@
-//! A file of a cloud's command line, and the user who has written it.
+//! A file of a cloud's command line, and the user who wrote it.
 //!
-//! Such a file may name a program, which must not get more rights than its author has.
+//! Such a file may name a program, which must not run with more rights than the file's author.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use ossc_sys::{small_file, user_path};
 
-/// Largest file, bytes: generated files have some 200 bytes for each of thousands of roles.
+/// Maximum file size in bytes. Generated files take some 200 bytes for each of thousands of roles.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Write permission of group and others (inode(7)).
 const WRITABLE_BY_OTHERS: u32 = 0o022;
@@ -20,7 +20,7 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 pub(crate) struct UserFile {
     path: PathBuf,
     pub(crate) text: Zeroizing<String>,
-    /// The one user who has chosen the text, if there is only one.
+    /// The one user who controls the text, if there is only one.
     author: Option<Uid>,
 }
 
@@ -35,12 +35,12 @@ impl UserFile {
         Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
     }
 
-    /// The user whose rights a program gets that this file has chosen.
+    /// Returns the user as whom a program that this file names must run.
     pub(crate) fn user(&self) -> Result<Uid, String> {
         self.user_after(geteuid())
     }
 
-    /// The same if other files have chosen a user already.
+    /// Like [`Self::user`], if other files already determined the user `chosen`.
     pub(crate) fn user_after(&self, chosen: Uid) -> Result<Uid, String> {
         match self.author {
             Some(author) if author.is_root() || author == chosen => Ok(chosen),

@@ -1,7 +1,7 @@
 //! Runs a program that prints credentials, as the user whose file names it.
 //!
-//! Root cannot change its user once it has dropped its capabilities, and keys are renewed later than that. So the first run for
-//! another user starts a shell of that user, which runs each line that it reads, and ends when the agent does.
+//! Root cannot change its user once it has dropped its capabilities, and keys are renewed later than that. So the first
+//! run for another user starts a shell of that user, which runs each line that it reads, and exits when the agent does.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -15,12 +15,12 @@ use zeroize::Zeroizing;
 use crate::credentials::{Credentials, CredentialsDocument};
 use ossc_base::lock;
 
-/// Most bytes that a program may print.
+/// Maximum number of bytes that a program may print.
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
-/// Time after which the log says that a program has not ended. The `aws` command needs about a second to start.
+/// How long a program may run before the log reports the wait. The `aws` command needs about a second to start.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is not a child that the
-/// agent would wait for.
+/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is not a
+/// child that the agent would wait for.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
 
 /// The shell of another user, once it has started. Clones share it.
@@ -44,7 +44,8 @@ impl UserShell {
         Ok(document.into_credentials()?)
     }
 
-    /// Output and status of a command of one line. The first call for another user needs CAP_SETUID and CAP_SETGID on its own thread.
+    /// Runs a one-line command, and returns its output and exit status. The first call for another user needs
+    /// CAP_SETUID and CAP_SETGID on its own thread.
     pub(crate) async fn output(&self, command: &str, user: Uid) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         let kept = lock(&self.0).take().filter(|shell| shell.user == user);
         let mut shell = kept.map_or_else(|| Shell::start(user), Ok)?;
@@ -54,11 +55,13 @@ impl UserShell {
             *lock(&this.0) = Some(shell).filter(|_| user != geteuid());
             Ok(printed)
         };
+
         let mut running = tokio::task::spawn_blocking(run);
         if let Ok(ended) = tokio::time::timeout(REPORT_AFTER, &mut running).await {
             return ended?;
         }
-        // Without the command, whose arguments may be secrets.
+
+        // Do not log the command, whose arguments may be secrets.
         tracing::warn!(
             event = "credential_process_waiting",
             "waiting for the program that prints credentials, such as a credential_process, `aws` or `az`; it may be asking \
@@ -74,12 +77,14 @@ impl Shell {
         // The shell of this process's own user runs one command.
         let script = if user == geteuid() { SCRIPT.trim_end_matches('&') } else { SCRIPT };
         command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+
         if user != geteuid() {
             let account = User::from_uid(user)?
                 .ok_or_else(|| io::Error::other(format!("user {user} has no account")))?;
             command.uid(user.as_raw()).gid(account.gid.as_raw()).current_dir("/");
             command.env("HOME", &account.dir).env("USER", &account.name).env("LOGNAME", &account.name);
         }
+
         let mut child = command.spawn()?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         // The agent may have reaped the process already.
@@ -88,7 +93,7 @@ impl Shell {
         Ok(Self { user, input, output: BufReader::new(output) })
     }
 
-    /// Returns output and status.
+    /// Runs a command, and returns its output and exit status.
     fn run(&mut self, command: &str) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         writeln!(self.input, "{command}")?;
         let (mut limited, mut output, mut status) =

@@ -10,7 +10,8 @@ use crate::settings::{SettingError, Variables};
 use ossc_sys::file::{current_metadata, open_with_flags};
 use ossc_sys::procfs::fd_path;
 
-/// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5), `root_squash`).
+/// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5),
+/// `root_squash`).
 const NOBODY: (u32, u32) = (65534, 65534);
 
 /// Limits what a source of this machine can show.
@@ -25,7 +26,7 @@ pub struct DirectoryAccess {
 }
 
 impl DirectoryAccess {
-    /// Has the roots for the volume of a pod, one on each line. The CSI driver sets it.
+    /// Environment variable with the roots for the volume of a pod, one per line. The CSI driver sets it.
     pub const ROOTS_VARIABLE: &str = "OSSC_VOLUME_ROOTS";
 
     pub(crate) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
@@ -38,22 +39,23 @@ impl DirectoryAccess {
             let wanted = "pods may not read this directory: an administrator can add it to volumes.directories in the values of the chart";
             return Err(SettingError::invalid("from", &source.to_string_lossy(), wanted));
         }
+
         let id = |name| env.get(name)?.parse().ok();
         let user = if roots.is_some() { Some(NOBODY) } else { id("SUDO_UID").zip(id("SUDO_GID")) };
         Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots, written: Vec::new() })
     }
 
-    /// What the server has, not what the client of this machine remembers.
+    /// Returns the metadata from the server, not from the cache of this machine's client.
     pub(super) fn metadata(&self, path: &Path) -> io::Result<fs::Metadata> {
         self.with(path, |path| current_metadata(&open_with_flags(path, OFlag::O_PATH)?))
     }
 
-    /// Opens a file for reading, and does not wait for the writer of a FIFO that has replaced it.
+    /// Opens a file for reading, and does not wait for the writer of a FIFO that replaced it.
     pub(super) fn open(&self, path: &Path) -> io::Result<File> {
         self.with(path, |path| open_with_flags(path, OFlag::O_NONBLOCK))
     }
 
-    /// Calls `action` with a path of the same file that no link can redirect any more, if the file is below a root.
+    /// Checks that the file is below a root, and calls `action` with a path of the same file that no link can redirect.
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
         let file = open_with_flags(path, OFlag::O_PATH)?;

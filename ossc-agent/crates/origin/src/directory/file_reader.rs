@@ -1,7 +1,7 @@
 //! Reads a file in pieces, each of the listed version.
 //!
-//! Reads bypass the page cache, so that the model is in memory once. A write changes the times of a file before its bytes, so a piece is
-//! right if the server still has the listed times after the read.
+//! Reads bypass the page cache, so that the model is in memory once. A write changes the times of a file before its
+//! bytes, so a piece is valid if the server still reports the listed times after the read.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -22,9 +22,11 @@ use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::{ObservedRequest, RequestInfo};
 use ossc_sys::file::{ALIGNMENT, current_metadata};
 
-/// Each piece costs a request for the times of its file, so it has at least this many bytes: 64 MiB for the most reads at a time.
+/// Minimum size of a piece, because each costs a request for the times of its file. At the maximum number of concurrent
+/// reads, this adds up to 64 MiB.
 const MIN_PIECE: usize = 1 << 20;
-/// Bytes per second below which pieces are as small as the caller asks. A larger one would take so long that it counts as stalled.
+/// Bytes per second below which pieces are as small as the caller asks. A larger one would take so long that it counts
+/// as stalled.
 const MIN_SPEED: f64 = 2e6;
 
 /// A buffer, its bytes of the range, and the metadata of the file after they were read.
@@ -55,6 +57,7 @@ impl Directory {
             set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;
             Ok(Some(Arc::new(file)))
         };
+
         let opened = self.pool.spawn(open).wait(self.timeout).await;
         let file = opened.map_err(|error| observed.fail(self.read_error(object, error)))?;
         observed.on_connected(None, None);
@@ -90,6 +93,7 @@ impl FileReader {
                 piece
             })
         });
+
         let piece = job.wait(directory.timeout).await;
         *reading = None;
         let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
@@ -100,6 +104,7 @@ impl FileReader {
         if received.is_empty() {
             return Err(Error::protocol(&directory.url(&object.key), "the file is shorter than its size"));
         }
+
         pieces.replace(buffer, received.clone());
         Ok(received.len())
     }
@@ -118,6 +123,7 @@ fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Re
     let start = range.start() - skipped as u64;
     let end = usize::try_from(range.end() - start).unwrap_or(usize::MAX).min(buffer.len());
     let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
+
     let count = match file.read_at(bytes, start) {
         // The file system needs another alignment (open(2), `O_DIRECT`).
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {

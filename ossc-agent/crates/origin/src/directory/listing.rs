@@ -25,13 +25,15 @@ use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::small_file;
 
-/// Most files and folders, as for a bucket. With more, the path usually names a whole share by mistake.
+/// Maximum number of files and folders, as for a bucket. With more, the path usually names a whole share by mistake.
 const MAX_ENTRIES: usize = 200_000;
-/// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs` and a number.
+/// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs`
+/// and a number.
 const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
 /// Ends of the names of logs, to which a training only appends. Those of TensorBoard have `.tfevents.` in the middle.
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
-/// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of Nix.
+/// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of
+/// Nix.
 const EARLIEST_WRITE: i64 = 1_420_070_400;
 
 pub(crate) static PROVIDER: Provider = Provider {
@@ -56,7 +58,7 @@ pub(crate) struct Directory {
     root: Mutex<Option<PathBuf>>,
     /// The keys of the files that their owner may execute.
     pub(crate) executables: Mutex<HashSet<String>>,
-    /// Fewest bytes of the next read, by the speed of the last one.
+    /// Minimum size of the next read, based on the speed of the last one.
     pub(super) min_piece: AtomicUsize,
     pub(super) pool: ThreadPool,
     pub(super) access: DirectoryAccess,
@@ -85,6 +87,7 @@ impl Directory {
     pub(crate) async fn list(self: &Arc<Self>, filter: &ObjectFilter) -> Result<Selection> {
         let (directory, prefix) = (self.clone(), &self.prefix);
         let mut observed = self.observer.start(RequestInfo::control(Operation::List, prefix, 1));
+
         let walked = self.pool.spawn(move || directory.walk()).wait(self.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
         observed.on_response(200, None);
@@ -105,7 +108,8 @@ impl Directory {
         Ok(if is_same { object.clone() } else { Object { name: object.name.clone(), ..current } })
     }
 
-    /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
+    /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that
+    /// out.
     pub(super) fn read_error(&self, object: &Object, error: io::Error) -> Error {
         if error.kind() == io::ErrorKind::NotFound {
             return self.changed(object, &ETag::new("no such file"));
@@ -117,8 +121,9 @@ impl Directory {
         Error::changed(&self.url(&object.key), &object.etag, found, false)
     }
 
-    /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), a FUSE
-    /// mount whose daemon ends `ECONNABORTED`, and a lease of another program `EAGAIN`.
+    /// Classifies an I/O error. A share that hangs or lost its server is an outage: a soft mount of NFS then returns
+    /// `EIO` or `ETIMEDOUT` (nfs(5)), a FUSE mount whose daemon exits `ECONNABORTED`, and a lease of another program
+    /// `EAGAIN`.
     fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
         use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
         let (target, errno) = (self.url(key), source.raw_os_error().map(Errno::from_raw));
@@ -127,6 +132,7 @@ impl Directory {
         {
             return Error::Transport { target, step, source };
         }
+
         let advice = match self.access.user {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
             _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
@@ -139,25 +145,28 @@ impl Directory {
         Error::File { target, step, source, advice }
     }
 }
-/// Longest file with the commit of a branch.
+
+/// Maximum size of the file with the commit of a branch.
 const MAX_REFERENCE_BYTES: u64 = 4096;
 
 impl Directory {
-    /// The folder or file that has the objects. Asks the share if nothing was listed.
+    /// Returns the folder or file that contains the objects. Asks the share if nothing was listed yet.
     ///
-    /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a hub's cache stands
-    /// for the snapshot of `main`, or else for its only one.
+    /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a
+    /// hub's cache stands for the snapshot of `main`, or else for its only one.
     fn root(&self) -> io::Result<PathBuf> {
         let Self { bucket, prefix, access, root, .. } = self;
         if let Some(listed) = lock(root).clone() {
             return Ok(listed);
         }
+
         let path = PathBuf::from(format!("{bucket}/{prefix}"));
         let path = if path.is_dir() { path.canonicalize()? } else { path };
         let snapshots = path.join("snapshots");
         if !(prefix.starts_with("models--") && snapshots.is_dir()) {
             return Ok(path);
         }
+
         let commits = access
             .with(&snapshots, Path::read_dir)?
             .map(|entry| Ok(entry?.file_name()))
@@ -179,9 +188,11 @@ impl Directory {
         Ok(path)
     }
 
-    /// The version of a file. Its time of change also moves with ln(1) and chown(1), so it counts only if a program such as tar has set the
-    /// time of modification, which all versions may then have (inode(7)). Devices and inode numbers differ among nodes. Whole seconds,
-    /// as on Lustre and in mounted buckets, do not tell two folders apart, so the path does.
+    /// Computes the version of a file.
+    ///
+    /// Its ctime also changes with ln(1) and chown(1), so it counts only if a program such as tar set the mtime, which
+    /// all versions may then share (inode(7)). Devices and inode numbers differ among nodes. Whole seconds, as on
+    /// Lustre and in mounted buckets, do not tell two folders apart, so the path does.
     pub(super) fn etag_of(&self, about: &Metadata) -> ETag {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.bucket.as_bytes());
@@ -194,7 +205,7 @@ impl Directory {
         ETag::new(&format!("{}-{}.{:09}-{changed}{place}", about.len(), about.mtime(), about.mtime_nsec()))
     }
 
-    /// The object of a regular file, without its name.
+    /// Builds the object of a regular file, without its name.
     fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
         if !about.is_file() {
             return refuse("it is a FIFO, a socket or a device; leave it out with --exclude");
@@ -269,6 +280,7 @@ impl Directory {
                 }
                 entries => entries?,
             };
+
             let mut entries = entries.peekable();
             if entries.peek().is_none() {
                 walked.add(format!("{above}/"), Ok(empty_object(format!("{above}/"))));
@@ -280,6 +292,7 @@ impl Directory {
                 if OF_SERVERS.contains(&name.as_str()) || name.starts_with(".nfs") {
                     continue;
                 }
+
                 count += 1;
                 if count > MAX_ENTRIES {
                     return refuse(&format!(
@@ -306,7 +319,8 @@ impl Directory {
                 walked.add(key, object);
             }
         }
-        // Folders alone are no model, but may be what a share that is not mounted shows.
+
+        // Folders alone are not a model: they may be all that an unmounted share shows.
         if walked.listed.iter().all(|one| one.object.key.ends_with('/')) {
             walked.listed.clear();
         }
@@ -332,6 +346,7 @@ impl Walked {
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
         let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
+
         let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {
             self.errors.get(&object.key).is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
                 && !is_weight(&object.name)
@@ -343,6 +358,7 @@ impl Walked {
             let links = summarize_names(&names, names.len());
             tracing::warn!(event = "broken_links_skipped", links, "left out links that lead to no file");
         }
+
         if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {
             return Err(directory.error(&key, "read", error));
         }

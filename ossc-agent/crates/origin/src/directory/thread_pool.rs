@@ -1,6 +1,7 @@
 //! Threads that make the system calls on a share, as the user who asked.
 //!
-//! A hard mount blocks a thread until its server returns. So callers wait with a timeout, and the end of the process waits for no thread.
+//! A hard mount blocks a thread until its server returns. So callers wait with a timeout, and the process does not wait
+//! for these threads when it exits.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,8 @@ use tokio::{runtime::Builder, sync::oneshot};
 use super::access::DirectoryAccess;
 use ossc_sys::privileges::{self, Capability};
 
-/// Most reads at a time, before they are scaled to the processors. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
+/// Maximum number of concurrent reads, before scaling to the number of CPUs. Lustre gives 32 streams 8.5 GiB/s
+/// (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -24,7 +26,7 @@ pub(crate) struct ThreadPool {
     answers: Arc<AtomicU64>,
 }
 
-/// The result of a job. A job that has not begun when this is dropped is left out.
+/// The result of a job. Dropping the handle skips a job that has not started.
 #[derive(Debug)]
 pub(super) struct JobHandle<T> {
     result: oneshot::Receiver<io::Result<T>>,
@@ -32,7 +34,7 @@ pub(super) struct JobHandle<T> {
 }
 
 impl ThreadPool {
-    /// The threads read as the user of `access`.
+    /// Starts the pool. Its threads read as the user of `access`.
     pub(crate) fn start(access: &DirectoryAccess) -> io::Result<Self> {
         let (reader, is_for_pod) = (access.user, access.roots.is_some());
         let ((jobs, queue), (started, result)) = (mpsc::channel::<Job>(), mpsc::channel());
@@ -53,11 +55,13 @@ impl ThreadPool {
                 Err(error) => return drop(started.send(Err(error))),
             };
             drop(started.send(Ok(())));
+
             for job in queue {
                 runtime.spawn_blocking(job);
             }
             runtime.shutdown_background();
         };
+
         std::thread::Builder::new().name("ossc-share".to_owned()).spawn(dispatch)?;
         result.recv().map_err(io::Error::other)??;
         Ok(Self { jobs, answers: Arc::default() })
@@ -77,7 +81,7 @@ impl ThreadPool {
         JobHandle { result, answers: Arc::clone(&self.answers) }
     }
 
-    /// The result of a job, for a caller without a runtime. None after the timeout.
+    /// Runs a job and blocks for its result, for a caller without a runtime. Returns `None` after the timeout.
     pub(crate) fn wait_for<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -88,7 +92,7 @@ impl ThreadPool {
         result.recv_timeout(timeout).ok()
     }
 
-    /// Extends the timeouts, because a long job has got an answer.
+    /// Extends the timeouts, because the share answered a call of a long job.
     pub(super) fn record_answer(&self) {
         self.answers.fetch_add(1, Ordering::Relaxed);
     }

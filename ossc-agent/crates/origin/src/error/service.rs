@@ -1,7 +1,9 @@
-//! Parses the error responses of stores. The error is an XML document in the body, or, with OSS, base64 in the
-//! `x-oss-err` header where a response has no body (HEAD). Programs branch on `Code`; `provider` has the table. `EC` of OSS
-//! is finer, is meant for people, and may change (help.aliyun.com "error responses"). If the document cannot be read, the
-//! error keeps the status and the first bytes of the body.
+//! Parses the error responses of stores.
+//!
+//! The error is an XML document in the body, or, with OSS, base64 in the `x-oss-err` header where a response has no
+//! body (HEAD). Programs branch on `Code`, by the table in `provider`. `EC` of OSS is finer, is meant for people, and
+//! may change (help.aliyun.com "error responses"). If the document cannot be read, the error keeps the status and the
+//! first bytes of the body.
 
 use std::fmt;
 use std::time::Duration;
@@ -50,7 +52,7 @@ pub struct ServiceError {
     pub(crate) date: Option<String>,
     /// Settings that are probably wrong, and what to write instead.
     pub(crate) wrong_settings: Vec<String>,
-    /// A server that the source has named refuses an address that is valid, which says nothing about the credentials.
+    /// A server that the source named rejects a valid address, which says nothing about the credentials.
     pub(crate) is_outage: bool,
     /// The region of the bucket, if the response names it.
     pub(crate) region: Option<String>,
@@ -133,7 +135,8 @@ impl ServiceError {
             .ok()
             .filter(|d: &ErrorDocument| !d.code.is_empty())
             .unwrap_or_default();
-        // A store gives each response a request id or at least a code, a proxy does neither.
+
+        // A store gives each response a request id or at least a code, and a proxy does neither.
         let is_from_store =
             response.request_id.is_some() || response.ec.is_some() || !document.code.is_empty();
         let proxy = response.proxy.filter(|_| !is_from_store);
@@ -157,6 +160,7 @@ impl ServiceError {
         if let Some(endpoint) = document.endpoint {
             message = format!("{message} (endpoint of the bucket: {})", sanitize_for_log(&endpoint));
         }
+
         let header_or = |header: Option<&str>, other: String| sanitize_for_log(header.unwrap_or(&other));
         Self {
             operation,
@@ -203,7 +207,7 @@ impl ServiceError {
             .contains(&self.code.as_str())
     }
 
-    /// Whether a signed address may have ended.
+    /// Whether a signed address may have expired.
     pub(crate) fn is_refused_address(&self) -> bool {
         matches!(self.status, 300..400 | 400 | 401 | 403 | 410)
     }
@@ -249,6 +253,7 @@ impl fmt::Display for ServiceError {
             write!(f, ", EC {}", self.ec)?;
         }
         f.write_str(")")?;
+
         let advice = std::iter::once(self.advice()).chain(self.wrong_settings.iter().map(String::as_str));
         for advice in advice.filter(|advice| !advice.is_empty()) {
             write!(f, "; {advice}")?;
@@ -257,7 +262,7 @@ impl fmt::Display for ServiceError {
     }
 }
 
-/// Seconds to wait, from one of `RETRY_HEADERS`. A wait that is too long to be meant for this load is none.
+/// Parses the wait in one of `RETRY_HEADERS`. Ignores a wait that is too long to be meant for this load.
 fn parse_wait(text: &str) -> Option<Duration> {
     let seconds = text.rsplit_once("t=").map_or(text, |(_, seconds)| seconds);
     let seconds = seconds.trim().parse().ok().filter(|seconds| *seconds <= MAX_WAIT_SECONDS)?;

@@ -1,9 +1,11 @@
-//! Selects the objects of the model from a bucket listing. It leaves out folder markers, files that tools left
-//! behind, and names that no file can have. Pure except for the log, which names the objects that are left out.
+//! Selects the objects of the model from a bucket listing.
+//!
+//! It leaves out folder markers, files that tools left behind, and names that no file can have. Pure except for the
+//! log, which names the objects that are left out.
 //!
 //! An object that cannot be stored as a file is left out, unless it could be a part of the model. Such an object is
-//! kept, and `modeldir` refuses the load with its name and the reason. Empty placeholders such as `.keep` are files like
-//! any other: they cost nothing, and a copy without them would differ from the bucket.
+//! kept, and `modeldir` refuses the load with its name and the reason. Empty placeholders such as `.keep` are files
+//! like any other: they cost nothing, and a copy without them would differ from the bucket.
 
 use super::listed::ListedObject;
 use super::patterns::{FilterResult, ObjectFilter};
@@ -32,7 +34,7 @@ const WEIGHT_SUFFIXES: [&str; 17] = [
     ".llamafile",
     ".index.json",
 ];
-/// Most names in one log line.
+/// Maximum number of names in one log line.
 const MAX_LOGGED_NAMES: usize = 5;
 
 /// Objects that are left out for the same reason.
@@ -110,6 +112,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
             folders.add(&one);
             continue;
         }
+
         match patterns.classify(&one.object.name, &mut used) {
             FilterResult::Included => {}
             FilterResult::DefaultExcluded => {
@@ -123,6 +126,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
                 continue;
             }
         }
+
         match invalid_name_reason(&one, is_parent) {
             Some(reason) if !is_weight(&one.object.name) => invalid.add_with(&one, reason),
             _ => chosen.push(one),

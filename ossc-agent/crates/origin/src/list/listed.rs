@@ -2,7 +2,7 @@
 
 use ossc_base::Object;
 
-/// An object with the attributes that a listing has.
+/// An object with the attributes that a listing provides.
 #[derive(Debug, Clone)]
 pub(crate) struct ListedObject {
     pub(crate) object: Object,
@@ -21,11 +21,12 @@ impl ListedObject {
 /// The objects of a model.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
-    /// In key order, or with several sources in the order of their names. Markers of empty folders are among them, with a
-    /// `/` at the end of the name.
+    /// In key order, or with several sources in the order of their names. Markers of empty folders are among them, with
+    /// a `/` at the end of the name.
     pub objects: Vec<Object>,
     /// Those of them that can be read only after a restore, or with real-time access of archived objects.
     pub archived: Vec<Object>,
-    /// Objects that are not part of the model, because `--include`, `--exclude` or the default exclusions leave them out.
+    /// Objects that are not part of the model, because `--include`, `--exclude` or the default exclusions leave them
+    /// out.
     pub excluded: Vec<Object>,
 }

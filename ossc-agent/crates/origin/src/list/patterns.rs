@@ -1,5 +1,6 @@
-//! Include and exclude patterns for the object names below the prefix. Besides the user's patterns, there is a
-//! default list of files that tools leave beside models. Pure.
+//! Include and exclude patterns for the object names below the prefix.
+//!
+//! Besides the user's patterns, there is a default list of files that tools leave beside models. Pure.
 //!
 //! Patterns mean the same as in `hf download`, `aws s3 cp` and ossutil: they are matched against the whole name, and
 //! `*` also matches `/`. As in rsync, the name of a folder stands for everything in it.
@@ -102,7 +103,7 @@ impl ObjectFilter {
         })
     }
 
-    /// Whether the user has given no pattern.
+    /// Whether the user gave no pattern.
     pub(crate) fn is_empty(&self) -> bool {
         !self.is_allowlist && self.include.texts.is_empty() && self.exclude.texts.is_empty()
     }
@@ -121,6 +122,7 @@ impl ObjectFilter {
         if !self.exclude.matches(name, &mut used.exclude).is_empty() {
             return FilterResult::Excluded;
         }
+
         let including = self.include.matches(name, &mut used.include);
         if is_default_excluded(name) {
             let names_it = |text: &&str| is_default_excluded(text) || MATCH_ALL.contains(text);
@@ -130,6 +132,7 @@ impl ObjectFilter {
                 FilterResult::DefaultExcluded
             };
         }
+
         if self.is_allowlist && including.is_empty() {
             FilterResult::Excluded
         } else {
@@ -137,7 +140,7 @@ impl ObjectFilter {
         }
     }
 
-    /// Patterns that have matched no name.
+    /// Returns the patterns that matched no name.
     pub(crate) fn unmatched(&self, used: &MatchedPatterns) -> Vec<&str> {
         let include = self.include.texts.iter().zip(&used.include);
         let exclude = self.exclude.texts.iter().zip(&used.exclude);
@@ -157,17 +160,19 @@ impl GlobList {
                 set.add(glob);
             }
         }
+
         let set = set.build().map_err(|_| {
             Error::setting(setting, &texts.join(" "), "the patterns are too long; use fewer or shorter ones")
         })?;
         Ok(Self { texts, set })
     }
 
-    /// The patterns that match.
+    /// Returns the patterns that match, and marks them in `used`.
     fn matches(&self, name: &str, used: &mut [bool]) -> Vec<&str> {
         if self.texts.is_empty() {
             return Vec::new();
         }
+
         let found = self.set.matches(name).into_iter().map(|glob| glob / 2);
         found
             .filter_map(|at| {

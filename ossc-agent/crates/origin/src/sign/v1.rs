@@ -1,6 +1,8 @@
-//! Signature V1 in its header form: HMAC-SHA1 over a text without a region. It follows `oss2/auth.py` and
-//! `signer/v1.go` of the Go SDK v2. The resource in the text is raw, not percent-encoded, and has only query
-//! parameters from a fixed list. A token is sent in `x-oss-security-token`, which is part of the text.
+//! Signature V1 in its header form: HMAC-SHA1 over a text without a region.
+//!
+//! It follows `oss2/auth.py` and `signer/v1.go` of the Go SDK v2. The resource in the text is raw, not percent-encoded,
+//! and contains only query parameters from a fixed list. A token is sent in `x-oss-security-token`, which is part of
+//! the text.
 
 use std::time::SystemTime;
 
@@ -25,10 +27,12 @@ pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: System
     if let Some(token) = &credentials.security_token {
         added.push(("x-oss-security-token", Zeroizing::new(token.expose().to_owned())));
     }
+
     let mut headers = request.headers.to_vec();
     headers.extend(added.iter().map(|(name, value)| (*name, value.as_str())));
     let text = string_to_sign(&Request { headers: &headers, ..*request }, &date);
     let signature = signature(&credentials.access_key_secret, &text)?;
+
     added.push(("authorization", Zeroizing::new(format!("OSS {}:{signature}", credentials.access_key_id))));
     Ok(added)
 }

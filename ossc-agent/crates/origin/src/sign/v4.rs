@@ -1,8 +1,8 @@
-//! Signature V4 in its header form, as OSS and S3 have it.
+//! Signature V4 in its header form, as OSS and S3 define it.
 //!
-//! It follows py SDK v2 `signer/v4.py`, go SDK v2 `signer/v4.go`, and docs.aws.amazon.com "Signature Calculations for the
-//! Authorization Header". The steps are separate pure functions (canonical request, string to sign, signature), so that
-//! the tests can compare each with the values that the official SDKs and documents have.
+//! It follows py SDK v2 `signer/v4.py`, go SDK v2 `signer/v4.go`, and docs.aws.amazon.com "Signature Calculations for
+//! the Authorization Header". The steps are separate pure functions (canonical request, string to sign, signature), so
+//! that the tests can compare each with the values in the official SDKs and documents.
 
 use std::time::SystemTime;
 
@@ -116,11 +116,13 @@ pub(crate) fn sign(
     if let Some(token) = &credentials.security_token {
         added.push((scheme.token_header, Zeroizing::new(token.expose().to_owned())));
     }
+
     let mut headers = request.headers.to_vec();
     headers.extend(added.iter().map(|(name, value)| (*name, value.as_str())));
     let request = Request { headers: &headers, ..*request };
     let canonical = canonical_request(scheme, &request);
     let signature = signature(&scope, &credentials.access_key_secret, &string_to_sign(&scope, &canonical))?;
+
     let names = match scheme.signed_names(&request) {
         names if names.is_empty() => names,
         names => format!("SignedHeaders={names},"),
@@ -160,6 +162,7 @@ pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &Request<'_>) -> Z
     } else {
         (format!("/{}/{}", request.bucket, uri::path(request.key)), uri::query(request.query))
     };
+
     let hash = headers.iter().find(|(name, _)| *name == scheme.hash_header);
     Zeroizing::new(format!(
         "{method}\n{path}\n{query}\n{headers}\n{names}\n{hash}",

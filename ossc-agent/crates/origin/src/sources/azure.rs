@@ -30,7 +30,7 @@ pub static AZURE: Kind = Kind {
         c"AZURE_CLIENT_SECRET",
         c"IDENTITY_HEADER",
         c"MSI_SECRET",
-        // Has the URLs with a SAS that were on the command line.
+        // Holds the URLs with a SAS that were on the command line.
         c"OSSC_SIGNED_URLS",
     ],
     key_variables: &[
@@ -44,7 +44,7 @@ pub static AZURE: Kind = Kind {
         "AZURE_TENANT_ID",
     ],
     endpoint_variables: &[settings::ACCOUNT[0], settings::ACCOUNT[1], settings::SUFFIX],
-    // An identity has roles in many accounts. `settings` keeps the keys of one account from the others.
+    // An identity has roles in many accounts. `settings` never uses the keys of one account for another.
     has_global_keys: true,
     hub: None,
     configure: settings::configure,

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::location::{Location, Parsed};
 use crate::provider::Reaction;
 
-/// `permission` is the one that the request needs, and `keys` says how to give keys.
+/// Suggests what to do about an error. The request needs `permission`, and `keys` says how to supply keys.
 pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
     let service = error.service();
     Some(match service.map(|service| service.status) {
@@ -33,13 +33,13 @@ pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &st
     })
 }
 
-/// End of the names of buckets in S3 Express One Zone (docs.aws.amazon.com "Directory bucket naming rules").
+/// Suffix of bucket names in S3 Express One Zone (docs.aws.amazon.com "Directory bucket naming rules").
 const EXPRESS_SUFFIX: &str = "--x-s3";
 
-/// Says what the name of a bucket must be, if it is not.
+/// Validates a bucket name. The error states the rule that the name breaks.
 pub(crate) type NameCheck = fn(&str) -> Result<(), &'static str>;
 
-/// The rules for all names.
+/// Checks the rules that apply to the bucket names of all stores.
 pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     if name.starts_with('-') || name.ends_with('-') {
         Err("the bucket name must not begin or end with '-'")
@@ -50,7 +50,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// `BUCKET/PREFIX` in what follows the colon of a scheme.
+/// Parses `BUCKET/PREFIX` from the text after the colon of a scheme.
 pub(crate) fn after_scheme(rest: &str) -> Parsed {
     if rest.starts_with("////") {
         return Err("there are too many slashes before the bucket");
@@ -58,7 +58,7 @@ pub(crate) fn after_scheme(rest: &str) -> Parsed {
     Ok(Location::in_bucket(rest.trim_start_matches('/')))
 }
 
-/// The location, if its parts can be used.
+/// Validates the bucket and the prefix of a location.
 pub(crate) fn checked(location: Parsed, check_bucket: NameCheck) -> Parsed {
     let location = location?;
     check_bucket(&location.bucket)?;

@@ -1,7 +1,7 @@
 //! A directory as a kind of source, usually on a shared file system.
 //!
-//! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all nodes, wherever
-//! they mount the share. `crate::directory` lists and reads the files.
+//! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all
+//! nodes, wherever they mount the share. `crate::directory` lists and reads the files.
 
 mod overlap;
 

@@ -15,8 +15,8 @@ use crate::settings::{SettingError, Settings, Variables};
 use ossc_base::Polynomial;
 use ossc_http::secret::Secret;
 
-/// `X-Error-Code` of Hugging Face (huggingface_hub `hf_raise_for_status`), and the client's own names for a status without
-/// a code.
+/// `X-Error-Code` of Hugging Face (huggingface_hub `hf_raise_for_status`), and the client's own names for a status
+/// without a code.
 const CODES: &[Row] = &[
     (
         "GatedRepo",
@@ -32,7 +32,7 @@ const CODES: &[Row] = &[
     ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
     ("NotFound", Reaction::ByStatus, "check the names of model, revision and file"),
     ("Forbidden", Reaction::Refuse, "the account of the token may not read the model"),
-    // Those of the storage: S3's, and the end of OSS's.
+    // Codes of the storage behind the hub: that of S3, and the suffix of OSS's codes.
     ("SlowDown", Reaction::SlowDown, ""),
     ("LimitExceeded", Reaction::SlowDown, ""),
 ];
@@ -53,7 +53,7 @@ pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix
     }
 }
 
-/// What to do about an error. `token` and `address` are the variables of the hub's clients.
+/// Suggests what to do about an error. `token` and `address` name the environment variables of the hub's clients.
 pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
     let (endpoint, model) = (&source.endpoint, &source.bucket);
     let answer = error.service().map(|service| (service.status, service.code.as_str()));
@@ -91,8 +91,10 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
     })
 }
 
-/// Sets the `endpoint` unless a setting names one, and the token: that of the first of the kind's `key_variables` that is set, else that in
-/// `token_file`. Models that everybody may read need none.
+/// Sets the default `endpoint` and chooses the token.
+///
+/// The token comes from the first of the kind's `key_variables` that is set, and falls back to `token_file`. Public
+/// models need no token.
 pub(crate) fn configure(
     config: &mut Config,
     settings: &mut Settings<'_>,
@@ -122,7 +124,7 @@ pub(crate) fn configure(
     Ok(())
 }
 
-/// Replaces a `~` and variables, as the hubs' clients do. Unit files and `docker --env-file` leave them as they are.
+/// Expands `~` and environment variables, as the hubs' clients do. Unit files and `docker --env-file` do not.
 pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> PathBuf {
     let mut parts = path.split('$');
     let mut path = parts.next().unwrap_or_default().to_owned();
@@ -135,6 +137,7 @@ pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> Pa
             None => path.extend(["$", part]),
         }
     }
+
     let below = path.strip_prefix('~').filter(|below| below.is_empty() || below.starts_with('/'));
     match (below, home) {
         (Some(below), Some(home)) => home.join(below.trim_start_matches('/')),

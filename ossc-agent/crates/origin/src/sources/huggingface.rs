@@ -86,7 +86,7 @@ fn client_home(env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     Some(caches.or_else(|| Some(home?.join(".cache")))?.join("huggingface"))
 }
 
-/// Most pages of a listing; one has 1000 files.
+/// Maximum number of pages in a listing. A page holds 1000 files.
 const MAX_PAGES: usize = 200;
 
 /// Protocol: huggingface.co/docs/hub/api, and `file_download.py` of huggingface_hub.
@@ -157,12 +157,15 @@ impl HuggingFace {
         self.commit.get_or_try_init(find).await
     }
 
-    /// Sends the first request. The stored token of `hf auth login` expires unless the client renews it, and a public model needs none.
+    /// Sends the first request, and retries anonymously if the stored token is rejected.
+    ///
+    /// The token of `hf auth login` expires unless the client renews it, and a public model needs none.
     async fn ask_for_commit(&self) -> Result<Response> {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
         let is_stored = matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
+
         let mut refusal = match ask().await {
             Err(Error::Service(refusal))
                 if refusal.status == 401 && is_stored && !refusal.is_from_proxy() =>
@@ -171,6 +174,7 @@ impl HuggingFace {
             }
             result => return result,
         };
+
         credentials.set_suspended(true);
         if let Ok(response) = ask().await {
             tracing::warn!(
@@ -180,12 +184,14 @@ impl HuggingFace {
             );
             return Ok(response);
         }
+
         credentials.set_suspended(false);
         refusal.wrong_settings.push("if the token has expired, `hf auth login` renews it".to_owned());
         Err(Error::Service(refusal))
     }
 
-    /// The hub lists a gated model for everybody, but hides the ids (github.com/huggingface/huggingface_hub/issues/4595).
+    /// The hub lists a gated model for everybody, but hides the ids
+    /// (github.com/huggingface/huggingface_hub/issues/4595).
     fn gated(&self) -> Error {
         let session = &self.repository.session;
         let body = b"the listing hides the ids of the files";
@@ -215,6 +221,7 @@ impl HttpSource for HuggingFace {
             if page.iter().any(|file| file.etag.as_str().starts_with("\"****")) {
                 return Err(self.gated());
             }
+
             files.extend(page);
             let Some(cursor) = response.header("link").and_then(next_cursor) else {
                 return self.repository.select(files, filter);
@@ -239,6 +246,7 @@ impl HttpSource for HuggingFace {
         if file.xet_hash.get().is_none() {
             return xet.get().filter(|_| file.get().is_none()).cloned();
         }
+
         let new = || {
             let token = format!("{base}/api/models/{repository}/xet-read-token/{id}");
             Xet::new(Arc::clone(&self.repository), token, format!("{base}/{repository}/resolve/{id}"))
@@ -255,7 +263,7 @@ impl HttpSource for HuggingFace {
     }
 }
 
-/// The commit that a branch, tag or commit of `repository` means.
+/// Parses the commit that a branch, tag or commit of `repository` resolves to.
 fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
     let info: RepositoryInfo = parse_json(body)?;
     if info.sha.is_empty() || !info.sha.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -263,14 +271,14 @@ fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
     }
 
     Ok(Commit {
-        // It becomes part of requests.
+        // The name becomes part of requests.
         repository: uri::path(info.id.as_deref().unwrap_or(repository)),
         id: info.sha,
         time: info.last_modified.as_deref().and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH),
     })
 }
 
-/// The files of one page. The listing has no times, so they get that of the commit.
+/// Parses the files of one page. The listing contains no times, so the time of the commit is used.
 pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, String> {
     let entries = parse_json::<Vec<Entry>>(body)?.into_iter().filter(|entry| entry.kind == "file");
     let object = |Entry { path, size, oid, lfs, .. }| {
@@ -284,7 +292,8 @@ pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Objec
     entries.map(object).collect()
 }
 
-/// The cursor of the next page, as in `<https://hub/api/...?cursor=X>; rel="next"`. Mirrors name the hub, not themselves.
+/// The cursor of the next page, as in `<https://hub/api/...?cursor=X>; rel="next"`. Mirrors name the hub, not
+/// themselves.
 fn next_cursor(link: &str) -> Option<&str> {
     let next = link.split(',').find(|part| part.contains("rel=\"next\""))?;
     let (_, cursor) = next.split_once("cursor=")?;

@@ -28,7 +28,7 @@ use ossc_base::{Algorithm, Digest, Object, lock};
 use ossc_http::request_observer::RequestObserver;
 use ossc_http::uri;
 
-/// Minor version of the first client that has snapshots.
+/// Minor version of the first client that uses snapshots.
 const SNAPSHOTS_SINCE: u32 = 38;
 
 static PROVIDER: Provider = hub::provider("ModelScope", "ms", "ms:");
@@ -65,43 +65,49 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(url::parse(text, &["ms", "modelscope"], &hosts)?.and_then(with_organization))
 }
 
-/// The hub sends files from its storage in the region of this machine, if it is told that.
+/// Also finds the region of this machine: if the hub knows it, it serves files from its storage there.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     let first_of = |names: [&str; 2]| names.into_iter().find_map(|name| env.get(name));
+
     let region = first_of(["MODELSCOPE_DOWNLOAD_INTRA_CLOUD_REGION", "INTRA_CLOUD_ACCELERATION_REGION"]);
     config.region = config.region.take().or(region.map(str::to_owned));
+
     let is_off = ["MODELSCOPE_DOWNLOAD_INTRA_CLOUD", "INTRA_CLOUD_ACCELERATION"]
         .iter()
         .any(|name| env.get_bool(name) == Some(false));
     config.metadata_service =
         (!is_off && is_machine_of("Alibaba Cloud")).then(|| InstanceRole::new(&ALIBABA_CLOUD));
+
     let endpoint =
         first_of(["MODELSCOPE_ENDPOINT", "MODELSCOPE_DOMAIN"]).unwrap_or("https://www.modelscope.cn");
     hub::configure(config, settings, endpoint, None)
 }
 
-/// Clients before 1.38 have the files in `models/ORG/NAME`, by default below `hub`. Later ones use such a folder if it has
-/// anything (`_find_legacy_repo_dir` of modelscope-hub), and else `models/ORG--NAME` with its snapshots.
+/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later ones use that folder unless
+/// it is empty (`_find_legacy_repo_dir` of modelscope-hub), and fall back to `models/ORG--NAME` with its snapshots.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
     let (organization, name) = repository.split_once('/')?;
     let flat = |above: &Path| above.join("models").join(organization).join(name.replace('.', "___"));
+
     if has_earlier_client(env, home) {
         return Some(flat(&named.unwrap_or_else(|| cache.join("hub"))));
     }
+
     let used =
         [flat(&cache), flat(&cache.join("hub"))].into_iter().find(|folder| entries(folder).next().is_some());
     Some(used.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
 }
 
-/// Whether a Python in `PATH`, or the user, has a client before 1.38.
+/// Whether a client before 1.38 is installed for a Python in `PATH` or for the user.
 fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
     let minor_version = |package: PathBuf| {
         let version = package.file_name()?.to_str()?.strip_prefix("modelscope-1.")?;
         version.split('.').next()?.parse::<u32>().ok()
     };
+
     let programs = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
     let prefixes =
         programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|it| it.join(".local")));
@@ -122,10 +128,10 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// The hub leaves out what is beyond so many files and folders, without a word (`REPO_FILES_TRUNCATION_LIMIT` of its client).
+/// The hub silently truncates a listing at this many files and folders (`REPO_FILES_TRUNCATION_LIMIT` of its client).
 const MAX_ENTRIES: usize = 3000;
-/// Older parts of the hub know only the cookie, so its client sends both. With the region, the hub names the internal address of
-/// its storage there, which is faster and costs no traffic.
+/// Older parts of the hub know only the cookie, so its client sends both. With the region, the hub names the internal
+/// address of its storage there, which is faster and costs no traffic.
 const HEADERS: HubHeaders = HubHeaders { cookie: Some("m_session_id"), region: Some("x-aliyun-region-id") };
 
 /// Protocol: `_legacy_api.py` of modelscope-hub.
@@ -192,6 +198,7 @@ impl HttpSource for ModelScope {
         let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
         *lock(&self.last_commits) =
             entries.into_iter().filter_map(|it| Some((it.path, it.revision?))).collect();
+
         let files = parse_page(&response.body).map_err(|reason| self.repository.bad_listing(&reason))?;
         self.repository.select(files, filter)
     }
@@ -240,6 +247,7 @@ pub(crate) fn parse_page(body: &[u8]) -> Result<Vec<Object>, String> {
             "it has more files than ModelScope lists, which is {MAX_ENTRIES} with the folders"
         ));
     }
+
     let object = |Entry { path, size, sha256, revision, committed_date, .. }| {
         let sha256 = sha256.filter(|id: &String| !id.is_empty());
         let digest = sha256.as_deref().and_then(|id| Digest::from_hex(Algorithm::Sha256, id));

@@ -1,7 +1,8 @@
 //! OCI registries as a kind of source, with the keys of Docker's configuration.
 //!
-//! The files of a model are the raw layers of an artifact, or the members of tar layers. Those of a plain tar are fetched by
-//! ranges, and any other layer is left to the caller (`layer`). Protocol: the OCI Distribution Specification 1.1.
+//! The files of a model are the raw layers of an artifact, or the members of tar layers. Members of a plain tar are
+//! fetched by ranges, and any other layer is left to the caller (`layer`). Protocol: the OCI Distribution Specification
+//! 1.1.
 
 pub(crate) mod keys;
 mod login;
@@ -71,13 +72,14 @@ pub(crate) static OCI: Kind = Kind {
     open: registry::open,
 };
 
-/// Chooses the server and the place of the keys.
+/// Chooses the server and the source of the keys.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     config.proxy_variables = settings.proxy_variables();
     if config.endpoint.is_empty() {
         config.endpoint = reference::endpoint(&config.bucket);
     }
+
     let is_set = |text: &&str| !text.trim().is_empty();
     let of_variable = KEY_VARIABLES
         .iter()
@@ -101,9 +103,11 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     Ok(())
 }
 
-/// The first file of Docker or Podman with a login for the repository. Else the first that exists, whose `credsStore` may have one.
+/// Finds the first file of Docker or Podman with a login for the repository. Falls back to the first that exists, whose
+/// `credsStore` may hold one.
 ///
-/// Podman's files: containers-auth.json(5), and `pkg/docker/config` of github.com/containers/image for that in /run/containers.
+/// Podman's files: containers-auth.json(5), and `pkg/docker/config` of github.com/containers/image for that in
+/// /run/containers.
 fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
     let path_in = |variable| settings.env.get(variable).map(PathBuf::from);
     let in_home = |folder| Some(settings.engine_home.as_ref()?.join(folder));
@@ -115,6 +119,7 @@ fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
         Some(path_in("XDG_RUNTIME_DIR").map_or(of_user, of_podman)),
         path_in("XDG_CONFIG_HOME").or(in_home(".config")).map(of_podman),
     ];
+
     let existing: Vec<_> = files.into_iter().flatten().filter(|path| path.exists()).collect();
     let (_, name) = config.bucket.split_once('/')?;
     let repository = format!("{}/{name}", origin_of(&config.endpoint)?);

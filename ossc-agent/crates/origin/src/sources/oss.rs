@@ -57,7 +57,7 @@ pub static OSS: Kind = Kind {
     open: bucket::open,
 };
 
-/// None if the URL is not one of OSS.
+/// Parses a URL. Returns `None` if it is not an OSS URL.
 fn parse(text: &str) -> Option<Parsed> {
     let location = match (WebAddress::parse(text), text.split_once(':')?) {
         (Some(address), _) => in_domain(&address, AliyunEndpoint::parse(&address.host)?),
@@ -78,8 +78,10 @@ fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
 /// Credentials file of the connector and of Alibaba's command line, below the home directory.
 const HOME_CREDENTIALS_FILE: &str = ".alibabacloud/credentials";
 
+/// Requires an endpoint, and chooses the credentials.
+///
 /// `auto` takes the first credential source that the environment offers, in the order of Alibaba's own clients
-/// (credentials-go `default.go`): key pair, OIDC (RRSA), file, ECS role if one is named; without any of these, the
+/// (credentials-go `default.go`): key pair, OIDC (RRSA), file, ECS role if one is named. Without any of these, the
 /// requests are anonymous.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
@@ -91,6 +93,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
             key: "endpoint",
         });
     }
+
     config.credentials = credentials(settings)?;
     Ok(())
 }
@@ -98,6 +101,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError> {
     let env = settings.env;
     let in_home = env.get("HOME").map(|home| PathBuf::from(home).join(HOME_CREDENTIALS_FILE));
+
     match settings.credentials.to_ascii_lowercase().as_str() {
         "anonymous" => Ok(CredentialSource::Anonymous),
         "env" => key_pair(settings)?
@@ -121,6 +125,7 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
             if let Some(found) = key_pair(settings)?.or_else(|| oidc(env)) {
                 return Ok(found);
             }
+
             let file = settings.given_file()?.or(in_home.filter(|path| path.is_file()));
             let role = || settings.ecs_role.map(|role| ecs(Some(role), env));
             Ok(file.map(CredentialSource::File).or_else(role).unwrap_or(CredentialSource::Anonymous))
@@ -133,7 +138,7 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
     }
 }
 
-/// The connector's keys, or those of Alibaba's SDKs.
+/// Returns the connector's keys, and falls back to those of Alibaba's SDKs.
 fn key_pair(settings: &Settings<'_>) -> Result<Option<CredentialSource>, SettingError> {
     let of_connector =
         settings.key_pair(["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"])?;
@@ -162,6 +167,7 @@ fn oidc(env: &dyn Variables) -> Option<CredentialSource> {
     if let Some(name) = env.get("ALIBABA_CLOUD_ROLE_SESSION_NAME") {
         name.clone_into(&mut role.session_name);
     }
+
     let vpc = env.get_bool("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED").unwrap_or(false);
     match (env.get("OSSC_STS_ENDPOINT"), env.get("ALIBABA_CLOUD_STS_REGION")) {
         (Some(url), _) => url.clone_into(&mut role.sts_url),

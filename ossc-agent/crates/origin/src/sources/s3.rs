@@ -59,7 +59,7 @@ pub static S3: Kind = Kind {
     open: bucket::open,
 };
 
-/// None if the URL is not one of S3 or Google Cloud Storage.
+/// Parses a URL. Returns `None` if it belongs to neither S3 nor Google Cloud Storage.
 fn parse_url(text: &str) -> Option<Parsed> {
     let (scheme, rest) = text.split_once(':')?;
     let location = match scheme.to_ascii_lowercase().as_str() {
@@ -81,7 +81,7 @@ fn in_arn(text: &str) -> Parsed {
 /// Splits `PROFILE@BUCKET`.
 fn with_profile(location: Location) -> Location {
     match location.bucket.split_once('@') {
-        // Keys do not belong into a URL.
+        // Keys do not belong in a URL.
         Some((profile, bucket)) if !profile.contains(':') => {
             Location { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..location }
         }
@@ -89,7 +89,7 @@ fn with_profile(location: Location) -> Location {
     }
 }
 
-/// None if the host is that of no known store.
+/// Returns `None` if the host belongs to no known store.
 fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
     let host = address.host.as_str();
     let google = |path: &str| {
@@ -100,6 +100,7 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         let endpoint = Some(format!("{}://{host}{}", address.scheme, address.port));
         Ok(Some(Location { endpoint, ..Location::in_bucket(path) }))
     };
+
     if host.ends_with("console.aws.amazon.com") {
         let path = address.object_path()?;
         let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
@@ -127,12 +128,13 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
     }
 }
 
-/// A host name of AWS without its domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
+/// Parses a host name of AWS without its domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
 /// `BUCKET.s3.dualstack.REGION`.
 fn in_aws(labels: &str, path: &str) -> Option<Location> {
     let labels: Vec<&str> = labels.split('.').collect();
     let at = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
     let region = labels.get(at)?.strip_prefix("s3-").or_else(|| labels.get(at + 1..)?.last().copied());
+
     let bucket = labels.get(..at)?.join(".");
     let url = if bucket.is_empty() {
         Location::in_bucket(path)

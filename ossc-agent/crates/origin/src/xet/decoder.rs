@@ -25,7 +25,7 @@ struct Header {
     unpacked: usize,
 }
 
-/// Takes the response for a term, and gives the term's bytes. An error is final.
+/// Consumes the response for a term, and yields the term's bytes. An error is final.
 pub(crate) struct Decoder {
     /// Holds a header, a packed chunk and the unpacked chunk in turn.
     buffer: Vec<u8>,
@@ -46,7 +46,7 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// For the bytes of `term` from this offset of its file on.
+    /// Creates a decoder for the bytes of `term` from this offset of its file on.
     pub(crate) fn new<A>(term: &Term<A>, offset: u64) -> Self {
         Self {
             buffer: vec![0; MAX_CHUNK_BYTES],
@@ -80,6 +80,7 @@ impl Decoder {
         if !self.room().is_empty() {
             return Ok(());
         }
+
         self.filled = 0;
         match self.header.take() {
             None => self.header = Some(parse_header(&self.buffer).ok_or("a chunk has an invalid header")?),
@@ -97,6 +98,7 @@ impl Decoder {
         if is_before_term {
             return Ok(());
         }
+
         let left = self.unpacked_left.checked_sub(header.unpacked as u64);
         let left = left.filter(|left| (*left == 0) == self.chunks.is_empty());
         self.unpacked_left = left.ok_or("the chunks do not add up to their term")?;
@@ -142,6 +144,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     const HAS_CONTENT_SIZE: u8 = 1 << 3;
     const HAS_BLOCK_CHECKSUMS: u8 = 1 << 4;
     const IS_UNCOMPRESSED: u32 = 1 << 31;
+
     let [flags, _block_size, rest @ ..] = frame.strip_prefix(&MAGIC.to_le_bytes())? else { return None };
     let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
     let (mut rest, mut filled) = (rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?, 0);
@@ -151,6 +154,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
         if size == 0 {
             return (filled == output.len()).then_some(());
         }
+
         let (block, after) = after.split_at_checked((size & !IS_UNCOMPRESSED) as usize)?;
         let (earlier, room) = output.split_at_mut(filled);
         filled += if size & IS_UNCOMPRESSED == 0 {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::decoder::{HEADER_BYTES, MAX_CHUNK_BYTES};
 use ossc_base::ByteRange;
 
-/// Most bytes of a xorb's chunks: 64 MiB (huggingface.co/docs/xet/xorb), and room for their headers.
+/// Maximum size of a xorb's chunks: 64 MiB (huggingface.co/docs/xet/xorb), and room for their headers.
 const MAX_XORB_BYTES: u64 = 65 << 20;
 
 /// Consecutive chunks of one xorb, which are consecutive bytes of a file.
@@ -51,7 +51,7 @@ struct SignedRange {
     bytes: RangeInclusive<u32>,
 }
 
-/// The terms that cover `wanted` of a file of `size` bytes, in order. `parse_url` checks each address.
+/// Parses the terms that cover `wanted` of a file of `size` bytes, in order. `parse_url` checks each address.
 pub(crate) fn parse<A: Clone>(
     body: &[u8],
     wanted: ByteRange,
@@ -61,6 +61,7 @@ pub(crate) fn parse<A: Clone>(
     const WRONG: &str = "the reconstruction does not add up";
     // The parser's message may quote a signed address.
     let document: Document<'_> = serde_json::from_slice(body).map_err(|_| "it is not a reconstruction")?;
+
     let mut signed = BTreeMap::new();
     for (hash, fetches) in &document.xorbs {
         for Fetch { url, ranges } in fetches {
@@ -68,6 +69,7 @@ pub(crate) fn parse<A: Clone>(
             signed.extend(ranges.iter().map(|range| ((*hash, range.chunks.start), (address.clone(), range))));
         }
     }
+
     let mut end = wanted.start().checked_sub(document.offset_into_first_range).ok_or(WRONG)?;
     let term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
         let (_, (address, SignedRange { chunks, bytes })) =
@@ -75,6 +77,7 @@ pub(crate) fn parse<A: Clone>(
         let packed = u64::from(bytes.end().checked_sub(*bytes.start())?) + 1;
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();
+
         let is_valid = range.end <= chunks.end
             && (1..=range.len() * MAX_CHUNK_BYTES).contains(&(*unpacked_length as usize))
             && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed);

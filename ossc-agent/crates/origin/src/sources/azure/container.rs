@@ -29,6 +29,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     let name = config.bucket.split('@').next().unwrap_or_default();
     let mut endpoint = config.plain_endpoint()?;
     endpoint.base = format!("{}/{name}", uri::path(&endpoint.base));
+
     let session = config.session(endpoint, AzureSigner(name.to_owned()), observer)?;
     Ok(Source::Http(Box::new(Container(session))))
 }
@@ -54,6 +55,7 @@ impl Bucket for Container {
     async fn stat(&self, key: &str) -> Result<ListedObject> {
         let response = self.0.request(Method::HEAD, key, &[], &[]).await?;
         let header = |name| response.header(name).unwrap_or_default();
+
         let mut found = head::parse(&self.0, key, &response)?;
         found.object.digest = page::md5(header("x-ms-blob-type"), header("content-md5"));
         Ok(found)
@@ -65,6 +67,7 @@ impl Bucket for Container {
         if let Some(Cursor::Token(marker)) = cursor {
             query.push(("marker", marker));
         }
+
         let response = self.0.request(Method::GET, "", &query, &[]).await?;
         page::parse(&response.body, prefix).map_err(|reason| self.0.bad_listing(prefix, &reason))
     }

@@ -1,7 +1,7 @@
 //! Access tokens of Microsoft Entra ID: service principals, managed identities and the `az` command.
 //!
-//! Variables and protocols: the Python package azure-identity 1.27 (`_credentials`), and learn.microsoft.com "Microsoft identity
-//! platform and the OAuth 2.0 client credentials flow".
+//! Variables and protocols: the Python package azure-identity 1.27 (`_credentials`), and learn.microsoft.com "Microsoft
+//! identity platform and the OAuth 2.0 client credentials flow".
 
 use std::path::PathBuf;
 
@@ -24,12 +24,12 @@ use ossc_http::uri;
 
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
-/// Variables with the proof of a service principal: its secret, a PEM file with its certificate and key, and the file of a workload
-/// identity, which Kubernetes rotates.
+/// Environment variables that authenticate a service principal: its secret, a PEM file with its certificate and key,
+/// and the token file of a workload identity, which Kubernetes rotates.
 pub(super) const SECRET: &str = "AZURE_CLIENT_SECRET";
 pub(super) const CERTIFICATE: &str = "AZURE_CLIENT_CERTIFICATE_PATH";
 pub(super) const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
-/// Replaces the address of the metadata service.
+/// Overrides the address of the metadata service.
 const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
 /// The firmware of each virtual machine of Azure has this tag (cloud-init, `DataSourceAzure.py`).
 const ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
@@ -47,7 +47,7 @@ pub(super) enum Selection {
     Workload,
     Managed,
     Login,
-    /// Only one that this program does not have.
+    /// Only a kind that ossc does not support.
     Unsupported,
 }
 
@@ -87,19 +87,19 @@ struct Principal {
 /// The service that issues the tokens of managed identities.
 #[derive(Debug)]
 struct IdentityService {
-    /// With its query.
+    /// The URL, including its query.
     url: String,
-    /// Name and value of the header that it asks for.
+    /// Name and value of the header that the service requires.
     header: (&'static str, Secret),
     /// `AZURE_CLIENT_ID` names the identity.
     has_client_id: bool,
 }
 
-/// The managed identity of the machine, or without one the login of `az`.
+/// The managed identity of the machine, which falls back to the login of `az`.
 #[derive(Debug)]
 struct Machine {
     service: Option<IdentityService>,
-    /// The user who has logged in.
+    /// The user who is logged in.
     login: Option<Uid>,
     shell: UserShell,
 }
@@ -112,6 +112,7 @@ pub(super) fn principal(
     let get = |name| settings.env.get(name).ok_or(SettingError::no_credentials("key for Azure", name));
     let host =
         get("AZURE_AUTHORITY_HOST").unwrap_or("https://login.microsoftonline.com").trim_end_matches('/');
+
     Ok(CredentialSource::provider(Principal {
         proof: Secret::new(get(variable)?),
         token_url: format!("{host}/{}/oauth2/v2.0/token", uri::component(get("AZURE_TENANT_ID")?)),
@@ -120,8 +121,9 @@ pub(super) fn principal(
     }))
 }
 
-/// The service of App Service and Container Apps, of Azure Machine Learning, or of a virtual machine. `is_named`: a setting says that
-/// the machine is in Azure.
+/// Finds the identity service of App Service and Container Apps, of Azure Machine Learning, or of a virtual machine.
+///
+/// `is_named` means that a setting declares the machine to be in Azure.
 fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityService> {
     let pair = |url, secret| env.get(url).zip(env.get(secret));
     let (url, version, header, secret, id_parameter) =
@@ -135,6 +137,7 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
             let url = format!("{}/metadata/identity/oauth2/token", host.trim_end_matches('/'));
             (url, "2018-02-01", "metadata", "true", "client_id")
         };
+
     let client = env.get(CLIENT_ID).map(|id| format!("&{id_parameter}={}", uri::component(id)));
     Some(IdentityService {
         has_client_id: client.is_some(),
@@ -143,11 +146,12 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
     })
 }
 
-/// The identity that the machine or its user has, if any.
+/// Returns the identity of the machine or its user, or anonymous access if there is none.
 pub(super) fn of_machine(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
     let env = settings.env;
     let is_named = selection == Selection::Managed;
     let service = if selection.allows(Selection::Managed) { identity_service(env, is_named) } else { None };
+
     let folder = env
         .get("AZURE_CONFIG_DIR")
         .map(PathBuf::from)
@@ -157,6 +161,7 @@ pub(super) fn of_machine(settings: &Settings<'_>, selection: Selection) -> Crede
     let login = profile
         .filter(|file| selection.allows(Selection::Login) && file.text.contains("tenantId"))
         .and_then(|file| file.user().ok());
+
     if service.is_none() && login.is_none() {
         return CredentialSource::Anonymous;
     }
@@ -173,6 +178,7 @@ impl CredentialProvider for Principal {
         let (proof, scope) = (self.proof.expose(), format!("{RESOURCE}/.default"));
         let mut form =
             vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
+
         let mut assertion;
         if self.variable == SECRET {
             form.push(("client_secret", proof));
@@ -189,6 +195,7 @@ impl CredentialProvider for Principal {
             let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
             form.extend([("client_assertion", assertion.trim()), ("client_assertion_type", kind)]);
         }
+
         client.post_form(&self.token_url, &form).await.map(Some)
     }
 }
@@ -214,9 +221,11 @@ impl CredentialProvider for Machine {
                 token => return token.map(Some),
             }
         }
+
         let Some(user) = self.login else { return Ok(None) };
         let command = format!("az account get-access-token --output json --resource {RESOURCE}");
         let (output, status) = self.shell.output(&command, user).await.map_err(|error| error.to_string())?;
+
         let advice = "run `az login`, or set --credentials anonymous for a public container";
         let refuse = |_| {
             CredentialsError::permanent(format!("`az` printed no token (exit status: {status}): {advice}"))

@@ -1,6 +1,7 @@
 //! Parses a page of a container's listing into checked objects.
 //!
-//! A page may be short or empty, and is the last one only if its marker is empty. Document: learn.microsoft.com "List Blobs". Pure.
+//! A page may be short or empty, and is the last one only if its marker is empty. Document: learn.microsoft.com "List
+//! Blobs". Pure.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -37,7 +38,7 @@ struct Blob {
 struct Name {
     #[serde(rename = "$text")]
     text: String,
-    /// It is percent-encoded, because XML has no form for one of its characters.
+    /// The name is percent-encoded, because XML cannot represent one of its characters.
     #[serde(rename = "@Encoded", default)]
     is_encoded: bool,
 }
@@ -67,16 +68,19 @@ struct Metadata {
 pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
     let document: EnumerationResults = quick_xml::de::from_reader(body)
         .map_err(|error| format!("the response is not a listing: {error}"))?;
+
     let mut objects = Vec::new();
     for Blob { name, properties, metadata } in document.blobs.all {
         let decoded = if name.is_encoded { uri::decode(&name.text) } else { Some(name.text.as_str().into()) };
         let mut key = decoded.ok_or("a name is not UTF-8")?.into_owned();
         let size = properties.size.ok_or("a blob has no size")?;
+
         // The marker of a folder is an empty blob without a slash at its end.
         let is_marked = metadata.is_some_and(|metadata| metadata.hdi_isfolder.as_deref() == Some("true"));
         if (is_marked || properties.resource_type == "directory") && size == 0 && !key.ends_with('/') {
             key.push('/');
         }
+
         let modified = httpdate::parse_http_date(&properties.modified).ok();
         let object = checked_object(key, base, size, &properties.etag, modified, PROVIDER.polynomial)?;
         let object = Object { digest: md5(&properties.blob_type, &properties.md5), ..object };
@@ -87,10 +91,11 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
             is_archived,
         }));
     }
+
     Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
 }
 
-/// The MD5 of a blob, if its upload has left one. Other types than block blobs keep theirs when they are written to.
+/// Returns the MD5 that the upload stored, if any. Only block blobs count: other types keep a stale MD5 after a write.
 pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
     Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?).filter(|_| blob_type == "BlockBlob")
 }

@@ -1,7 +1,7 @@
 //! Chooses account, endpoint and credentials for Azure, from the variables of its clients.
 //!
-//! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the SDKs'
-//! `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
+//! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the
+//! SDKs' `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
 
 use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, of_machine, principal};
 use super::url::{account_at, check_bucket, is_of_azure, is_sas};
@@ -12,11 +12,11 @@ use crate::settings::{SettingError, Settings};
 use ossc_base::text::unquote;
 use ossc_http::secret::Secret;
 
-/// Variables with the account: that of vLLM and SGLang, and that of `az` and Triton.
+/// Environment variables that name the account: one for vLLM and SGLang, and one for `az` and Triton.
 pub(super) const ACCOUNT: [&str; 2] = ["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"];
-/// Variable with the domain of another cloud than the public one.
+/// Environment variable with the domain of a cloud other than the public one.
 pub(super) const SUFFIX: &str = "AZURE_STORAGE_ENDPOINT_SUFFIX";
-/// Variables with its key: those of `az` and Triton, of object_store, and of KServe.
+/// Environment variables with the account key: for `az` and Triton, for object_store, and for KServe.
 const KEY: [&str; 3] = ["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY"];
 const SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
 const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
@@ -34,7 +34,7 @@ impl<'a> ConnectionString<'a> {
         self.get("AccountName").or_else(|| account_at(self.get("BlobEndpoint")?))
     }
 
-    /// The endpoint of an account. An empty string leaves the cloud to `of_variable`, the value of [`SUFFIX`].
+    /// Returns the endpoint of an account. An empty connection string uses `env_suffix`, the value of [`SUFFIX`].
     fn endpoint(&self, account: Option<&str>, of_variable: Option<&str>) -> Option<String> {
         let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
         let suffix = if self.0.is_empty() { of_variable } else { self.get("EndpointSuffix") };
@@ -55,6 +55,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
     let named = ACCOUNT.iter().find_map(|name| settings.first_word(name));
     let account = parts.next().or(account_at(&endpoint)).or(named).or(connection.account());
+
     let mut is_other = |owner: Option<&str>| {
         let is_other = owner.is_some() && owner != account;
         if is_other {
@@ -66,6 +67,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         connection.0 = "";
     }
     let are_keys_usable = !is_other(named);
+
     if let Some(account) = account {
         config.bucket = format!("{container}@{account}");
         // A key may have been pasted into the wrong variable.
@@ -95,6 +97,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     } else {
         None
     };
+
     let selection = if choice == "auto" { Selection::of(settings) } else { Selection::All };
     let proof = [
         (SECRET, Selection::Principal),
@@ -109,7 +112,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
         ("instance", ..) => of_machine(settings, Selection::Managed),
-        // A token opens all accounts of its identity, so a URL cannot send it to another server.
+        // A token grants access to all accounts of its identity, so a URL must not send it to another server.
         ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
             principal(settings, proof)?
         }
@@ -126,7 +129,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     Ok(())
 }
 
-/// A SAS or a key. `are_usable`: the variables that have one alone are for this account.
+/// Finds a SAS or a key. `are_usable` means that the variables with a bare SAS or key belong to this account.
 fn keys(
     settings: &Settings<'_>,
     connection: &ConnectionString<'_>,
@@ -136,11 +139,13 @@ fn keys(
     let variable = |name: &'static str| Some((settings.first_word(name).filter(|_| are_usable)?, name));
     let in_connection = |name| Some((connection.get(name)?, CONNECTION));
     let in_url = settings.location.signature.as_ref().map(|sas| (sas.expose(), "the SAS in the URL"));
+
     let sas = in_url.or(variable(SAS)).or(in_connection("SharedAccessSignature"));
     if let Some((text, name)) = sas {
         let wanted = "write the whole SAS, with its sig=, in quotes";
         return as_sas(text, name).map(Some).ok_or(SettingError::invalid(name, "***", wanted));
     }
+
     let key = match in_connection("AccountKey") {
         None if !connection.0.is_empty() && connection.get("BlobEndpoint").is_none() => {
             let wanted = "write the whole string, with its AccountKey or SharedAccessSignature, in quotes";
@@ -149,16 +154,18 @@ fn keys(
         key => key.or(KEY.into_iter().find_map(variable)),
     };
     let Some((key, name)) = key else { return Ok(None) };
-    // Azure's SDK for Python takes a SAS in place of a key, so KServe's secrets have one there.
+
+    // Azure's SDK for Python accepts a SAS in place of a key, so KServe's secrets store one there.
     if let Some(sas) = as_sas(key, name) {
         return Ok(Some(sas));
     }
+
     let account = account.ok_or(SettingError::IncompleteKeyPair { given: name, missing: ACCOUNT[0] })?;
     let keys = Credentials::new(account, key);
     Ok(Some(CredentialSource::Static(keys, ["the name of the account", name])))
 }
 
-/// The SAS in the value of the setting `name`. The portal shows one with its `?`, and as part of a URL.
+/// Extracts the SAS from the value of the setting `name`. The portal shows a SAS with its `?`, and as part of a URL.
 fn as_sas(text: &str, name: &'static str) -> Option<CredentialSource> {
     let sas = text.rsplit('?').next().filter(|sas| is_sas(sas))?;
     Some(CredentialSource::Token(Secret::new(sas), name))

@@ -1,7 +1,8 @@
 //! Authorizes requests to Azure with a token, a SAS or the key of the account.
 //!
-//! The key signs a short-lived SAS for reading the container. Unlike the scheme Shared Key, which signs `Range`, one SAS serves all
-//! ranges of a blob. Protocol: learn.microsoft.com "Create a service SAS", and `_shared_access_signature.py` of the Python SDK.
+//! The key signs a short-lived SAS for reading the container. Unlike the scheme Shared Key, which signs `Range`, one
+//! SAS serves all ranges of a blob. Protocol: learn.microsoft.com "Create a service SAS", and
+//! `_shared_access_signature.py` of the Python SDK.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,8 +22,8 @@ use ossc_http::uri;
 
 /// Version of the protocol: the first with the present form of a SAS.
 const VERSION: &str = "2020-12-06";
-/// A SAS is valid for so long before and after its signing: the 15 minutes of clock skew that Azure allows a key, and the 5 minutes
-/// for which a connection reuses a signature.
+/// How long a SAS is valid before and after its signing: the 15 minutes of clock skew that Azure allows a key, plus the
+/// 5 minutes for which a connection reuses a signature.
 const VALIDITY: Duration = Duration::from_secs(20 * 60);
 
 /// The signer for the container with this name.
@@ -35,11 +36,13 @@ impl AzureSigner {
         let key = key.map_err(|_| Error::Signing {
             reason: "the key of the storage account is not base64: copy it again",
         })?;
+
         let [start, end] = [now - VALIDITY, now + VALIDITY].map(format_time);
         let (account, container) = (&keys.access_key_id, &self.0);
         let text =
             format!("rl\n{start}\n{end}\n/blob/{account}/{container}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n");
         let signature = STANDARD.encode(mac::<Hmac<Sha256>>(&key, text.as_bytes())?);
+
         let [start, end, signature] = [start, end, signature].map(|value| uri::component(&value));
         Ok(format!("sp=rl&st={start}&se={end}&sv={VERSION}&sr=c&sig={signature}"))
     }
@@ -69,6 +72,7 @@ impl Signer for AzureSigner {
             Some((_, Some(sas))) if is_sas(sas) => sas.to_owned(),
             _ => return Ok(target),
         };
+
         Ok(format!("{target}{}{sas}", if target.contains('?') { '&' } else { '?' }))
     }
 }

@@ -13,10 +13,11 @@ const DOMAINS: [&str; 4] = [
     ".blob.core.usgovcloudapi.net",
 ];
 
-/// None if the URL is not one of Azure.
+/// Parses a URL. Returns `None` if it is not an Azure URL.
 pub(super) fn parse(text: &str) -> Option<Parsed> {
     let (url, sas) = text.split_once('?').filter(|(_, query)| is_sas(query)).unzip();
     let (scheme, rest) = url.unwrap_or(text).split_once(':')?;
+
     let location = match scheme.to_ascii_lowercase().as_str() {
         "az" | "azure" | "abfs" | "abfss" | "wasb" | "wasbs" if rest.starts_with('/') => {
             after_scheme(rest).and_then(with_host)
@@ -52,6 +53,7 @@ pub(super) fn account_at(endpoint: &str) -> Option<&str> {
 fn with_host(location: Location) -> Parsed {
     let Some((container, host)) = location.bucket.split_once('@') else { return Ok(location) };
     let Some((account, _)) = host.split_once('.') else { return Ok(location) };
+
     let endpoint = format!("https://{}", host.replacen(".dfs.", ".blob.", 1));
     if !is_of_azure(&endpoint) {
         return Err(
@@ -67,7 +69,7 @@ fn in_account(account: &str, path: &str) -> Location {
     Location { bucket: format!("{}@{account}", location.bucket), ..location }
 }
 
-/// None for another host than Azure's. Azurite is known by its default port or its default account.
+/// Returns `None` for a host that is not Azure's. Azurite is recognized by its default port or its default account.
 fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
     let WebAddress { scheme, host, port, path, .. } = address;
     let server = format!("{scheme}://{}{port}", host.replacen(".dfs.", ".blob.", 1));
@@ -90,6 +92,7 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
         (3..=longest).contains(&name.len())
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))
     };
+
     if !is_name(container, 63, "-$") {
         Err("the name of the container must be 3 to 63 of a-z, 0-9 and '-'")
     } else if account.is_some_and(|account| !is_name(account, 24, "")) {

@@ -12,7 +12,7 @@ use crate::session::Session;
 use ossc_base::{Object, SourceId};
 use ossc_http::exchange::Response;
 
-/// What a server has sent that is not a store.
+/// Describes the response of a server that is not a store.
 pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console. Set it to host and port of the store's API \
                                    (MinIO has its console at port 9001, and its API at 9000)";
 
@@ -25,7 +25,7 @@ pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
     is_archive && !is_restored
 }
 
-/// The object that a response describes, without a digest. For a symbolic link: its target.
+/// Parses the object that a response describes, without a digest. For a symbolic link, that is its target.
 pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject> {
     let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
     if response.header("etag").is_none()
@@ -33,6 +33,7 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
     {
         return Err(session.bad_listing(key, &format!("the response is not an object, but {WEB_PAGE}")));
     }
+
     let size = response.header("content-length").and_then(|text| text.parse().ok());
     let modified = response.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
     let object = Object {
@@ -40,12 +41,14 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
         name: session.name(key).to_owned(),
         size: size.filter(|size| *size <= Object::MAX_SIZE).ok_or_else(|| missing("Content-Length"))?,
         etag: response.header("etag").and_then(parse_etag).ok_or_else(|| missing("ETag"))?,
-        // Some gateways leave it out (RFC 9110, 8.8.2.1 allows that). The ETag names the version, and a fixed time keeps it stable.
+        // Some gateways omit the time (RFC 9110, 8.8.2.1 allows that). The ETag names the version, and a fixed time
+        // keeps it stable.
         modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
         digest: None,
         polynomial: session.endpoint.provider.polynomial,
         source: SourceId::default(),
     };
+
     let is_symlink = response.header(OBJECT_TYPE_HEADER) == Some(SYMLINK);
     let class = response.any_header(&["x-oss-storage-class", "x-amz-storage-class"]).unwrap_or_default();
     let restore = response.any_header(&["x-oss-restore", "x-amz-restore"]);

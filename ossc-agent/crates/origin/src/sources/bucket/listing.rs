@@ -12,11 +12,11 @@ use crate::list::choose::{Selection, is_weight, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 
-/// Keys per page: the most that OSS returns.
+/// Keys per page: the maximum that OSS returns.
 const MAX_KEYS: &str = "1000";
-/// Most objects below a prefix. With more, the URL usually names a whole bucket by mistake.
+/// Maximum number of objects below a prefix. With more, the URL usually names a whole bucket by mistake.
 const MAX_OBJECTS: usize = 200_000;
-/// Most pages of a listing. Empty pages need not be the last, but so many pages mean that the server repeats itself.
+/// Maximum number of pages. An empty page need not be the last, but this many mean that the server repeats itself.
 const MAX_PAGES: usize = 10_000;
 /// Symbolic links that are resolved at the same time.
 const SYMLINK_CONCURRENCY: usize = 32;
@@ -25,15 +25,15 @@ const SYMLINK_CONCURRENCY: usize = 32;
 pub(crate) trait Bucket: HttpSource {
     const PAGING: Paging;
 
-    /// Metadata of one object, with its digest. For a symbolic link: those of its target.
+    /// Fetches the metadata of one object, with its digest. Follows a symbolic link.
     fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send;
 
-    /// The same as the first request to the store.
+    /// Like [`Self::stat`], for the first request to the store.
     fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send {
         self.stat(key)
     }
 
-    /// One page of the objects below a prefix; by default that of ListObjectsV2.
+    /// Fetches one page of the objects below a prefix. Defaults to ListObjectsV2.
     fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> impl Future<Output = Result<Page>> + Send {
         async move {
             let (session, mut query) = (self.session(), vec![("max-keys", MAX_KEYS)]);
@@ -46,6 +46,7 @@ pub(crate) trait Bucket: HttpSource {
                 }
                 Some(Cursor::Marker(marker)) => query.push(("marker", marker)),
             }
+
             let response = session.request(Method::GET, "", &query, &[]).await?;
             let page = parse(&response.body, prefix, Self::PAGING, session.endpoint.provider.polynomial);
             page.map_err(|reason| session.bad_listing(prefix, &reason))
@@ -53,14 +54,15 @@ pub(crate) trait Bucket: HttpSource {
     }
 }
 
-/// The objects at the prefix. Without a trailing slash, it is one object or a folder. An empty object beside a folder of the same
-/// name is the folder's marker.
+/// Lists the objects at the prefix. Without a trailing slash, the prefix is one object or a folder. An empty object
+/// beside a folder of the same name is the folder's marker.
 pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let prefix = session.prefix.as_str();
     if prefix.is_empty() || prefix.ends_with('/') {
         return list_folder(bucket, prefix, filter).await;
     }
+
     let folder = format!("{prefix}/");
     match bucket.first_stat(prefix).await {
         Ok(one) if one.object.size > 0 => Ok((vec![one], Vec::new())),
@@ -69,6 +71,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
             if below.0.is_empty() {
                 return Ok((vec![one], Vec::new()));
             }
+
             tracing::info!(
                 event = "folder_markers_skipped",
                 object = session.object_url(prefix),
@@ -97,11 +100,12 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
     }
 }
 
-/// The object with this key, if a listing shows it. It comes before all others whose keys begin so.
+/// Finds one object by a listing, where it sorts before all others whose keys start with `key`.
 pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
     let session = bucket.session();
     let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
     let response = session.request(Method::GET, "", &query, &[]).await.ok()?;
+
     let folder = key.strip_suffix(session.name(key))?;
     let page = parse(&response.body, folder, B::PAGING, session.endpoint.provider.polynomial).ok()?;
     page.objects.into_iter().find(|one| one.object.key == key)
@@ -115,16 +119,18 @@ async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter)
     Ok((resolve_symlinks(bucket, chosen).await?, excluded))
 }
 
-/// All objects below a prefix, in key order.
+/// Lists all objects below a prefix, in key order.
 async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<ListedObject>> {
     let refuse = |reason: String| bucket.session().bad_listing(prefix, &reason);
     let is_plain = B::PAGING == Paging::Plain;
     let mut objects: Vec<ListedObject> = Vec::new();
     let mut cursor: Option<Cursor> = None;
     let mut seen = HashSet::new();
+
     for _ in 0..MAX_PAGES {
         let page = bucket.page(prefix, cursor.as_ref()).await?;
-        // Some stores that speak S3 return the same pages repeatedly, with new tokens.
+
+        // Some S3-compatible stores return the same pages repeatedly, with new tokens.
         let first = page.objects.first().filter(|_| is_plain).map(|first| first.object.key.clone());
         let token = match &page.next {
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
@@ -139,12 +145,14 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
                 _ => return Err(refuse("the store returned the same page twice".to_owned())),
             }
         }
+
         objects.extend(page.objects);
         if objects.len() > MAX_OBJECTS {
             return Err(refuse(format!(
                 "it has more than {MAX_OBJECTS} objects; check that the path names a model, not a whole bucket"
             )));
         }
+
         cursor = page.next;
         if cursor.is_none() {
             objects.sort_by(|a, b| a.object.key.cmp(&b.object.key));
@@ -156,10 +164,11 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 }
 
 /// Gives symbolic links the size and version of their targets, and detects which archived objects of S3 are restored,
-/// because its listing does not say it. A link without a readable target is left out, unless it is a weight file.
+/// because its listing does not show that. Skips a link without a readable target, unless it is a weight file.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
     let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
+
     let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };
     let mut requests = stream::iter(links).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
     while let Some(done) = requests.next().await {

@@ -1,8 +1,8 @@
 //! Parses pages of a bucket's listing into checked objects.
 //!
-//! A page that cannot be right (a size no object can have, a key that is not UTF-8, no continuation token) is refused as a whole:
-//! a model with a file missing is worse than none. Documents: help.aliyun.com "ListObjectsV2 (GetBucketV2)",
-//! docs.aws.amazon.com "ListObjectsV2" and "ListObjects". Pure.
+//! A page that cannot be right (a size no object can have, a key that is not UTF-8, no continuation token) is refused
+//! as a whole: a model with a file missing is worse than none. Documents: help.aliyun.com "ListObjectsV2
+//! (GetBucketV2)", docs.aws.amazon.com "ListObjectsV2" and "ListObjects". Pure.
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -18,13 +18,14 @@ use crate::response::parse_etag;
 use ossc_base::{Object, Polynomial, SourceId};
 use ossc_http::uri;
 
-/// How a store lists.
+/// How a store pages and encodes its listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Paging {
     /// Keys and tokens are percent-encoded on request, and each page but the last has a token.
     Encoded,
-    /// Nothing is to be encoded, because S3 writes a space as `+`, and some stores encode without saying so. Tokens are opaque,
-    /// and may be missing or lead back, so that only a marker leads on. The listing does not show restored objects.
+    /// No encoding is requested, because S3 writes a space as `+`, and some stores encode without saying so. Tokens are
+    /// opaque, and may be missing or loop, so that only a marker makes progress. The listing does not show restored
+    /// objects.
     Plain,
 }
 
@@ -32,7 +33,7 @@ pub(crate) enum Paging {
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) objects: Vec<ListedObject>,
-    /// None = this is the last one.
+    /// `None` on the last page.
     pub(crate) next: Option<Cursor>,
 }
 
@@ -87,6 +88,7 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
                 format!("the response is not a listing: {error}")
             }
         })?;
+
     let encoded = document.encoding_type.as_deref() == Some("url");
     let decode = |text: &str| -> Result<String, String> {
         if !encoded {
@@ -94,6 +96,7 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
         }
         uri::decode(text).map(Cow::into_owned).ok_or_else(|| format!("key {text} is not UTF-8"))
     };
+
     let token = document.next_continuation_token.as_deref().filter(|token| !token.is_empty());
     let next = match (token, document.contents.last()) {
         _ if !document.is_truncated => None,
@@ -103,6 +106,7 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
         (None, Some(last)) if paging == Paging::Plain => Some(Cursor::Marker(decode(&last.key)?)),
         _ => return Err("there are more pages, but the response has no continuation token".to_owned()),
     };
+
     let mut objects = Vec::with_capacity(document.contents.len());
     for entry in &document.contents {
         let modified = parse_time(&entry.last_modified);
@@ -115,8 +119,8 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     Ok(Page { objects, next })
 }
 
-/// Escapes the carriage returns in keys, such as that of macOS's `Icon\r`. Garage sends them as they are, and a parser would
-/// turn them into line feeds (XML 1.0, 2.11).
+/// Escapes the carriage returns in keys, such as that of macOS's `Icon\r`. Garage sends them as they are, and a parser
+/// would turn them into line feeds (XML 1.0, 2.11).
 fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     if !text.contains('\r') {
         return text.into();
@@ -130,7 +134,8 @@ fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     text.split_inclusive("<Key>").map(escape).collect()
 }
 
-/// The object that a listing describes, if it can be one below `base`. `modified` is None if the time is unreadable.
+/// Validates an entry of the listing below `base`, and builds its object. `modified` is `None` if the time is
+/// unreadable.
 pub(crate) fn checked_object(
     key: String,
     base: &str,
@@ -145,6 +150,7 @@ pub(crate) fn checked_object(
     if size > Object::MAX_SIZE {
         return Err(format!("{key} has a size of {size} bytes, more than a store can have"));
     }
+
     let etag = parse_etag(etag).ok_or_else(|| format!("{key} has no usable ETag"))?;
     let modified = modified.ok_or_else(|| format!("{key} has no usable LastModified"))?;
     Ok(Object { key, name, size, etag, modified, digest: None, polynomial, source: SourceId::default() })

@@ -10,7 +10,7 @@ use ossc_base::{ByteSize, Object};
 
 /// Folders with copies for other programs.
 const COPY_FOLDERS: [&str; 6] = ["onnx", "openvino", "coreml", "original", "metal", "flax"];
-/// Ends of weight files for programs other than PyTorch.
+/// Suffixes of weight files for programs other than PyTorch.
 const OTHER_SUFFIXES: [&str; 11] = [
     ".msgpack",
     ".h5",
@@ -24,7 +24,8 @@ const OTHER_SUFFIXES: [&str; 11] = [
     ".nemo",
     ".pdparams",
 ];
-/// Ends of weight files that PyTorch itself writes. They are weights if the name says so: `training_args.bin` has none.
+/// Suffixes of weight files that PyTorch itself writes. The name must also suggest weights: `training_args.bin`
+/// contains none.
 const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
 const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
 
@@ -39,11 +40,12 @@ enum Format {
 }
 
 impl Format {
-    /// None for a file that has no weights.
+    /// Returns `None` for a file that contains no weights.
     fn of(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let (folder, file) = name.rsplit_once('/').unwrap_or(("", &name));
         let ends_with = |ends: &[&str]| ends.iter().any(|end| file.ends_with(end));
+
         if folder.split('/').any(|part| COPY_FOLDERS.contains(&part)) || ends_with(&OTHER_SUFFIXES) {
             Some(Self::Other)
         } else if ends_with(&[".safetensors", ".safetensors.index.json"]) {
@@ -59,6 +61,7 @@ impl Format {
 /// Splits the listing of a repository into the files of the model, and copies of its weights.
 pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
     let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
+
     let mut found = HashSet::new();
     for one in &listed {
         let name = one.object.name.as_str();
@@ -66,6 +69,7 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
             Format::of(name).filter(|format| *format < Format::Other).map(|format| (folder(name), format)),
         );
     }
+
     let is_copy = |one: &ListedObject| {
         let name = one.object.name.as_str();
         match Format::of(name) {
@@ -76,6 +80,7 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
         }
     };
     let (copies, chosen): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_copy);
+
     let mut skipped = SkippedObjects::default();
     copies.iter().for_each(|one| skipped.add(one));
     if skipped.objects > 0 {
@@ -87,6 +92,7 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
             "left out copies of the weights in other formats; to load them, name the files with --include"
         );
     }
+
     (chosen, copies.into_iter().map(|one| one.object).collect())
 }
 

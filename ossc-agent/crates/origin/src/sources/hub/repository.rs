@@ -23,10 +23,10 @@ use ossc_http::exchange::Response;
 use ossc_http::request_observer::RequestObserver;
 use ossc_http::uri;
 
-/// How a hub wants its requests.
+/// The extra headers that a hub expects.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HubHeaders {
-    /// Name of a cookie that has the token once more.
+    /// Name of a cookie that repeats the token.
     pub(crate) cookie: Option<&'static str>,
     /// Name of a header with the region of this machine.
     pub(crate) region: Option<&'static str>,
@@ -38,7 +38,7 @@ pub(crate) struct Repository {
     pub(crate) session: Session,
     /// `ORG/NAME`, or `HOST/NAME` in a registry.
     pub(crate) name: String,
-    /// Branch, tag or commit of the settings, encoded.
+    /// The configured branch, tag or commit, percent-encoded.
     pub(crate) revision: String,
     headers: HubHeaders,
     is_hub: bool,
@@ -94,7 +94,8 @@ impl Repository {
         Route::at_hub(self.session.endpoint.authority().clone(), target)
     }
 
-    /// Sends a GET, and follows its redirects, such as those for former names. Only those of a registry may lead to another server.
+    /// Sends a GET and follows its redirects, such as those for former names. Only a registry may redirect to another
+    /// server.
     pub(crate) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Result<Response> {
         let mut route = self.at_hub(target);
         for _ in 0..=MAX_REDIRECTS {
@@ -102,6 +103,7 @@ impl Repository {
             if response.status < 300 {
                 return Ok(response);
             }
+
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| self.bad_listing(&reason))?;
             if !route.is_at_hub && self.is_hub {
@@ -127,17 +129,19 @@ impl Repository {
         self.session.send(&ControlRequest { method, key, query: &[], headers, route: Some(route) }).await
     }
 
-    /// Sends a GET once.
+    /// Sends a GET without retries.
     pub(crate) async fn ask_once(&self, target: &str) -> Result<()> {
         let request = ControlRequest { route: Some(&self.at_hub(target)), ..Default::default() };
         self.session.attempt(&request, 1, &mut AuthRecovery::default()).await.map(drop)
     }
 
-    /// The model among all files: those at the prefix, which is a folder or a file. Without patterns, a hub gives one format of the weights.
+    /// Selects the model's files: those at the prefix, which is a folder or a file. Without patterns, only one format
+    /// of a hub's weights is selected.
     pub(crate) fn select(&self, mut files: Vec<Object>, filter: &ObjectFilter) -> Result<Selection> {
         let prefix = self.session.prefix.as_str();
         let is_folder = prefix.is_empty() || prefix.ends_with('/');
         let is_below = |rest: &str| is_folder || rest.is_empty() || rest.starts_with('/');
+
         files.retain(|file| file.key.strip_prefix(prefix).is_some_and(is_below));
         files.sort_by(|a, b| a.key.cmp(&b.key));
         files.iter_mut().for_each(|file| file.name = self.session.name(&file.key).to_owned());
@@ -158,7 +162,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> 
     serde_json::from_slice(body).map_err(|error| format!("the response is not that of a hub: {error}"))
 }
 
-/// A file of a listing, with its path as key and name, and its id as ETag.
+/// Builds the object for a listed file, with its path as key and name, and its id as ETag.
 pub(crate) fn file(
     path: String,
     size: u64,

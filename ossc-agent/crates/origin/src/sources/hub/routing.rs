@@ -1,7 +1,8 @@
 //! Finds the addresses of the bytes of a hub's files.
 //!
-//! A hub redirects the request for a large file to a signed address in its storage, which is valid for a while. The first
-//! connection that needs a file asks the hub for this [`Route`], and all connections use it. The token goes to the hub only.
+//! A hub redirects the request for a large file to a signed address in its storage, which is valid for a while. The
+//! first connection that needs a file asks the hub for this [`Route`], and all connections use it. The token goes to
+//! the hub only.
 
 use std::io;
 use std::sync::Arc;
@@ -18,17 +19,18 @@ use ossc_base::text::hex;
 use ossc_base::{Algorithm, ETag, Object};
 use ossc_http::exchange::Response;
 
-/// Size from which a hub is asked where a file is before its first range is requested, bytes. Requests for smaller files go
-/// to the hub, which sends or redirects them.
+/// Size in bytes from which the hub is asked for a file's address before its first range is requested. Requests for
+/// smaller files go to the hub, which serves or redirects them.
 const MIN_STORED_BYTES: u64 = 1 << 20;
 
 impl Repository {
-    /// Where to request the file that has this path and query at the hub.
+    /// Returns the route to a file. `target` is its path and query at the hub.
     pub(crate) async fn route(self: &Arc<Self>, object: &Object, target: &str) -> Result<Arc<Route>> {
         let file = self.session.routes.of(&object.key);
         if let Some(route) = file.get() {
             return Ok(route);
         }
+
         let mut search = file.search.lock().await;
         // Another connection may have asked meanwhile.
         if let Some(route) = file.get() {
@@ -39,6 +41,7 @@ impl Repository {
             .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&owned, route).await }))
             .await;
         *search = None;
+
         let failed = |error| {
             Error::transport(
                 &self.session.object_url(&object.key),
@@ -49,19 +52,21 @@ impl Repository {
         Ok(file.set(found.map_err(failed)??))
     }
 
-    /// Asks the hub where a file is, and follows redirects as huggingface_hub does: with the token to the hub itself, and
-    /// to no other server before the bytes are requested. Small files are mostly at the hub.
+    /// Asks the hub where a file is, and follows redirects as huggingface_hub does: with the token to the hub itself,
+    /// and to no other server before the bytes are requested. Small files are mostly at the hub.
     async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
             return self.pin_contents(&url, object, &route).await.and(Ok(route));
         }
+
         for _ in 0..MAX_REDIRECTS {
             let response = self.ask(Method::HEAD, &object.key, &route, &[]).await?;
             Self::check_version(&url, &response, object)?;
             if response.status == 200 {
                 return Ok(route);
             }
+
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| Error::protocol(&url, reason))?;
             if !route.is_at_hub {
@@ -82,24 +87,26 @@ impl Repository {
         Err(Error::protocol(&url, "too many redirects"))
     }
 
-    /// Reads a small file of a branch, and compares its contents with the SHA-256 of the listing: the branch may have got
-    /// another version since. From then on, the file has to keep the ETag of this response.
+    /// Reads a small file of a branch, and compares its contents with the SHA-256 of the listing, because the branch
+    /// may have moved since. From then on, the file must keep the ETag of this response.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
         let Some(pin) = &self.session.routes.of(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
+
         let listed = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256);
         let Some(listed) = listed.filter(|_| response.status == 200) else { return Ok(()) };
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
             return Err(Error::changed(url, &object.etag, &ETag::new(&hex(&found)), false));
         }
+
         if let Some(etag) = response.header("etag").and_then(parse_etag) {
             pin.get_or_init(|| etag);
         }
         Ok(())
     }
 
-    /// Compares size and id of a file with those of the listing, where the hub's response has them.
+    /// Compares the size and id of a file with the listing, if the hub's response includes them.
     fn check_version(url: &str, response: &Response, object: &Object) -> Result<()> {
         let found = response.any_header(&["x-linked-etag", "etag"]).map(|etag| etag.trim_start_matches("W/"));
         // Mirrors may have ids of another kind.
@@ -108,6 +115,7 @@ impl Repository {
         if let Some(found) = found.filter(|found| *found != object.etag) {
             return Err(Error::changed(url, &object.etag, &found, false));
         }
+
         let size = response.header("x-linked-size").and_then(|size| size.parse::<u64>().ok());
         match size.filter(|size| *size != object.size) {
             Some(size) => {

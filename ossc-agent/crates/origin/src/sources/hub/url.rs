@@ -7,8 +7,9 @@ use crate::location::{Location, Parsed, decode};
 /// Longest name of a repository (`huggingface_hub/utils/_validators.py`).
 const MAX_REPOSITORY_LEN: usize = 96;
 
-/// Parses a URL with one of the `schemes`, or that of a page at one of the `hosts`. Each host has its server beside it, if that is
-/// another one than the hub's. None: the URL is not one of these.
+/// Parses a URL with one of the `schemes`, or the URL of a page at one of the `hosts`. Returns `None` for any other.
+///
+/// Each host is paired with its endpoint, if that differs from the hub's default.
 pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]) -> Option<Parsed> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
     match scheme.to_ascii_lowercase().as_str() {
@@ -29,6 +30,7 @@ fn parse_short(text: &str) -> Parsed {
     let text = text.trim_matches('/');
     refuse_other_kinds(text)?;
     let text = text.strip_prefix("models/").unwrap_or(text);
+
     // An `@` after the second slash belongs to the path.
     let (repository, path, revision) = match text.split_once('@') {
         Some((name, rest)) if name.matches('/').count() <= 1 => {
@@ -53,13 +55,16 @@ fn parse_page(path: &str) -> Parsed {
     let path = path.split(['?', '#']).next().unwrap_or(path).trim_matches('/');
     refuse_other_kinds(path)?;
     let path = path.strip_prefix("models/").unwrap_or(path);
+
     let mut parts = path.split('/');
     let repository = [parts.next(), parts.next()].into_iter().flatten().collect::<Vec<_>>().join("/");
+
     let mut tab = parts.next().unwrap_or_default();
     if tab == "file" {
         // ModelScope: `file/view/REVISION/PATH`.
         tab = parts.next().unwrap_or_default();
     }
+
     let names_revision = ["tree", "blob", "resolve", "raw", "commit", "view"].contains(&tab);
     let revision = parts.next().filter(|_| names_revision).map(decode).transpose()?;
     let below = parts.collect::<Vec<_>>().join("/");
@@ -85,6 +90,7 @@ fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
     if !is_repository(repository) {
         return Err("the name of the model must be ORG/NAME, of letters, digits, '-', '_' and '.'");
     }
+
     let is_revision = |name: &String| {
         !name.is_empty()
             && !name.starts_with(['/', '-'])

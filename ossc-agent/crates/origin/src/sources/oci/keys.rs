@@ -1,6 +1,7 @@
 //! Finds the keys for a registry in Docker's configuration, or asks its credential helper.
 //!
-//! Formats: docker-config-json(5), containers-auth.json(5), and the README of github.com/docker/docker-credential-helpers.
+//! Formats: docker-config-json(5), containers-auth.json(5), and the README of
+//! github.com/docker/docker-credential-helpers.
 
 use std::path::Path;
 
@@ -21,14 +22,14 @@ const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 /// The user whose password is a refresh token of OAuth 2.0.
 pub(super) const REFRESH_TOKEN: &str = "<token>";
 
-/// What a configuration has for one repository.
+/// What a configuration contains for one repository.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     keys: Option<Credentials>,
     /// The first keys for another namespace of the same host.
     other_namespace: Option<Credentials>,
     pub(crate) helper: Option<String>,
-    /// It has keys, or names the registry for its helper. A `credsStore` alone does not tell.
+    /// The configuration contains keys, or names the registry for its helper. A `credsStore` alone does not count.
     has_login: bool,
 }
 
@@ -42,7 +43,7 @@ pub(super) enum Keys {
 }
 
 impl Entry {
-    /// The keys that stand in the configuration itself.
+    /// Returns the keys that are stored in the configuration itself.
     fn stored_keys(self) -> Keys {
         match (self.keys, self.other_namespace) {
             (Some(keys), _) => Keys::Own(keys),
@@ -67,7 +68,7 @@ pub(super) fn has_login(path: &Path, repository: &str) -> bool {
             .is_ok_and(|file| parse(&file.text, repository).is_ok_and(|entry| entry.has_login))
 }
 
-/// The keys for `HOST[:PORT]/NAME`. Only a file can name a helper, because a pod's secret sets the variable.
+/// Finds the keys for `HOST[:PORT]/NAME`. Only a file can name a helper, because a pod's secret sets the variable.
 pub(super) async fn find(
     source: &CredentialSource,
     repository: &str,
@@ -85,6 +86,7 @@ pub(super) async fn find(
     let server = if host == split(DOCKER_HUB).0 { DOCKER_HUB } else { host };
     let command = format!("printf %s '{server}' | docker-credential-{helper} get");
     let (output, status) = shell.output(&command, file.user()?).await.map_err(|error| error.to_string())?;
+
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
         (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(of_user(user, secret))),
@@ -95,15 +97,17 @@ pub(super) async fn find(
 
 /// The entry for a repository in the text of a configuration.
 pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
-    // Docker takes an empty file, too.
+    // Docker accepts an empty file, too.
     let text = if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') };
     let config = Json::parse_foreign(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
+
     let closest = |section| {
         let Json::Object(entries) = config.get(section)? else { return None };
         let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
         // Of equal entries, `max_by_key` takes the last.
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, value)| value)
     };
+
     let auth = closest("auths");
     let own_helper = closest("credHelpers");
     let helper =
@@ -145,10 +149,10 @@ fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credential
         .find_map(|(_, auth)| keys_in(auth))
 }
 
-/// How well a key of the configuration fits a repository; None if it is for another one.
+/// Ranks how well a key of the configuration matches a repository. Returns `None` if it is for another one.
 ///
-/// The longest namespace counts, as for Podman. A `*` stands for one label of the host name, as for the kubelet (`matchImages` in
-/// kubernetes.io "Kubelet Configuration"), and counts less than the name itself.
+/// The longest namespace counts, as for Podman. A `*` stands for one label of the host name, as for the kubelet
+/// (`matchImages` in kubernetes.io "Kubelet Configuration"), and counts less than the name itself.
 fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
@@ -158,6 +162,7 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     {
         return None;
     }
+
     let is_exact = pattern == host;
     if Path::new(name).starts_with(namespace) {
         return Some((is_exact, namespace.len()));

@@ -1,4 +1,4 @@
-//! Gets the authorization that a registry asks for.
+//! Obtains the authorization that a registry asks for.
 //!
 //! Protocol: "Token Authentication Specification" and "Oauth2 Token Authentication" at distribution.github.io.
 
@@ -18,7 +18,7 @@ use ossc_http::uri;
 /// The source of the authorization for one repository.
 #[derive(Debug)]
 pub(super) struct Login {
-    /// The place of Docker's configuration.
+    /// Where Docker's configuration comes from.
     pub(super) keys: CredentialSource,
     pub(super) server: Authority,
     /// Name of the repository.
@@ -50,6 +50,7 @@ impl Login {
         let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
         let hint = if self.server.tls { "; a registry without TLS needs --endpoint http://HOST" } else { "" };
         let response = response.map_err(|error| format!("{}{hint}", error.reason))?;
+
         let challenge = match response.status {
             401 => response.header("www-authenticate").unwrap_or_default(),
             status @ (429 | 500..) => {
@@ -57,6 +58,7 @@ impl Login {
             }
             _ => return Ok(None),
         };
+
         let repository = format!("{host}/{}", self.name);
         let keys =
             keys::find(&self.keys, &repository, &self.shell).await.map_err(CredentialsError::permanent)?;
@@ -71,7 +73,8 @@ impl Login {
         }
     }
 
-    /// A token that was issued without keys, if it opens the repository. Registries also issue one for a private repository.
+    /// A token that was issued without keys, if it opens the repository. Registries also issue one for a private
+    /// repository.
     async fn anonymous_token(&self, client: TokenClient<'_>, challenge: &str) -> Fetched {
         let token = match self.answer(client, challenge, None).await {
             Ok(Some(token)) => token,
@@ -90,7 +93,8 @@ impl Login {
         }
     }
 
-    /// The authorization that answers a challenge: a token for these keys, or for the scheme `Basic` the keys themselves.
+    /// The authorization that answers a challenge: a token for these keys, or for the scheme `Basic` the keys
+    /// themselves.
     async fn answer(&self, client: TokenClient<'_>, challenge: &str, keys: Option<Credentials>) -> Fetched {
         let host = self.server.host_header();
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
@@ -98,9 +102,11 @@ impl Login {
         let (Some(realm), true) = (parameter("realm"), is_bearer) else {
             return Ok(keys.filter(|keys| keys.access_key_id != REFRESH_TOKEN));
         };
+
         if self.server.tls && !realm.starts_with("https://") {
             return Err(CredentialsError::permanent(format!("{host} names a token service without TLS")));
         }
+
         let client = TokenClient { named_by: Some(&self.server), ..client };
         let scope = format!("repository:{}:pull", self.name);
         let mut form = vec![("scope", scope.as_str())];
@@ -112,6 +118,7 @@ impl Login {
             form.extend([("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "ossc")]);
             return client.post_form(realm, &form).await.map(Some);
         }
+
         let basic = keys.as_ref().map(|keys| keys.authorization());
         let header = basic.as_ref().map(|(name, value)| (*name, value.as_str()));
         let url = format!("{realm}{}{}", if realm.contains('?') { '&' } else { '?' }, uri::query(&form));

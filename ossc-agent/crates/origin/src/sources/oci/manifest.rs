@@ -1,7 +1,7 @@
 //! Finds the layers of a model in a manifest, and how each is packed. Pure.
 //!
-//! Sources: the OCI Image Specification 1.1, that of ModelPack, Docker Model Runner's `pkg/distribution/types`, and Ollama's
-//! `server/images.go`.
+//! Sources: the OCI Image Specification 1.1, that of ModelPack, Docker Model Runner's `pkg/distribution/types`, and
+//! Ollama's `server/images.go`.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -16,9 +16,9 @@ use ossc_base::{ByteSize, Digest, Object};
 /// The `Accept` of a request for a manifest. A registry answers 404 if the type is not among them.
 pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
-/// Most layers. A manifest of 4 MiB, the most that registries must take, has about so many.
+/// Maximum number of layers. About this many fit into a manifest of 4 MiB, the largest that registries must accept.
 const MAX_LAYERS: usize = 20_000;
-/// Largest compressed layer that counts as a part of the base image. That of ubi9 has 80 MB.
+/// Largest compressed layer that counts as a part of the base image. The layer of ubi9 is 80 MB.
 const MAX_BASE_BYTES: u64 = 256 << 20;
 /// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation.
 const COMPANION_EXTENSIONS: [&str; 12] =
@@ -26,7 +26,8 @@ const COMPANION_EXTENSIONS: [&str; 12] =
 /// Annotations with the name of a layer's file.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
-/// The annotation in which KitOps keeps the Kitfile of a ModelPack (`pkg/lib/constants` of github.com/kitops-ml/kitops).
+/// The annotation in which KitOps keeps the Kitfile of a ModelPack (`pkg/lib/constants` of
+/// github.com/kitops-ml/kitops).
 const KITFILE_KEY: &str = "ml.kitops.modelkit.kitfile";
 /// Names for the layers of Ollama and Docker that have none, by the end of their media type.
 const ROLES: [(&str, &str, &str); 12] = [
@@ -76,12 +77,12 @@ pub(crate) struct Layer {
     pub(crate) is_base: bool,
 }
 
-/// How a layer has its files.
+/// How a layer stores its files.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Packing {
-    /// It is the file with this name.
+    /// The layer is the file with this name.
     Raw(String),
-    /// A tar archive with the model in this folder. olot also tells the digest of its only file.
+    /// A tar archive with the model in this folder. olot also records the digest of its only file.
     Tar { folder: &'static str, of_file: Option<Digest> },
 }
 
@@ -90,7 +91,7 @@ impl Descriptor {
         [".tar+", ".tar.gzip", ".tar.zstd"].iter().any(|mark| self.media_type.contains(mark))
     }
 
-    /// The file or folder that its packer has put into it.
+    /// Returns the name of the file or folder that was packed into the layer.
     fn name(&self) -> Option<&str> {
         NAME_KEYS.iter().find_map(|key| self.annotations[key].as_str())
     }
@@ -100,7 +101,8 @@ impl Descriptor {
     }
 }
 
-/// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as `model.json`.
+/// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as
+/// `model.json`.
 #[must_use]
 pub fn may_be_weights(name: &str, size: u64) -> bool {
     let path = Path::new(name);
@@ -121,7 +123,7 @@ impl Manifest {
         sha256(&of_machine.or(self.manifests.first())?.digest)
     }
 
-    /// The time of its files. Layers have none.
+    /// Returns the time to use for all files, because layers carry none.
     pub(crate) fn created(&self) -> SystemTime {
         let time = self.annotations["org.opencontainers.image.created"].as_str();
         time.and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH)
@@ -134,7 +136,7 @@ impl Manifest {
             .filter(|_| self.config.media_type.contains(".modelkit.config.") && !has_model)
     }
 
-    /// The ModelKit that has the model of this one. `kitfile` is that of [`Self::kitfile_without_model`].
+    /// Returns the ModelKit that contains this one's model. See [`Self::kitfile_without_model`] for `kitfile`.
     ///
     /// KitOps takes a path with `:` or `@` for a reference (`IsModelKitReference`), and packs no layer for it.
     pub(crate) fn base_kit(&self, kitfile: Option<&[u8]>) -> Option<String> {
@@ -154,8 +156,8 @@ impl Manifest {
 
     /// Number of the compressed layers at the bottom that are the base image.
     ///
-    /// olot names each layer that it adds for the model, which tells these from the base image. Without such names, any layer may
-    /// have a part of the model.
+    /// olot names each layer that it adds for the model, which tells these from the base image. Without such names, any
+    /// layer may have a part of the model.
     fn base_layers(&self) -> usize {
         let has_names = self.layers.iter().any(|layer| layer.name().is_some() && !layer.is_model_card());
         let is_base = |layer: &&Descriptor| {
@@ -164,7 +166,7 @@ impl Manifest {
         if has_names && self.is_image() { self.layers.iter().take_while(is_base).count() } else { 0 }
     }
 
-    /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do.
+    /// Returns the layers of the model. A container image stores it in `/models`, as KServe's modelcars do.
     pub(crate) fn layers(&self) -> Result<Vec<Layer>, String> {
         if !(1..=MAX_LAYERS).contains(&self.layers.len()) {
             return Err(format!(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ossc_base::Object;
 
-/// Most symbolic links in a row (`MAXSYMLINKS` of Linux).
+/// Maximum length of a chain of symbolic links (`MAXSYMLINKS` of Linux).
 const MAX_LINKS: usize = 40;
 
 /// A change of one layer. See [`crate::LayerEntry`].
@@ -26,18 +26,18 @@ enum Node {
     Symlink(String),
 }
 
-/// The names that the layers so far have.
+/// The file tree that results from the layers applied so far.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     nodes: BTreeMap<String, Node>,
-    /// The first name that a later entry has replaced.
+    /// The first name that a later entry replaced.
     pub(super) replaced: Option<String>,
 }
 
 impl Overlay {
     /// Applies the next layer.
     pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), String> {
-        // A whiteout spares the files of its own layer, wherever they stand.
+        // A whiteout spares the files of its own layer, whatever their order, so apply whiteouts first.
         for change in &changes {
             if let Change::Whiteout(name) = change {
                 self.nodes.remove(name);
@@ -46,6 +46,7 @@ impl Overlay {
                 self.remove_below(name);
             }
         }
+
         for change in changes {
             match change {
                 Change::File(object) => self.insert(object.key.clone(), Node::File(object)),
@@ -60,7 +61,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Returns whether the folder had anything.
+    /// Removes the contents of a folder, and returns whether there were any.
     fn remove_below(&mut self, folder: &str) -> bool {
         if folder.is_empty() {
             return !std::mem::take(&mut self.nodes).is_empty();

@@ -15,6 +15,7 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
         "ollama" => "registry.ollama.ai",
         _ => return None,
     };
+
     // The rule of github.com/distribution/reference, `splitDockerDomain`.
     let is_host = |(first, _): &(&str, &str)| first.contains(['.', ':']) || *first == "localhost";
     let (host, rest) = rest.split_once('/').filter(is_host).unwrap_or((default, rest));
@@ -26,6 +27,7 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
         word.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '_')
             && word.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
     };
+
     let library = if host == default && !name.contains('/') { "library/" } else { "" };
     let bucket = format!("{}/{library}{name}", host.to_ascii_lowercase());
     let endpoint = Some(endpoint(&bucket));

@@ -1,11 +1,11 @@
 //! A repository of a registry as a source: lists its files, and locates their bytes.
 //!
-//! The ETag of a file is the digest of its layer. That of a file in a tar also has its offset and the size of the layer, so a
-//! recorded listing is enough to fetch it.
+//! The ETag of a file is the digest of its layer. For a file in a tar, it also contains the file's offset and the size
+//! of the layer, so a recorded listing is enough to fetch the file.
 //!
-//! A layer is left to the caller as a stream (`layer`) if it has no useful ranges, or if the registry redirects to an address
-//! without TLS, whose bytes must not be used before their digest is checked. In an image, one such layer or one replaced file makes
-//! streams of all layers, because a tar is verified only with all of its files.
+//! A layer is left to the caller as a stream (`layer`) if it has no useful ranges, or if the registry redirects to an
+//! address without TLS, whose bytes must not be used before their digest is checked. In an image, one such layer or one
+//! replaced file forces all layers to be streamed, because a tar can only be verified with all of its files.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -39,7 +39,7 @@ use ossc_base::{Digest, Object, Polynomial, lock, validate_object_name};
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::RequestObserver;
 
-/// Most layers whose headers are read at the same time.
+/// Maximum number of layers whose headers are read concurrently.
 const MAX_PARALLEL_LAYERS: usize = 32;
 
 #[derive(Debug)]
@@ -47,14 +47,14 @@ struct Registry {
     repository: Repository,
     /// `/v2/NAME`.
     path: String,
-    /// Tag or digest of the settings.
+    /// The configured tag or digest.
     reference: String,
     /// Read once, so that a tag that moves changes nothing.
     image: OnceCell<Image>,
-    /// Whether the registry has TLS, and its storage has none.
+    /// Whether the registry uses TLS, but its storage does not.
     redirects_to_http: OnceCell<bool>,
     indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
-    /// By the keys of their files.
+    /// The archive of each file, by the file's key.
     archives: Mutex<HashMap<String, Arc<Archive>>>,
 }
 
@@ -65,7 +65,7 @@ struct Image {
     version: String,
     manifest: Manifest,
     layers: Vec<ImageLayer>,
-    /// The reference of another ModelKit, which has the model for the files of this one.
+    /// The reference of another ModelKit, which contains the model for the files of this one.
     base_kit: Option<String>,
 }
 
@@ -73,7 +73,7 @@ struct Image {
 struct ImageLayer {
     layer: Layer,
     packed: PackedLayer,
-    /// Its files if they are read by ranges. `None` inside: it needs a stream.
+    /// The layer's files, if they are read by ranges. An inner `None` means that the layer must be streamed.
     ranged: OnceCell<Option<Vec<Object>>>,
 }
 
@@ -90,13 +90,14 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
     let session = &mut repository.session;
     if session.proxy.is_some() {
-        // The token service is behind it, too.
+        // The token service is behind the proxy, too.
         session.dialer.proxies = ProxyVariables {
             http: session.proxy.clone(),
             https: session.proxy.clone(),
             no_proxy: String::new(),
         };
     }
+
     let name = config.bucket.split_once('/').unwrap_or_default().1.to_owned();
     let (path, reference) =
         (format!("{}/v2/{name}", session.endpoint.base), config.revision.clone().unwrap_or_default());
@@ -108,6 +109,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
         shell: Default::default(),
     };
     session.credentials = CredentialCache::new(CredentialSource::provider(login), session.clock.clone());
+
     Ok(Source::Http(Box::new(Registry {
         repository,
         path,
@@ -120,10 +122,11 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 }
 
 impl Registry {
-    /// A manifest and its digest.
+    /// Fetches a manifest, and returns it with its digest.
     async fn manifest(&self, reference: &str) -> Result<(Manifest, String)> {
         let target = format!("{}/manifests/{reference}", self.path);
         let response = self.repository.get(&target, &[("accept", MEDIA_TYPES)]).await?;
+
         let expected = sha256(reference).or_else(|| sha256(response.header("docker-content-digest")?));
         let found = Sha256::digest(&*response.body);
         if expected.is_some_and(|expected| *expected.value() != *found) {
@@ -132,12 +135,13 @@ impl Registry {
                 "the manifest does not have its digest",
             ));
         }
+
         let manifest =
             Manifest::parse(&response.body).map_err(|reason| self.repository.bad_listing(&reason))?;
         Ok((manifest, format!("sha256:{}", ossc_base::text::hex(&found))))
     }
 
-    /// A file of the model.
+    /// Builds the object for a file of the model.
     fn object(
         &self,
         image: &Image,
@@ -154,7 +158,8 @@ impl Registry {
             .map_err(|reason| self.repository.bad_listing(&reason))
     }
 
-    /// The files of a layer that is not compressed, or `None` if it needs a stream. Records how to check those that have no digest.
+    /// Lists the files of an uncompressed layer, or returns `None` if it must be streamed. Records how to verify the
+    /// files that have no digest.
     async fn ranged_files(&self, image: &Image, layer: &Layer) -> Result<Option<Vec<Object>>> {
         let Layer { digest, size, packing, .. } = layer;
         let (folder, of_file) = match packing {
@@ -169,10 +174,12 @@ impl Registry {
             }
             Packing::Tar { folder, of_file } => (folder, of_file),
         };
+
         let TarIndex { members, unread, tail, needs_stream, .. } = self.index(digest, *size, folder).await?;
         if needs_stream {
             return Ok(None);
         }
+
         let of_file = of_file.clone().filter(|_| members.len() == 1);
         let mut files = Vec::new();
         for member in members {
@@ -185,6 +192,7 @@ impl Registry {
                 member.digest.or(of_file.clone()),
             )?);
         }
+
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
         if let (Some(parts), None) = (parts, of_file) {
             let archive = Arc::new(Archive { digest: digest.clone(), size: *size, parts, tail });
@@ -194,16 +202,17 @@ impl Registry {
         Ok(Some(files))
     }
 
-    /// The changes of a layer that has been unpacked before.
+    /// Returns the changes of a layer that was unpacked before.
     fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
         let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
-        // Release 0.5 has stored a sparse file as the archive has it, so its layer is unpacked again.
+        // Release 0.5 stored a sparse file as it appears in the archive, so such a layer is unpacked again.
         if entries
             .iter()
             .any(|it| matches!(it, LayerEntry::File { name, .. } if SparseFile::is_stand_in(name)))
         {
             return None;
         }
+
         let change = |(index, entry)| {
             Ok(match entry {
                 LayerEntry::File { name, size, crc64 } => {
@@ -221,7 +230,7 @@ impl Registry {
         Some(entries.into_iter().enumerate().map(change).collect())
     }
 
-    /// Whether a layer is read as a stream, and its changes if they are known.
+    /// Decides how a layer is read, and finds its changes if they are known.
     async fn changes(
         &self,
         image: &Image,
@@ -237,7 +246,7 @@ impl Registry {
         Ok((files.is_none(), files.clone().map(|files| files.into_iter().map(Change::File).collect())))
     }
 
-    /// Asks where the largest layer is. The load reports an error of this request, which it meets again.
+    /// Checks where the largest layer redirects to. An error is ignored: the load will hit it again and report it.
     async fn redirects_to_http(&self, image: &Image) -> bool {
         let ask = async || {
             let largest = image.layers.iter().map(|it| &it.layer).max_by_key(|it| it.size)?;
@@ -250,29 +259,34 @@ impl Registry {
             && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
     }
 
-    /// The headers of a tar layer. They may have changed on the way, so each error but an exceeded limit allows a retry.
+    /// Reads the headers of a tar layer. They may be corrupted in transit, so every error except an exceeded limit is
+    /// retryable.
     async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
         let (target, blob) = (self.session().object_url(""), format!("{}/blobs/sha256:{digest}", self.path));
         let invalid = |reason: &str| {
             Error::protocol(&target, format!("layer sha256:{digest}: {}", sanitize_for_log(reason)))
         };
+
         let mut index = TarIndex::default();
         while let Some(range) = index.next_range(size) {
             let header = format!("bytes={}-{}", range.start(), range.end() - 1);
             let headers = [("range", header.as_str())];
-            // The files are checked against these bytes, so fetching a file again would not mend an error in them.
+            // Fetch the range twice: the files are checked against these bytes, so refetching a file would not fix an
+            // error in them.
             let get = || self.repository.get(&blob, &headers);
             let (response, again) = match tokio::try_join!(get(), get()) {
-                // The range is far below that limit, so the server has sent the whole layer.
+                // The range is far below that limit, so the server sent the whole layer.
                 Err(Error::ResponseTooLarge { .. }) => return Err(Error::NoRanges { target }),
                 responses => responses?,
             };
+
             if response.body != again.body {
                 return Err(invalid("two responses for one range differ"));
             }
             if response.body.len() as u64 != range.len() {
                 return Err(Error::NoRanges { target });
             }
+
             match index.add(&response.body, size, folder) {
                 Ok(()) => {}
                 Err(reason) if index.exceeds_limits() => {
@@ -281,13 +295,14 @@ impl Registry {
                 Err(reason) => return Err(invalid(&reason)),
             }
         }
+
         if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
             return Err(invalid("it does not have its digest"));
         }
         Ok(index)
     }
 
-    /// See [`Manifest::base_kit`]. Only a ModelKit without a layer for its model takes a request.
+    /// See [`Manifest::base_kit`]. Only a ModelKit without a layer for its model needs a request.
     async fn base_kit(&self, manifest: &Manifest) -> Result<Option<String>> {
         let Some(digest) = manifest.kitfile_without_model() else { return Ok(manifest.base_kit(None)) };
         let response = self.repository.get(&format!("{}/blobs/sha256:{digest}", self.path), &[]).await?;
@@ -305,6 +320,7 @@ impl Registry {
         if let Some(digest) = manifest.in_index() {
             manifest = self.manifest(&format!("sha256:{digest}")).await?.0;
         }
+
         let with_stream = |layer: Layer| {
             let (folder, way) = match layer.packing {
                 Packing::Raw(_) => (None, "file"),
@@ -319,6 +335,7 @@ impl Registry {
             Ok(ImageLayer { layer, packed: PackedLayer { id, object, folder }, ranged: OnceCell::new() })
         };
         let layers = manifest.layers().and_then(|layers| layers.into_iter().map(with_stream).collect());
+
         Ok(Image {
             version,
             base_kit: self.base_kit(&manifest).await?,
@@ -327,11 +344,13 @@ impl Registry {
         })
     }
 
-    /// Adds up all layers as streams, or else those above the base image in the way that suits each.
+    /// Applies the layers: all of them as streams if `must_stream`, or else those above the base image, each in the way
+    /// that suits it.
     async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
         let layers: Vec<_> = image.layers.iter().filter(|it| must_stream || !it.layer.is_base).collect();
         let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, must_stream)).collect();
         let changes: Vec<_> = stream::iter(changes).buffered(MAX_PARALLEL_LAYERS).try_collect().await?;
+
         let mut contents = Contents::default();
         for (layer, (is_stream, changes)) in layers.into_iter().zip(changes) {
             contents.has_streams |= is_stream;
@@ -347,13 +366,16 @@ impl Registry {
         Ok(contents)
     }
 
-    /// All files of the model. While layers have to be unpacked, those layers and the files that have ranges.
+    /// Lists all files of the model. While layers remain to be unpacked, lists those layers and the files that can be
+    /// read by ranges.
     async fn read_files(&self) -> Result<Vec<Object>> {
         let image = self.image.get_or_try_init(|| self.read_image()).await?;
         let refuse = |reason: String| self.repository.bad_listing(&reason);
+
         let has_compressed = image.layers.iter().any(|it| it.layer.is_compressed && !it.layer.is_base);
         let is_image = image.manifest.is_image();
         let mut contents = self.contents(image, is_image && has_compressed).await?;
+
         if is_image && !has_compressed {
             let has_weights = || {
                 contents
@@ -366,6 +388,7 @@ impl Registry {
                 contents = self.contents(image, true).await?;
             }
         }
+
         let Contents { overlay, mut packed, .. } = contents;
         if !packed.is_empty() {
             packed.extend(overlay.files().unwrap_or_default());
@@ -373,6 +396,7 @@ impl Registry {
         } else if let Some(name) = overlay.replaced.as_ref().filter(|_| !is_image) {
             return Err(refuse(format!("it has two files named {name}")));
         }
+
         let files = overlay.files().map_err(refuse)?;
         if files.is_empty() && is_image {
             return Err(refuse(
@@ -386,7 +410,7 @@ impl Registry {
         let mut retry = RetryState::default();
         loop {
             match self.read_files().await {
-                // The session has repeated a request that failed in another way.
+                // The session already retries the other kinds of failure.
                 Err(error @ Error::Protocol { .. }) => {
                     tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
                 }
@@ -407,7 +431,7 @@ impl HttpSource for Registry {
         if !files.iter().any(Object::is_layer) {
             return self.repository.select(files, filter);
         }
-        // Any layer may have files that the prefix and the patterns choose.
+        // Any layer may contain files that match the prefix and the patterns.
         let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
         Ok((files.into_iter().map(listed).collect(), Vec::new()))
     }
@@ -452,13 +476,15 @@ impl HttpSource for Registry {
         lock(&self.archives).get(&object.key).cloned().filter(|_| !object.is_unpacked())
     }
 
-    /// No HEAD asks for the address of a blob, because public ECR refuses that (github.com/distribution/distribution/issues/4383).
+    /// Sends no HEAD for the address of a blob, because public ECR rejects that
+    /// (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         if object.is_unpacked() {
             let reason =
                 format!("{} exists only inside of a layer; load the model again to unpack that", object.key);
             return Err(self.repository.bad_listing(&reason));
         }
+
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
         let file = self.session().routes.of(&object.key);
         Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))

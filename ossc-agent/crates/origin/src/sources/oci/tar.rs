@@ -10,14 +10,14 @@ use tar::EntryType;
 use crate::sparse::SparseFile;
 use ossc_base::{Algorithm, ByteRange, Digest};
 
-/// Bytes of a range. The headers of a file must fit into it, and so must the end of the archive.
+/// Size of a range in bytes. The headers of a file must fit into it, and so must the end of the archive.
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Headers and contents are padded to a multiple of this size (tar(5)).
 const RECORD_BYTES: u64 = 512;
-/// Most entries of a layer, and most bytes of it that stay in memory for the check of its digest.
+/// Limits per layer: its entries, and the bytes that stay in memory to check its digest.
 const MAX_ENTRIES: usize = 100_000;
 const MAX_KEPT_BYTES: usize = 64 << 20;
-/// A layer of up to a gibibyte is faster as one stream if so many ranges have each led less than a mebibyte further.
+/// A layer of up to 1 GiB is faster as one stream if this many ranges each advanced by less than 1 MiB.
 const MAX_SHORT_STEPS: u32 = 4;
 const SHORT_STEP_BYTES: u64 = 1 << 20;
 const MAX_STREAMED_BYTES: u64 = 1 << 30;
@@ -36,7 +36,8 @@ pub(crate) struct Member {
 pub(crate) struct TarIndex {
     /// The files in the folder of the model.
     pub(crate) members: Vec<Member>,
-    /// The bytes before each file whose contents were not read, and its name; None if it is outside of the model's folder.
+    /// The bytes before each file whose contents were not read, and its name; None if it is outside of the model's
+    /// folder.
     pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
     /// The bytes after the last of these files.
     pub(crate) tail: Vec<u8>,
@@ -51,13 +52,13 @@ pub(crate) struct TarIndex {
 }
 
 impl TarIndex {
-    /// The range of a layer of `size` bytes that [`Self::add`] needs next. None after its end.
+    /// Returns the range that [`Self::add`] needs next from a layer of `size` bytes, or `None` when it is done.
     pub(crate) fn next_range(&self, size: u64) -> Option<ByteRange> {
         (self.position < size && !self.needs_stream)
             .then(|| ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
     }
 
-    /// Takes the bytes of that range. The model is in `folder`.
+    /// Indexes the bytes of the range from [`Self::next_range`]. The model is in `folder`.
     pub(crate) fn add(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let start = self.position;
         self.add_entries(window, size, folder)?;
@@ -78,6 +79,7 @@ impl TarIndex {
             let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
             window.get(index(from)..index(to)).unwrap_or_default()
         };
+
         let mut archive = tar::Archive::new(Cursor::new(part(first, end)));
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
@@ -87,22 +89,26 @@ impl TarIndex {
                 Err(_) if self.position > start => return Ok(()),
                 Err(error) => return Err(format!("it is no tar archive at byte {first}: {error}")),
             };
+
             // The size of such an entry includes its holes, so it does not tell where the next one begins.
             if entry.header().entry_type() == EntryType::GNUSparse {
                 self.needs_stream = true;
                 return Ok(());
             }
+
             let sparse = SparseFile::of(&mut entry).map_err(|error| error.to_string())?;
             let at = first + entry.raw_file_position();
             let stop = at
                 .checked_add(entry.size())
                 .filter(|stop| *stop <= size)
                 .ok_or("a file ends after the layer")?;
+
             let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
             let path = String::from_utf8(path).map_err(|_| "a name is not UTF-8")?;
             let is_sparse = sparse.is_some() || SparseFile::is_stand_in(&path);
             let name =
                 path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder).map(str::to_owned);
+
             // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
             let is_whiteout = path.starts_with(".wh.") || path.contains("/.wh.");
             let name = match (entry.header().entry_type(), name) {
@@ -113,6 +119,7 @@ impl TarIndex {
                     return Ok(());
                 }
             };
+
             let is_read = stop <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
             let kept = part(self.position, if is_read { stop } else { at });
             self.tail.extend(kept);
@@ -124,6 +131,7 @@ impl TarIndex {
                     MAX_KEPT_BYTES >> 21
                 ));
             }
+
             if !is_read && stop > at {
                 self.unread.push((std::mem::take(&mut self.tail), name.clone()));
             }
@@ -132,6 +140,7 @@ impl TarIndex {
             self.members.extend(name.map(|name| Member { name, range: ByteRange::new(at, stop), digest }));
             is_at_end = false;
         }
+
         if is_at_end || end == size && self.position <= end {
             if end < size {
                 return Err("it has further data after the end of its archive".to_owned());

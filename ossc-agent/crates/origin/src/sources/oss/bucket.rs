@@ -1,6 +1,7 @@
 //! A bucket of OSS: its signatures, its region and its symbolic links.
 //!
-//! Signature V4 needs the region. If neither the settings nor the endpoint name it, the bucket is asked with signature V1.
+//! Signature V4 needs the region. If neither the settings nor the endpoint name it, the bucket is asked with signature
+//! V1.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -101,6 +102,7 @@ impl HttpSource for OssBucket {
     async fn locate(&self) -> bool {
         let session = &self.session;
         discover_style(session).await;
+
         let needs_region = session.endpoint.region().is_none() && !self.signer.is_v1;
         let is_signed = async { matches!(session.credentials.get(&session.dialer).await, Ok(Some(_))) };
         !needs_region || !is_signed.await || discover_region(session).await
@@ -135,8 +137,8 @@ impl OssBucket {
         Ok(found)
     }
 
-    /// Checksum of a symbolic link's target, which a HEAD of the link does not return. None if the credentials may not
-    /// read the target by its own key.
+    /// Fetches the checksum of a symbolic link's target, which a HEAD of the link does not return. Returns `None` if
+    /// the credentials may not read the target by its own key.
     async fn digest_of_target(&self, link: &Object) -> Option<Digest> {
         let response = self.session.request(Method::GET, &link.key, &[("symlink", "")], &[]).await.ok()?;
         let target =
@@ -151,7 +153,7 @@ async fn discover_style(session: &Session) {
     if let Some(path_style) = session.endpoint.path_style_candidate()
             && !resolves(session, session.endpoint.authority()).await
             && resolves(session, path_style).await
-            // The network may have come between the two look-ups.
+            // The network may have come up between the two lookups.
             && !resolves(session, session.endpoint.authority()).await
     {
         tracing::info!(
@@ -170,7 +172,7 @@ async fn resolves(session: &Session, authority: &Authority) -> bool {
     with_timeout(session.request_timeout, lookup).await.is_ok_and(|mut found| found.next().is_some())
 }
 
-/// False if the store could not be reached.
+/// Asks the bucket for its region. Returns `false` if the store is unreachable.
 async fn discover_region(session: &Session) -> bool {
     let mut recovery = AuthRecovery::default();
     let request = ControlRequest { query: &[("location", "")], ..Default::default() };
@@ -180,6 +182,7 @@ async fn discover_region(session: &Session) -> bool {
             outcome => break outcome,
         }
     };
+
     let why = match outcome {
         Ok(response) => {
             let location = quick_xml::de::from_reader(&response.body[..])
@@ -197,6 +200,7 @@ async fn discover_region(session: &Session) -> bool {
         Err(error) if error.service().is_none() => return false,
         Err(error) => error_chain(&error),
     };
+
     tracing::warn!(
         event = "region_unknown",
         why,

@@ -5,7 +5,7 @@
 
 /// Parent domain of all endpoints.
 const DOMAIN: &str = ".aliyuncs.com";
-/// Suffixes behind the region in other endpoints of it: for its VPCs, and the public one of finance regions.
+/// Suffixes after the region in its other endpoints: those for VPCs, and the public one of finance regions.
 const ENDPOINT_SUFFIXES: [&str; 3] = ["-internal", "-pub", "-vpc"];
 /// Regions `cn-CITY`, which people call by the city alone.
 const CITIES: [&str; 14] = [
@@ -24,7 +24,7 @@ const CITIES: [&str; 14] = [
     "wulanchabu",
     "zhangjiakou",
 ];
-/// First words of region ids. They tell a region alone from any other host name.
+/// First words of region ids. They distinguish a bare region from any other host name.
 const REGION_PREFIXES: [&str; 8] = ["cn", "ap", "us", "eu", "me", "sa", "na", "af"];
 
 /// The parts of an endpoint's domain name.
@@ -55,6 +55,7 @@ impl AliyunEndpoint {
             }
             [] => return None,
         };
+
         let bucket = match before {
             // With `s3.` in front, the same endpoint speaks the S3 protocol.
             [] | ["s3"] => None,
@@ -65,15 +66,17 @@ impl AliyunEndpoint {
     }
 }
 
-/// The region id from any of its forms: `cn-beijing`, `oss-cn-beijing`, `cn-beijing-internal`, an endpoint.
+/// Extracts the region id from any of its forms: `cn-beijing`, `oss-cn-beijing`, `cn-beijing-internal`, an endpoint.
 pub(crate) fn region_id(text: &str) -> Option<String> {
     let text = text.trim_end_matches('.').to_ascii_lowercase();
     if text.contains('.') {
         return AliyunEndpoint::parse(&text)?.region;
     }
+
     let name = text.strip_prefix("oss-").unwrap_or(&text);
     let id =
         ENDPOINT_SUFFIXES.iter().find_map(|way| name.strip_suffix(way)).unwrap_or(name).replace('_', "-");
+
     // Region ids begin with a two-letter country or group code, or with `eusc` at AWS; this excludes `accelerate`.
     let bytes = id.as_bytes();
     let is_region = bytes.len() > 3

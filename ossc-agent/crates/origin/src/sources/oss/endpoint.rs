@@ -1,7 +1,8 @@
 //! Resolves the endpoint of a bucket in OSS.
 //!
-//! An endpoint without a scheme means https. An IP address forces path style, as in the SDKs, because `bucket.127.0.0.1` is not
-//! a host name. A CNAME is used unchanged. Otherwise the bucket is put in front of the host name. Pure.
+//! An endpoint without a scheme means https. An IP address forces path style, as in the SDKs, because
+//! `bucket.127.0.0.1` is not a host name. A CNAME is used unchanged. Otherwise the bucket is put in front of the host
+//! name. Pure.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,7 @@ use ossc_http::uri;
 
 /// `EC` of a signature for another region (help.aliyun.com has a page for each).
 const WRONG_REGION_EC: &str = "0002-00000226";
-/// Codes of a server that gets the bucket twice, in the host name or once more in the path.
+/// Error codes of a server that receives the bucket twice, in the host name or once more in the path.
 const WRONG_BUCKET_CODES: [&str; 4] =
     ["InvalidBucketName", "NoSuchBucket", "NoSuchKey", "SignatureDoesNotMatch"];
 
@@ -29,6 +30,7 @@ pub(crate) fn resolve(
     region: Option<&str>,
 ) -> Result<Endpoint> {
     check_bucket(bucket).map_err(|reason| Error::setting("bucket", bucket, reason))?;
+
     let mut authority =
         parse_endpoint(text, bucket).map_err(|reason| Error::setting("endpoint", text, reason))?;
     let official = AliyunEndpoint::parse(&authority.host);
@@ -41,11 +43,13 @@ pub(crate) fn resolve(
         }
         authority.host.clone_from(&official.endpoint);
     }
+
     let is_official = official.is_some();
     let region = match region {
         Some(region) => Some(parse_region(region, is_official)?),
         None => official.and_then(|official| official.region),
     };
+
     let is_address = authority.host.parse::<IpAddr>().is_ok();
     let style =
         style.unwrap_or(if is_address { AddressingStyle::Path } else { AddressingStyle::VirtualHost });
@@ -74,7 +78,7 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
     ))
 }
 
-/// The id of a region that the user has given. OSS's own endpoints need the exact id, other servers may have any names.
+/// Parses the configured region. OSS's own endpoints need the exact id, while other servers may use any name.
 fn parse_region(text: &str, is_official: bool) -> Result<String> {
     let city = is_official.then(|| domain::region_of_city(text)).flatten();
     match city.or_else(|| domain::region_id(text)) {
@@ -98,8 +102,10 @@ fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     if let Some(host) = domain::endpoint_of_region(text) {
         return Authority::parse(&host);
     }
+
     let (address, path) = uri::split_address(text);
     let authority = Authority::parse(address)?;
+
     let path = path.trim_matches('/');
     let is_of_bucket = path.strip_prefix(bucket).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     // Below OSS's own endpoints there are only objects, and OSS_PATH names those to load.

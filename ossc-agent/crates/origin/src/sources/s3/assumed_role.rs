@@ -1,7 +1,8 @@
 //! Temporary keys of a role that is assumed with other keys.
 //!
-//! A profile of AWS's clients describes it by `role_arn` and `source_profile`. The request to STS is signed with the other
-//! keys. It is a POST with a form, as the `aws` command sends it: MinIO takes no other. Protocol: docs.aws.amazon.com "AssumeRole".
+//! A profile of AWS's clients describes the role by `role_arn` and `source_profile`. The request to STS is signed with
+//! the other keys. It is a POST with a form, as the `aws` command sends it, because MinIO accepts nothing else.
+//! Protocol: docs.aws.amazon.com "AssumeRole".
 
 use sha2::{Digest as _, Sha256};
 
@@ -50,6 +51,7 @@ impl AssumedRole {
         ];
         query.extend(self.external_id.as_deref().map(|id| ("ExternalId", id)));
         let body = uri::query(&query);
+
         let build = |now| {
             let (server, path) = uri::split_address(&self.sts_url);
             let (sts, path) = (Authority::parse(server)?, if path.is_empty() { "/" } else { path });
@@ -66,11 +68,12 @@ impl AssumedRole {
             let signed = v4::sign(&v4::sts(&hex(&Sha256::digest(&body))), &request, region, keys, now);
             Ok((self.sts_url.clone(), signed.map_err(|error| error.to_string())?))
         };
+
         let keys = request_keys(client, ACTION, &body, build).await;
         keys.map_err(|error| error.of(format!("role {}", self.role_arn)))
     }
 
-    /// The region to sign for: that of the address if it is one of AWS, which accepts no other, else that of the profile.
+    /// Returns the region to sign for. AWS accepts only the region of its address; elsewhere, the profile's is used.
     fn signing_region(&self, host: &str) -> String {
         let is_aws = AWS_DOMAINS.iter().any(|domain| host.contains(domain));
         let region = if is_aws { host.split('.').find_map(region_id) } else { self.region.clone() };

@@ -40,7 +40,7 @@ struct S3Signer {
 #[derive(Debug)]
 struct S3Bucket {
     session: Arc<Session>,
-    /// The store has not refused `CHECKSUM_MODE`.
+    /// Cleared once the store rejects `CHECKSUM_MODE`.
     asks_for_checksum: AtomicBool,
     parts: PartRequests,
 }
@@ -53,7 +53,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     )
 }
 
-/// The bucket at a resolved endpoint.
+/// Opens the bucket at a resolved endpoint.
 pub(crate) fn at(endpoint: Endpoint, config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
@@ -139,7 +139,8 @@ impl Bucket for S3Bucket {
         if !has_status(&found, &[400, 403]) {
             return found;
         }
-        // The response to a HEAD has no error code. That to a GET corrects clock and region, if one of them is wrong.
+
+        // The response to a HEAD carries no error code. That to a GET corrects the clock or the region if it is wrong.
         listing::list_one(self, key).await;
         self.stat(key).await
     }
@@ -155,6 +156,7 @@ impl S3Bucket {
             self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
         }
         let response = response?;
+
         let mut found = head::parse(&self.session, key, &response)?;
         let offered = match self.needs_digest_request() {
             true => offered(&|name| response.header(name)),
@@ -177,7 +179,7 @@ fn has_status<T>(result: &Result<T>, statuses: &[u16]) -> bool {
     result.as_ref().err().and_then(Error::service).is_some_and(|error| statuses.contains(&error.status))
 }
 
-/// Asks for the region with an unsigned HEAD, whose refusal names it, too. False if the store could not be reached.
+/// Asks for the region with an unsigned HEAD; even a refusal names it. Returns `false` if the store is unreachable.
 async fn discover_region(session: &Session) -> bool {
     let Ok(response) = session.probe(&session.endpoint.path(""), session.request_timeout).await else {
         return false;

@@ -1,6 +1,7 @@
 //! Finds the best checksum of an object in the headers of a response.
 //!
-//! Documents: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags". Pure.
+//! Documents: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags".
+//! Pure.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,13 +21,13 @@ const HEADERS: [(&str, Algorithm); 5] = [
 /// A checksum that a store offers.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Offered {
-    /// That of all bytes.
+    /// The checksum of all bytes.
     Whole(Digest),
-    /// That of the checksums of so many parts, whose size the headers do not say.
+    /// The checksum of the checksums of this many parts. The headers do not give the sizes of the parts.
     Composite(Digest, u32),
 }
 
-/// For the response to a HEAD, or to a GET without a range.
+/// Finds the checksum in the response to a HEAD, or to a GET without a range.
 pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
     let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
@@ -49,8 +50,9 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
         decode(Algorithm::Crc32c, crc32c?)
     };
-    // The ETag of an object that was encrypted with a key of KMS or of the customer is not an MD5. That of several parts is the MD5
-    // of their MD5s.
+
+    // The ETag of an object that was encrypted with a key of KMS or of the customer is not an MD5. That of several
+    // parts is the MD5 of their MD5s.
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
     let md5 = || {

@@ -1,8 +1,7 @@
 //! Temporary keys of a container's role on ECS or EKS.
 //!
-//! An agent of the platform has them: that of ECS, or EKS Pod Identity. The platform sets its address, and a token that
-//! must come with each request. Protocol: docs.aws.amazon.com
-//! "Container credential provider".
+//! An agent of the platform serves the keys: that of ECS, or EKS Pod Identity. The platform sets the agent's address,
+//! and a token that each request must carry. Protocol: docs.aws.amazon.com "Container credential provider".
 
 use std::path::PathBuf;
 
@@ -19,7 +18,8 @@ use ossc_http::uri;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(crate) const ECS_URL: &str = "http://169.254.170.2";
-/// Hosts that may get the token without TLS: the agents of ECS and EKS (SDK reference, "Container credential provider").
+/// Hosts that may receive the token without TLS: the agents of ECS and EKS (SDK reference, "Container credential
+/// provider").
 const PLAIN_HOSTS: [&str; 6] =
     ["169.254.170.2", "169.254.170.23", "fd00:ec2::23", "127.0.0.1", "::1", "localhost"];
 
@@ -47,11 +47,13 @@ impl CredentialProvider for ContainerRole {
                 format!("{server} could be any server: AWS_CONTAINER_CREDENTIALS_FULL_URI needs https");
             return Err(CredentialsError::permanent(reason));
         }
+
         let token = match &self.token_file {
             Some(path) => Some(Secret::new(read_token(path).await?.trim())),
             None => self.token.clone(),
         };
         let header = token.as_ref().map(|token| ("authorization", token.expose()));
+
         let response = client.local().get(&self.url, header.as_slice()).await?;
         match response.status {
             200 => Ok(Some(instance_role::parse_credentials(&response.body)?)),

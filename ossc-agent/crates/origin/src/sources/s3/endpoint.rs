@@ -1,6 +1,7 @@
 //! Resolves the endpoint of a store that speaks S3.
 //!
-//! AWS and a few others want the bucket in the host name. Own servers mostly have no such names, so they get path style.
+//! AWS and a few others expect the bucket in the host name. Self-hosted servers rarely have such names, so they default
+//! to path style.
 
 use std::net::IpAddr;
 
@@ -33,6 +34,7 @@ pub(crate) fn resolve(
         uri::split_address(Some(text.trim()).filter(|text| !text.is_empty()).unwrap_or(&of_aws));
     let mut authority =
         Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
+
     // People also paste the address of the bucket.
     let path = path.trim_end_matches('/');
     let base = path.strip_suffix(bucket).and_then(|rest| rest.strip_suffix('/')).unwrap_or(path);
@@ -43,6 +45,7 @@ pub(crate) fn resolve(
             "its path must be percent-encoded, and have no query",
         ));
     }
+
     let store = Store::at(server);
     if store.is_known()
         && style != Some(AddressingStyle::Cname)
@@ -50,6 +53,7 @@ pub(crate) fn resolve(
     {
         authority.host = host.to_owned();
     }
+
     // An endpoint that names its region serves no other one.
     let region = store.region_of(&authority.host).or_else(|| region.map(str::to_owned));
     // The certificate of a provider does not cover names with more dots.
@@ -57,6 +61,7 @@ pub(crate) fn resolve(
     let is_in_host = store.is_virtual_host && is_label && authority.host.parse::<IpAddr>().is_err();
     let style =
         style.unwrap_or(if is_in_host { AddressingStyle::VirtualHost } else { AddressingStyle::Path });
+
     let mut endpoint = Endpoint::new(&store.provider, authority, bucket, style, region);
     (endpoint.base, endpoint.host_in_region) = (base.to_owned(), aws_host_in_region);
     Ok(endpoint)
@@ -80,7 +85,8 @@ fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
     AWS_SERVICES.contains(&service).then(|| aws_host(service, Some(region)))
 }
 
-/// Checks the name of a bucket. Old buckets of AWS and those of other stores have more characters than AWS allows today.
+/// Checks the name of a bucket. Old buckets of AWS and those of other stores have more characters than AWS allows
+/// today.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');

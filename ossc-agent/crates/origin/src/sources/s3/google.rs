@@ -1,7 +1,7 @@
 //! Google Cloud Storage: its application default credentials, requester pays and generations.
 //!
-//! Its XML API speaks S3, and takes an access token in place of a signature. The order of the credentials is that of
-//! google.aip.dev/auth/4110; `key` has the files.
+//! Its XML API speaks S3, and accepts an access token in place of a signature. The order of the credentials follows
+//! google.aip.dev/auth/4110. `key` handles the key files.
 
 pub(crate) mod key;
 
@@ -19,9 +19,9 @@ use crate::location::{Location, Parsed};
 use crate::settings::{SettingError, Settings};
 
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
-/// Variable with the path of a key file.
+/// Environment variable with the path of a key file.
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
-/// Variable with the text of one, as object_store has it.
+/// Environment variable with the text of a key file, as object_store reads it.
 pub(super) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 /// Digits of a generation, which is a time in microseconds. A shorter number after a `#` is part of a name.
 const GENERATION_DIGITS: usize = 16;
@@ -31,7 +31,8 @@ pub(super) fn is_at(endpoint: &str) -> bool {
     Store::at(endpoint).provider.scheme == GOOGLE.scheme
 }
 
-/// The location at Google's endpoint. Its prefix may end in `#GENERATION`, as `gcloud storage ls --all-versions` prints it.
+/// The location at Google's endpoint. Its prefix may end in `#GENERATION`, as `gcloud storage ls --all-versions` prints
+/// it.
 pub(super) fn locate(mut location: Location) -> Parsed {
     let is_generation =
         |text: &str| text.len() >= GENERATION_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -39,13 +40,14 @@ pub(super) fn locate(mut location: Location) -> Parsed {
     {
         (location.revision, location.prefix) = (Some(generation.to_owned()), key.to_owned());
     }
+
     if location.revision.is_some() && (location.prefix.is_empty() || location.prefix.ends_with('/')) {
         return Err("a generation is that of one object, not of a folder");
     }
     Ok(Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location })
 }
 
-/// Sets the parameters of the requests, and returns the key file that counts, if any.
+/// Sets the query parameters of the requests, and returns the key file to use, if any.
 pub(super) fn configure(
     config: &mut Config,
     settings: &Settings<'_>,
@@ -54,8 +56,10 @@ pub(super) fn configure(
     if !is_at_google && settings.location.endpoint.as_deref() != Some(GOOGLE_ENDPOINT) {
         return Ok(None);
     }
+
     let key = find_key(settings, is_at_google)?;
-    // As a header, it could not stand beside those of S3 (`ExcessHeaderValues`).
+
+    // The project goes into the query: Google rejects its header beside those of S3 (`ExcessHeaderValues`).
     let project =
         |variable, field| env.get(variable).map(str::to_owned).or_else(|| key.as_ref()?.field(field));
     let project = project("GOOGLE_CLOUD_QUOTA_PROJECT", "quota_project_id")
@@ -65,7 +69,7 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
-/// Whether the profile is that of the shell's work with AWS, and so not for this `gs://` URL.
+/// Whether the profile comes from the shell's setup for AWS, and so is not meant for this `gs://` URL.
 pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
     let of_shell = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
     let is_given =
@@ -76,7 +80,8 @@ pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) 
 
 /// Whether a profile has a key for Google.
 ///
-/// A `credential_process` is not run to find out, because one for AWS may ask for a login. The profile's endpoint tells instead.
+/// A `credential_process` is not run to find out, because one for AWS may ask for a login. The profile's endpoint tells
+/// instead.
 fn has_hmac_key(profile: Section<'_>) -> bool {
     if let Some(id) = profile.get("aws_access_key_id") {
         return !is_of_aws(&id);
@@ -84,12 +89,13 @@ fn has_hmac_key(profile: Section<'_>) -> bool {
     profile.get("credential_process").is_some() && profile.endpoint_of("s3").is_some_and(|url| is_at(&url))
 }
 
-/// Whether AWS has issued the key with this id (docs.aws.amazon.com "IAM identifiers").
+/// Whether AWS issued the key with this id (docs.aws.amazon.com "IAM identifiers").
 fn is_of_aws(id: &str) -> bool {
     id.starts_with("AKIA") || id.starts_with("ASIA")
 }
 
-/// None if there is no key, or if the settings ask for an HMAC key. The login of `gcloud` goes only to Google's servers.
+/// Finds the key. Returns `None` if there is none, or if the settings ask for an HMAC key. The login of `gcloud` is
+/// only sent to Google's servers.
 fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
     let (env, choice) = (settings.env, settings.credentials.to_ascii_lowercase());
     let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_of_aws(id));
@@ -99,11 +105,13 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
         // A file of another format has an HMAC key.
         return Ok(Key::read(path).ok());
     }
+
     let is_auto = is_auto && settings.profile.is_none();
     let text = env.get_raw(KEY_TEXT).filter(|text| !text.is_empty());
     if let Some(text) = text.filter(|_| is_auto || choice == "env" && !has_hmac_key) {
         return Key::of_text(text).map(Some).map_err(|wanted| SettingError::invalid(KEY_TEXT, "***", wanted));
     }
+
     let folder = env
         .get("CLOUDSDK_CONFIG")
         .map(PathBuf::from)
@@ -125,8 +133,8 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     Key::read(&path).map(Some).map_err(|reason| SettingError::invalid(name, &path.to_string_lossy(), reason))
 }
 
-/// The service account that the metadata server at this host has (cloud.google.com "Authenticate workloads to Google Cloud APIs using
-/// service accounts").
+/// The service account from the metadata server at this host (cloud.google.com "Authenticate workloads to Google Cloud
+/// APIs using service accounts").
 #[derive(Debug)]
 pub(super) struct ServiceAccount(pub(super) String);
 
@@ -139,6 +147,7 @@ impl CredentialProvider for ServiceAccount {
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
         let url = format!("http://{}{TOKEN_PATH}", self.0);
         let response = client.local().get(&url, &[("metadata-flavor", "Google")]).await?;
+
         // The machine has no service account, and can still read public buckets.
         (response.status != 404).then(|| client.token(&response)).transpose()
     }

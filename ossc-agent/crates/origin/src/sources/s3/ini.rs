@@ -1,12 +1,14 @@
 //! Parses the shared files of AWS's clients, as Python's configparser and botocore do.
 //!
-//! Keys have no letter case, and `=` or `:` behind them. A line that is indented further than the key above belongs to that key.
+//! Keys are case-insensitive, and `=` or `:` follows them. A line that is indented further than the key above belongs
+//! to that key.
 
 use zeroize::Zeroizing;
 
 use crate::credentials::file::strip_comment;
 
-/// A value of the section whose name has these words. `key` is in lower case, and `a.b` for `b` nested in `a`.
+/// Finds a value in the section whose name consists of these words. `key` is in lower case, and is `a.b` for `b` nested
+/// in `a`.
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
     // The key above, and its indentation.
     let (mut is_inside, mut above) = (false, None::<(String, usize)>);
@@ -22,7 +24,8 @@ pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<
             Some((parent, outer)) if indentation > *outer => key.split_once('.') == Some((parent, &name)),
             _ => above.insert((name, indentation)).0 == key,
         };
-        // A command may have quotes and `;` anywhere.
+
+        // A command may contain quotes and `;` anywhere.
         let value = if key == "credential_process" { value.trim() } else { strip_comment(value) };
         if is_found && !value.is_empty() {
             return Some(Zeroizing::new(value.to_owned()));

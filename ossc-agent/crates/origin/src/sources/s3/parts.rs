@@ -1,8 +1,8 @@
 //! Finds the sizes of the parts of a multipart upload, for its composite checksum.
 //!
-//! A HEAD with `partNumber` tells the size of one part (docs.aws.amazon.com "HeadObject"). Nearly all programs upload equal parts,
-//! so a load asks for the first and the last one, and for the others only if its file has another checksum. Some stores, such as
-//! SeaweedFS, ignore the parameter.
+//! A HEAD with `partNumber` returns the size of one part (docs.aws.amazon.com "HeadObject"). Nearly all programs upload
+//! equal parts, so a load asks for the first and the last one, and for the others only if the file's checksum does not
+//! match. Some stores, such as SeaweedFS, ignore the parameter.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::http_source::Ask;
 use crate::session::Session;
 use ossc_base::{Algorithm, Certainty, Digest, Object};
 
-/// Most parts of an upload (docs.aws.amazon.com "Amazon S3 multipart upload limits").
+/// Maximum number of parts in an upload (docs.aws.amazon.com "Amazon S3 multipart upload limits").
 const MAX_PARTS: u32 = 10_000;
-/// Most concurrent requests for the parts between first and last, for all objects of a bucket.
+/// Maximum number of concurrent requests for the parts between first and last, across all objects of a bucket.
 const MAX_REQUESTS: usize = 32;
 const MIB: u64 = 1 << 20;
 const MEGABYTE: u64 = 1_000_000;
@@ -36,7 +36,8 @@ impl PartRequests {
         Self { session, permits: Semaphore::new(MAX_REQUESTS) }
     }
 
-    /// The composite checksum `digest` with the sizes of its `count` parts. None if the store does not tell them.
+    /// Adds the sizes of its `count` parts to the composite checksum `digest`. Returns `None` if the store does not
+    /// report them.
     pub(super) async fn ask(&self, object: &Object, digest: &Digest, count: u32, ask: Ask) -> Option<Digest> {
         if count == 1 {
             return Some(digest.clone().by_part_sizes(&[object.size]));
@@ -44,6 +45,7 @@ impl PartRequests {
         if count > MAX_PARTS {
             return None;
         }
+
         let (first, last) = tokio::join!(self.size_of(&object.key, 1), self.size_of(&object.key, count));
         let (first, last) = (first.filter(|first| *first < object.size)?, last?);
         let may_be_equal = count > 2
@@ -54,6 +56,7 @@ impl PartRequests {
         if inferred.is_some() && ask == Ask::FirstAndLast {
             return inferred;
         }
+
         let Some(between) = self.sizes_between(&object.key, count).await else { return inferred };
         let sizes = [&[first], between.as_slice(), &[last]].concat();
         let sum = sizes.iter().try_fold(0_u64, |sum, size| sum.checked_add(*size));
@@ -76,9 +79,10 @@ impl PartRequests {
     }
 }
 
-/// The composite checksum `digest` with a usual size that divides `size` bytes into `count` parts. The size counts as known if
-/// no other whole number of MiB or MB does. Only for an MD5: a wrong guess costs it one more fetch, but would fail the file
-/// with any other checksum.
+/// Completes the composite checksum `digest` with a usual part size that divides `size` bytes into `count` parts.
+///
+/// The size counts as known if no other whole number of MiB or MB does. Only an MD5 is guessed at: a wrong guess costs
+/// it one more fetch, but would fail the file with any other checksum.
 pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
     let fits = |part: &u64| size.div_ceil(*part) == u64::from(count);
     let part = USUAL_SIZES.into_iter().find(fits).filter(|_| digest.algorithm() == Algorithm::Md5)?;

@@ -22,13 +22,13 @@ use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
 use ossc_http::secret::Secret;
 
-/// Most roles that are assumed one after another; a profile may lead back to itself.
+/// Maximum length of a chain of assumed roles. A profile may lead back to itself.
 const MAX_ROLES: usize = 5;
-/// Keys that say where the keys of a profile come from.
+/// Settings that say where the keys of a profile come from.
 const SOURCE_KEYS: [&str; 6] =
     ["aws_access_key_id", "credential_process", "login_session", "role_arn", "sso_session", "sso_start_url"];
 
-/// A profile, and the files that may have it.
+/// A profile, and the files that may contain it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AwsProfile {
     /// `default`, or that of `AWS_PROFILE`.
@@ -60,11 +60,11 @@ pub(super) struct Section<'a> {
 /// The credentials file and the config file.
 pub(super) type SharedFiles = [io::Result<UserFile>; 2];
 
-/// What a profile has.
+/// Where the keys of a profile come from.
 enum ProfileKeys {
     Keys(Credentials),
     Source(CredentialSource),
-    /// A command, and the user who has chosen it.
+    /// A command, and the user who chose it.
     Process(Zeroizing<String>, Uid),
     /// The same for the command that prints the keys of `aws login`.
     Login(String, Uid),
@@ -104,7 +104,7 @@ impl Section<'_> {
             .or_else(|| self.get("endpoint_url"))
     }
 
-    /// Whether a file has the profile.
+    /// Whether either file contains the profile.
     pub(super) fn exists(&self) -> bool {
         self.candidates().any(|(file, section)| ini::has_section(&file.text, &section))
     }
@@ -114,7 +114,7 @@ impl Section<'_> {
         SOURCE_KEYS.iter().any(|key| self.get_secret(key).is_some())
     }
 
-    /// The user whose rights a program of the profile gets: the one who has written the files.
+    /// Returns the user as whom a program of the profile runs: the one who wrote the files.
     fn author(&self) -> Result<Uid, String> {
         let user = self.files.iter().flatten().try_fold(geteuid(), |chosen, file| file.user_after(chosen));
         user.map_err(|reason| format!("credential_process is not started, because {reason}"))
@@ -168,12 +168,13 @@ impl AwsProfile {
         [&self.credentials_file, &self.config_file].map(|path| UserFile::read(path))
     }
 
-    /// The keys, and the roles to assume with them, one after another.
+    /// Returns the keys, and the roles to assume with them, in order.
     fn read(&self) -> Result<(ProfileKeys, Vec<AssumedRole>), String> {
         let (files, mut name, mut roles) = (&self.files(), self.name.clone(), Vec::new());
         let keys = loop {
             let section = Section { name: &name, files };
             let Some(role_arn) = section.get("role_arn") else { break self.keys(section) };
+
             if let Some(token_file) = section.get("web_identity_token_file") {
                 let AssumedRole { role_arn, session_name, sts_url, .. } = self.role(section, role_arn);
                 let token_file = token_file.into();
@@ -181,6 +182,7 @@ impl AwsProfile {
                     Oidc { is_aws: true, role_arn, token_file, session_name, sts_url, ..Oidc::default() };
                 break Ok(ProfileKeys::Source(CredentialSource::Oidc(role)));
             }
+
             if roles.len() == MAX_ROLES {
                 return Err(format!("source_profile of {name} leads to too many other profiles"));
             }
@@ -204,6 +206,7 @@ impl AwsProfile {
                 (None, None) => break self.keys(section),
             }
         };
+
         roles.reverse();
         let in_source =
             |reason| if name == self.name { reason } else { format!("source_profile {name}: {reason}") };
@@ -222,7 +225,7 @@ impl AwsProfile {
         }
     }
 
-    /// Keys in the files, those of a login, or those that a program prints.
+    /// Finds the keys of a profile: in the files, from a login, or from a program that prints them.
     fn keys(&self, section: Section<'_>) -> Result<ProfileKeys, String> {
         if let Some(access_key_id) = section.get("aws_access_key_id") {
             let secret = |key| section.get_secret(key).map(|value| Secret::new(&value));
@@ -236,9 +239,11 @@ impl AwsProfile {
                 expiration: None,
             }));
         }
+
         if let Some(command) = section.get_secret("credential_process") {
             return Ok(ProfileKeys::Process(command, section.author()?));
         }
+
         // The `aws` command renews the tokens of a login, and stores the next ones in its cache.
         let command = format!(
             "aws configure export-credentials --profile '{}' 2>/dev/null",
@@ -247,6 +252,7 @@ impl AwsProfile {
         if section.get("login_session").is_some() {
             return Ok(ProfileKeys::Login(command, section.author()?));
         }
+
         let Some(login) = section.get("sso_session").or_else(|| section.get("sso_start_url")) else {
             return Err(match section.exists() {
                 true => {
@@ -256,6 +262,7 @@ impl AwsProfile {
             }
             .to_owned());
         };
+
         let required = |key| {
             section
                 .get_linked("sso-session", "sso_session", key)

@@ -1,8 +1,8 @@
 //! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
 //!
-//! `auto` takes the first credentials that there are, in their order: key pair, web identity, shared files, container, instance
-//! (SDK reference, "Standardized credential providers"). The instance is asked only for endpoints of its own cloud: its keys are
-//! of no use elsewhere.
+//! `auto` takes the first credentials that exist, in the order of those clients: key pair, web identity, shared files,
+//! container, instance (SDK reference, "Standardized credential providers"). The instance is asked only for endpoints
+//! of its own cloud: its keys are of no use elsewhere.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -23,14 +23,15 @@ use ossc_base::text::{self, parse_bool};
 use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
 
-/// Variables of a key pair.
+/// Environment variables of a key pair.
 const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 /// Turns off all endpoints in variables and profiles.
 const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
-/// Largest credentials file in JSON, bytes.
+/// Maximum size of a JSON credentials file, in bytes.
 const MAX_JSON_BYTES: u64 = 64 << 10;
 
-/// The endpoint of `gs://` is known, and a profile in the URL has its own.
+/// Whether to ignore an environment variable. The endpoint of `gs://` is known, and a profile in the URL brings its
+/// own.
 pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) -> bool {
     let is_named = location.endpoint.is_some() || location.profile.is_some();
     let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
@@ -41,6 +42,7 @@ pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) 
 pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     config.proxy_variables = settings.proxy_variables();
+
     let mut profile = profile(settings, config.region.clone())?;
     let files = &profile.files();
     for (file, path) in files.iter().zip([&profile.credentials_file, &profile.config_file]) {
@@ -51,6 +53,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
             settings.warn(format!("{} is not used: {error}", path.display()));
         }
     }
+
     let name = profile.name.clone();
     let section = Section { name: &name, files };
     if google::is_profile_for_aws(settings, section) {
@@ -62,16 +65,19 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
             text::escape_control(&name)
         ));
     }
+
     if !settings.has_endpoint_in_url {
         apply_profile(config, section, env);
     }
     if config.ca_file.is_none() {
         config.ca_file = section.get("ca_bundle").map(Into::into);
     }
+
     let store = Store::at(&config.endpoint);
     // As for the `aws` command, an endpoint for all services is also that of STS.
     let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
     profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
+
     config.credentials = match google::configure(config, settings)? {
         Some(key) => key,
         None => credentials(settings, config, profile, section.has_keys())?,
@@ -79,7 +85,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     Ok(())
 }
 
-/// Takes from the profile what no other setting says.
+/// Fills in from the profile whatever no other setting specifies.
 fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables) {
     let is_on =
         |variable, key| env.get_bool(variable).or_else(|| parse_bool(&section.get(key)?)) == Some(true);
@@ -87,6 +93,7 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
     if config.endpoint.is_empty() && !is_on(IGNORE_ENDPOINTS, "ignore_configured_endpoint_urls") {
         config.endpoint = section.endpoint_of("s3").unwrap_or_default();
     }
+
     let fips = if is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint") { "-fips" } else { "" };
     let is_dual = ["use_dualstack_endpoint", "s3.use_dualstack_endpoint"]
         .iter()
@@ -97,6 +104,7 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
             config.region.as_deref(),
         );
     }
+
     config.addressing = config.addressing.or(match section.get("s3.addressing_style").as_deref() {
         Some("path") => Some(AddressingStyle::Path),
         Some("virtual") => Some(AddressingStyle::VirtualHost),
@@ -119,6 +127,7 @@ fn credentials(
         ("Ec2InstanceMetadata", Some(instance(env))),
     ];
     profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
+
     // The credential of a unit, and others for OSS, are JSON.
     let is_json = is_json(&profile.credentials_file);
     let shared = if is_json {
@@ -126,6 +135,7 @@ fn credentials(
     } else {
         CredentialSource::provider(profile)
     };
+
     let missing = SettingError::no_credentials;
     match settings.credentials.to_ascii_lowercase().as_str() {
         "anonymous" => Ok(CredentialSource::Anonymous),
@@ -140,7 +150,7 @@ fn credentials(
             container(env).ok_or(missing("role of the container", "AWS_CONTAINER_CREDENTIALS_FULL_URI"))
         }
         "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
-        // The role of EC2 is of another cloud, and Google's token would work for whichever server receives it.
+        // The role of EC2 belongs to another cloud, and any server that receives Google's token could use it.
         "instance" if settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) => {
             let wanted = "the service account of this machine goes only to Google's endpoint; leave out --endpoint, or use a key";
             Err(SettingError::invalid("credentials", settings.credentials, wanted))

@@ -52,11 +52,12 @@ struct RoleCredentials {
 }
 
 impl SsoRole {
-    /// The access token in the cache below this home directory, unless it is missing or has expired.
+    /// Reads the access token from the cache below this home directory. Returns `None` if it is missing or expired.
     pub(super) async fn cached_token(&self, home: &Path, now: SystemTime) -> Option<Secret> {
         let path = home.join(".aws/sso/cache").join(format!("{}.json", hex(&Sha1::digest(&self.login))));
         let cached: CachedToken =
             serde_json::from_str(&read_text(&path, ossc_sys::user_path::open).await.ok()?).ok()?;
+
         // Old versions of the command write `UTC` for `Z`.
         (parse_time(&cached.expires_at.replace("UTC", "Z"))? > now).then_some(cached.access_token)
     }
@@ -71,6 +72,7 @@ impl SsoRole {
         let query = uri::query(&[("account_id", &self.account_id), ("role_name", &self.role_name)]);
         let url = format!("{portal}/federation/credentials?{query}");
         let response = client.get(&url, &[("x-amz-sso_bearer_token", token.expose())]).await?;
+
         let Reply { role_credentials: keys } = serde_json::from_slice(&response.body).map_err(|_| {
             format!("{portal} answered {}: run `aws sso login`, and check account and role", response.status)
         })?;

@@ -8,10 +8,10 @@ use ossc_http::{address, uri};
 
 /// Endpoint of Google Cloud Storage for clients of S3.
 pub(super) const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";
-/// Region to sign for if a store names none; most take any.
+/// Region to sign for if a store names none. Most stores accept any region.
 pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
-/// What a store does in its own way.
+/// The peculiarities of one store.
 #[derive(Debug)]
 pub(super) struct Store {
     pub(super) provider: Provider,
@@ -21,7 +21,7 @@ pub(super) struct Store {
     service: &'static str,
     /// The region of all buckets, where there is only one.
     region: Option<&'static str>,
-    /// The bucket belongs into the host name.
+    /// The bucket belongs in the host name.
     pub(super) is_virtual_host: bool,
 }
 
@@ -58,7 +58,8 @@ const fn named(name: &'static str) -> Provider {
 /// The first one is AWS, and the last one stands for all others.
 static STORES: [Store; 9] = [
     Store { domains: &AWS_DOMAINS, is_virtual_host: true, ..ANY },
-    // cloud.google.com "Interoperability with other storage providers"; the second domain is that of Private Service Connect.
+    // cloud.google.com "Interoperability with other storage providers"; the second domain is that of Private Service
+    // Connect.
     Store {
         provider: GOOGLE,
         domains: &["storage.googleapis.com", ".p.googleapis.com"],
@@ -96,7 +97,7 @@ static STORES: [Store; 9] = [
     ANY,
 ];
 
-/// Codes of S3 (docs.aws.amazon.com "Error responses"), and those that compatible stores have beside them.
+/// Codes of S3 (docs.aws.amazon.com "Error responses"), and those that compatible stores add.
 const CODES: &[Row] = &[
     (
         "AccessDenied",
@@ -117,7 +118,7 @@ const CODES: &[Row] = &[
     ("ExpiredToken", Reaction::RenewKeys, "renew the temporary credentials"),
     ("TokenRefreshRequired", Reaction::RenewKeys, "renew the temporary credentials"),
     ("InvalidToken", Reaction::RenewKeys, "access key and session token must come from the same response"),
-    // What a HEAD with an expired token gets, without any explanation.
+    // The response to a HEAD with an expired token, which carries no explanation.
     ("BadRequest", Reaction::RenewKeys, "the credentials may have expired"),
     ("SlowDown", Reaction::SlowDown, ""),
     ("SlowDownRead", Reaction::SlowDown, ""),
@@ -177,6 +178,7 @@ impl Store {
         if endpoint.trim().is_empty() {
             return aws;
         }
+
         let Ok((_, host, _)) = address::parse(uri::split_address(endpoint.trim()).0) else { return other };
         STORES.iter().find(|store| store.domains.iter().any(|domain| host.ends_with(domain))).unwrap_or(other)
     }
@@ -191,7 +193,8 @@ impl Store {
         !self.domains.is_empty()
     }
 
-    /// Whether a host name has no bucket in front of the endpoint, which begins with the service, or at R2 with the 32 digits of an account.
+    /// Whether a host name is a bare endpoint, without a bucket in front. An endpoint starts with the service, or at R2
+    /// with the 32 digits of an account.
     pub(super) fn is_endpoint(host: &str) -> bool {
         let store = Self::at(host);
         store.is_known() && (host.starts_with(store.service) || host.find('.') == Some(32))

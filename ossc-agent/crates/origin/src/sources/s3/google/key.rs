@@ -1,7 +1,7 @@
 //! Key files of Google Cloud, and their exchange for an access token.
 //!
-//! Formats and protocols: google.aip.dev/auth 4112 (service accounts), 4113 (logins of `gcloud`) and 4117 (external accounts), and
-//! the Python package google-auth 2.63. No error quotes the file.
+//! Formats and protocols: google.aip.dev/auth 4112 (service accounts), 4113 (logins of `gcloud`) and 4117 (external
+//! accounts), and the Python package google-auth 2.63. No error quotes the file.
 
 use std::path::Path;
 
@@ -54,14 +54,15 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// The key in a file, or what is wrong with that.
+    /// Reads the key in a file. The error says what is wrong with the file.
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
         let file = UserFile::read(path).map_err(|error| error.to_string())?;
         let text = Secret::new(&parse(&file.text, &TYPES)?.to_string());
         Ok(Self { name: format!("file {}", path.display()), text })
     }
 
-    /// The key in a text, which the secret of a pod may have set. So it loses each field that names a URL, a path or a program.
+    /// Parses the key in a text. The secret of a pod may have set it, so each field that names a URL, a path or a
+    /// program is dropped.
     pub(crate) fn of_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
         let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
@@ -72,12 +73,12 @@ impl Key {
         serde_json::from_str(self.text.expose()).unwrap_or_default()
     }
 
-    /// A text in the file.
+    /// Returns a string field of the file.
     pub(crate) fn field(&self, name: &str) -> Option<String> {
         Some(self.document()[name].as_str()?.to_owned())
     }
 
-    /// The token of the key itself, before any impersonation.
+    /// Fetches the token of the key itself, before any impersonation.
     async fn own_token(
         client: TokenClient<'_>,
         key: &Value,
@@ -113,7 +114,7 @@ impl Key {
                 form.extend(project.as_deref().map(|options| ("options", options)));
                 client.post_form(url, &form).await
             }
-            // A login of `gcloud`. RFC 6749, 2.3.1 has both ways to name the client.
+            // A login of `gcloud`. RFC 6749, 2.3.1 allows both ways to name the client.
             kind => {
                 let (id, secret) = (field("client_id")?, field("client_secret")?);
                 let mut form =
@@ -124,6 +125,7 @@ impl Key {
                     "authorized_user" => form.extend([("client_id", id), ("client_secret", secret)]),
                     _ => headers.push(("authorization", &basic)),
                 }
+
                 let response = client.send(Method::POST, url, &headers, &uri::query(&form)).await?;
                 client.token(&response).map_err(|error| error.with_advice(LOGIN_ADVICE))
             }
@@ -177,11 +179,12 @@ async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String
             ));
         }
     };
+
     let Some(name) = source["format"]["subject_token_field_name"].as_str() else { return Ok(text) };
     required(&serde_json::from_str(&text).unwrap_or_default(), name).map(str::to_owned)
 }
 
-/// The document, if it has one of these types.
+/// Parses a key file, which must have one of these types.
 fn parse(text: &str, types: &[&str]) -> Result<Value, String> {
     let document: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
         format!("it is not JSON from line {} on: use the key as Google has issued it", error.line())
