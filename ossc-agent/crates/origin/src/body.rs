@@ -123,8 +123,13 @@ impl<'a> Body<'a> {
 
     /// The next `length` bytes of a file.
     pub(super) fn of_file(file: FileReader, length: u64, observed: ObservedRequest) -> Self {
-        let (file, observed) = (Some(file), Some(observed));
-        Self { file, observed, remaining: length, has_checksums: true, ..Self::default() }
+        Self {
+            file: Some(file),
+            observed: Some(observed),
+            remaining: length,
+            has_checksums: true,
+            ..Self::default()
+        }
     }
 
     /// Whether another request would reveal nothing more about the digest of the object.
@@ -165,7 +170,9 @@ impl<'a> Body<'a> {
             // Without the end of the chunks, the next response could not be found.
             let idle = self.idle.take();
             let finished = timeout(CHUNKS_TIMEOUT, chunks.finish(stream)).await;
-            self.idle = idle.filter(|_| matches!(finished, Ok(Ok(()))));
+            if matches!(finished, Ok(Ok(()))) {
+                self.idle = idle;
+            }
         }
         Ok(())
     }
@@ -259,7 +266,9 @@ impl<'a> Body<'a> {
                 self.pieces.push(bytes);
                 self.remaining -= bytes.len() as u64;
                 // Do not reuse the connection if the rest of this response would precede the next one.
-                self.idle.take_if(|_| self.remaining == 0 && term.decoder.packed_left > 0);
+                if self.remaining == 0 && term.decoder.packed_left > 0 {
+                    self.idle = None;
+                }
                 return Ok(());
             }
 
@@ -333,7 +342,8 @@ impl<'a> Body<'a> {
         if let Some(term) = &self.term {
             term.xet.report(&error);
         }
-        (self.stream, self.file) = (None, None);
+        self.stream = None;
+        self.file = None;
         self.pieces = PieceBuffer::default();
         match self.observed.take() {
             Some(mut observed) => observed.fail(error),

@@ -77,7 +77,9 @@ impl Client {
     /// Records that the listing was late, and starts to open this many more connections to each source.
     pub fn on_late_listing(&self, connections: u32) {
         for located in self.sources.iter() {
-            located.session().inspect(|session| session.dialer.stats.record_late_listing());
+            if let Some(session) = located.session() {
+                session.dialer.stats.record_late_listing();
+            }
             connect_ahead(located, connections);
         }
     }
@@ -108,7 +110,8 @@ impl Client {
         length: u64,
         mut consume: impl FnMut(&[u8]),
     ) -> Result<()> {
-        let (mut connection, mut retry) = (self.connection(None), RetryState::default());
+        let mut connection = self.connection(None);
+        let mut retry = RetryState::default();
         let mut received = 0;
 
         while received < length {
@@ -120,8 +123,10 @@ impl Client {
                 }
                 Ok(())
             };
-            let Err(error) = rest.await else { continue };
-            tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
+            if let Err(error) = rest.await {
+                let delay = retry.next_delay(&error, fastrand::f64()).ok_or(error)?;
+                tokio::time::sleep(delay).await;
+            }
         }
         Ok(())
     }
@@ -150,10 +155,9 @@ impl Client {
 
     /// Makes later listings show the files of the layers that these indexes know, in place of those layers.
     pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
-        self.sources
-            .iter()
-            .filter_map(|it| it.source.http())
-            .for_each(|source| source.set_layer_indexes(indexes));
+        for source in self.sources.iter().filter_map(|it| it.source.http()) {
+            source.set_layer_indexes(indexes);
+        }
     }
 
     /// The layer that a listed object is, or is unpacked from.
@@ -168,7 +172,8 @@ impl Client {
     #[must_use]
     pub fn admits(&self, layer: &PackedLayer, key: &str) -> bool {
         let Ok(located) = source_of(&self.sources, &layer.object) else { return false };
-        let (filter, name) = (&located.filter, located.session().map_or(key, |session| session.name(key)));
+        let filter = &located.filter;
+        let name = located.session().map_or(key, |session| session.name(key));
         key.starts_with(&located.prefix)
             && filter.classify(name, &mut filter.no_matches()) == FilterResult::Included
     }
@@ -176,9 +181,9 @@ impl Client {
     /// Whether the object is a file of a directory that its owner may execute, according to a listing of this client.
     #[must_use]
     pub fn is_executable(&self, object: &Object) -> bool {
-        source_of(&self.sources, object).is_ok_and(
-            |it| matches!(&it.source, Source::Directory(directory) if lock(&directory.executables).contains(&object.key)),
-        )
+        let Ok(located) = source_of(&self.sources, object) else { return false };
+        let Source::Directory(directory) = &located.source else { return false };
+        lock(&directory.executables).contains(&object.key)
     }
 
     /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its
@@ -239,11 +244,13 @@ impl Client {
         let mut all = Listing::default();
         for index in (0..).take(self.sources.len()) {
             let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
-            let of_source = |object| Object { source: SourceId(index), ..object };
-            all.excluded.extend(excluded.into_iter().map(of_source));
+            let with_source = |object| Object { source: SourceId(index), ..object };
+            all.excluded.extend(excluded.into_iter().map(with_source));
             for one in listed {
-                let object = of_source(one.object);
-                all.archived.extend(one.is_archived.then(|| object.clone()));
+                let object = with_source(one.object);
+                if one.is_archived {
+                    all.archived.push(object.clone());
+                }
                 all.objects.push(object);
             }
         }
@@ -297,7 +304,8 @@ impl Client {
 
     /// Sends one request to the endpoint. Any response counts as success.
     pub async fn probe_endpoint(&self) -> Result<EndpointProbe> {
-        let (session, started_at) = (self.source()?.session(), Instant::now());
+        let session = self.source()?.session();
+        let started_at = Instant::now();
         let failed = |error| Error::transport(&session.endpoint.authority().host_header(), "HEAD /", error);
         let response = session.probe("/", PROBE_TIMEOUT).await.map_err(failed)?;
 
@@ -311,7 +319,8 @@ impl Client {
 fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
     let Some(session) = located.session() else { return };
     for _ in 0..connections {
-        let (to, located) = (session.endpoint.authority().clone(), Arc::clone(located));
+        let to = session.endpoint.authority().clone();
+        let located = Arc::clone(located);
         tokio::spawn(async move {
             located.session()?.dialer.connect_ahead(&to).await;
             Some(())
@@ -326,7 +335,8 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     connect_ahead(located, near);
 
     // The end of the listing cancels this task.
-    let (mut timer, shared) = (JoinSet::new(), Arc::clone(located));
+    let mut timer = JoinSet::new();
+    let shared = Arc::clone(located);
     timer.spawn(async move {
         tokio::time::sleep(DISTANT_FROM).await;
         connect_ahead(&shared, distant.saturating_sub(near));

@@ -161,7 +161,8 @@ impl Config {
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
     #[must_use]
     pub fn url(&self) -> String {
-        let (scheme, prefix) = (self.provider().scheme, &self.prefix);
+        let scheme = self.provider().scheme;
+        let prefix = &self.prefix;
         match self.query.iter().find(|(name, _)| *name == "generation") {
             Some((_, generation)) => format!("{scheme}://{}/{prefix}#{generation}", self.bucket),
             None => format!("{scheme}://{}/{prefix}", self.bucket_with_revision()),
@@ -219,14 +220,21 @@ impl Config {
         observer: Arc<RequestObserver>,
     ) -> Result<Session> {
         // The error does not quote the address, because it may contain a password.
-        let proxy = self.proxy.as_ref().map(Proxy::parse).transpose();
-        let proxy = proxy.map_err(|reason| Error::setting("origin proxy", "***", reason))?.map(Arc::new);
-        let of_variables = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
-        let first_hop = proxy.clone().or_else(of_variables);
+        let proxy = match &self.proxy {
+            Some(address) => {
+                let proxy =
+                    Proxy::parse(address).map_err(|reason| Error::setting("origin proxy", "***", reason))?;
+                Some(Arc::new(proxy))
+            }
+            None => None,
+        };
+        let env_proxy = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
+        let first_hop = proxy.clone().or_else(env_proxy);
+
         // A hub or a registry may redirect to an https address.
         let needs_tls =
             endpoint.authority().tls || self.credentials.needs_tls() || endpoint.provider.is_web_api;
-        let tls = needs_tls.then(|| tls::client_config(self.ca_file.as_deref())).transpose()?;
+        let tls = if needs_tls { Some(tls::client_config(self.ca_file.as_deref())?) } else { None };
         let mut dialer = Dialer::new(tls, self.nics.clone(), observer);
         dialer.proxies = self.proxy_variables.clone();
 

@@ -94,7 +94,9 @@ impl Connection {
         let Some(session) = located.session() else { return true };
         let to = session.endpoint.authority();
         self.idle = session.dialer.connect_anew(to, self.nic.as_ref()).await.ok();
-        (self.source, self.server, self.signed_head) = (object.source, Some(to.clone()), None);
+        self.source = object.source;
+        self.server = Some(to.clone());
+        self.signed_head = None;
         self.idle.is_some()
     }
 
@@ -106,9 +108,14 @@ impl Connection {
 
         let dials = &session.dialer.stats;
         let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
-        self.other.0.take_if(|_| is_needed);
-        let idle = self.idle.take_if(|idle| is_needed && idle.received.is_empty());
-        idle.map(|stream| session.dialer.keep(to, self.nic.as_ref(), stream)).is_some()
+        if !is_needed {
+            return false;
+        }
+
+        self.other.0 = None;
+        let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
+        session.dialer.keep(to, self.nic.as_ref(), stream);
+        true
     }
 
     /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores
@@ -141,8 +148,7 @@ impl Connection {
 
         let target = located.source.url(&object.key);
         if range.is_empty() || range.end() > object.size {
-            let (start, end, size) = (range.start(), range.end(), object.size);
-            return Err(Error::Range { target, start, end, size });
+            return Err(Error::Range { target, start: range.start(), end: range.end(), size: object.size });
         }
 
         let source = match &located.source {
@@ -166,11 +172,20 @@ impl Connection {
         object: &Object,
         range: ByteRange,
     ) -> Result<Received> {
-        let (session, accepts_whole) = (source.session(), std::mem::take(&mut self.accepts_whole));
+        let session = source.session();
+        let accepts_whole = std::mem::take(&mut self.accepts_whole);
+
+        // A file inside a blob is requested as a range of that blob.
         let blob = source.in_blob(object).map(|(offset, size)| (offset, Object { size, ..object.clone() }));
-        let (object, range) = blob.as_ref().map_or((object, range), |(offset, blob)| {
-            (blob, ByteRange::new(range.start().saturating_add(*offset), range.end().saturating_add(*offset)))
-        });
+        let (object, range) = match &blob {
+            Some((offset, blob)) => {
+                let start = range.start().saturating_add(*offset);
+                let end = range.end().saturating_add(*offset);
+                (blob, ByteRange::new(start, end))
+            }
+            None => (object, range),
+        };
+
         let is_whole = range.len() == object.size && source.needs_digest_request();
         let form = Form { is_whole, headers: source.get_headers(is_whole) };
         let recovery = AuthRecovery::default();
@@ -232,8 +247,9 @@ impl Connection {
     /// Digest of the whole object, if the source has one.
     pub async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
-        let Some(source) = located.source.http().filter(|_| object.digest.is_none()) else {
-            return Ok(object.digest.clone());
+        let source = match located.source.http() {
+            Some(source) if object.digest.is_none() => source,
+            _ => return Ok(object.digest.clone()),
         };
 
         if !source.needs_digest_request() {
@@ -302,9 +318,9 @@ impl Connection {
         }
 
         let mut body = error_body(&mut response, session.request_timeout).await;
-        let whole = response.head.error_body_length() == Some(body.len() as u64);
+        let is_complete = response.head.error_body_length() == Some(body.len() as u64);
         let Response { stream, head, mut observed } = response;
-        self.idle = (whole && head.keep_alive).then_some(stream);
+        self.idle = (is_complete && head.keep_alive).then_some(stream);
         observed.on_bytes(body.len() as u64);
 
         let mut server = session.endpoint.authority();
@@ -332,7 +348,9 @@ impl Connection {
                 observed.finish();
                 return Ok(None);
             }
-        } else if let Some(route) = route.filter(|route| route.is_from_redirect) {
+        } else if let Some(route) = route
+            && route.is_from_redirect
+        {
             if is_in_storage {
                 // The limits of the hub are not those of its storage.
                 error.retry_after = None;
@@ -412,7 +430,10 @@ impl Connection {
 
         self.server = Some(to.clone());
         let mut observed = session.dialer.observer.start(info);
-        let hub = route.filter(|route| !route.is_at_hub).map(|_| session.endpoint.authority());
+        let hub = match route {
+            Some(route) if !route.is_at_hub => Some(session.endpoint.authority()),
+            _ => None,
+        };
         let connected = session.dialer.connect(to, hub, self.nic.as_ref()).await;
         let mut stream =
             connected.map_err(|error| observed.fail(Error::transport(target, "connecting", error)))?;
@@ -490,7 +511,8 @@ async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Durat
         }
 
         // AWS sends its errors in chunks.
-        let (mut chunks, mut part) = (ChunkedDecoder::default(), vec![0; 4 << 10]);
+        let mut chunks = ChunkedDecoder::default();
+        let mut part = vec![0; 4 << 10];
         while (body.len() as u64) < MAX_ERROR_BODY {
             match chunks.receive(stream, &mut part).await? {
                 0 => break,

@@ -69,10 +69,11 @@ impl Credentials {
     fn check(&self) -> Result<(), &'static str> {
         let printable = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
         let mut secrets = self.security_token.iter().chain([&self.access_key_secret]).map(Secret::expose);
-        let is_valid = printable(&self.access_key_id) && secrets.all(printable);
-        is_valid
-            .then_some(())
-            .ok_or("the access key id, secret or token is empty or has spaces or control characters")
+        if printable(&self.access_key_id) && secrets.all(printable) {
+            Ok(())
+        } else {
+            Err("the access key id, secret or token is empty or has spaces or control characters")
+        }
     }
 }
 
@@ -107,9 +108,10 @@ impl CredentialsDocument {
 
 /// Returns `None` for an empty text.
 fn parse_expiration(text: &str) -> Result<Option<SystemTime>, &'static str> {
-    (!text.is_empty())
-        .then(|| parse_time(text).ok_or("Expiration is not a time like 2026-01-02T09:04:05Z"))
-        .transpose()
+    if text.is_empty() {
+        return Ok(None);
+    }
+    parse_time(text).map(Some).ok_or("Expiration is not a time like 2026-01-02T09:04:05Z")
 }
 
 #[cfg(test)]

@@ -79,13 +79,14 @@ impl Endpoint {
     pub(crate) fn with_proxy(mut self, proxy: Option<Arc<Proxy>>) -> Self {
         // The proxy resolves the host name.
         self.may_use_path_style &= proxy.is_none();
-        (self.server.proxy, self.address.authority.proxy) = (proxy.clone(), proxy);
+        self.server.proxy = proxy.clone();
+        self.address.authority.proxy = proxy;
         self
     }
 
     /// The address for path style, if it may be needed and is not in use yet.
     pub(crate) fn path_style_candidate(&self) -> Option<&Authority> {
-        Some(&self.server).filter(|_| self.may_use_path_style && self.found_address.get().is_none())
+        if self.may_use_path_style && self.found_address.get().is_none() { Some(&self.server) } else { None }
     }
 
     /// Switches to path style, because the host name with the bucket does not exist.
@@ -133,7 +134,8 @@ impl Endpoint {
 
     /// The path in the request target for a key; the empty key means the bucket itself.
     pub(crate) fn path(&self, key: &str) -> String {
-        let (base, key) = (&self.base, uri::path(key));
+        let base = &self.base;
+        let key = uri::path(key);
         match self.address().style {
             AddressingStyle::Path => format!("{base}/{}/{key}", self.bucket),
             AddressingStyle::VirtualHost | AddressingStyle::Cname => format!("{base}/{key}"),

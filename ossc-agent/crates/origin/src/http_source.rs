@@ -140,5 +140,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
 /// The CRC-64/XZ in a response; None for a symbolic link, whose checksum is not that of the bytes.
 pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
     let crc64 = CRC64_HEADERS.into_iter().find_map(header)?.parse().ok()?;
-    (header(OBJECT_TYPE_HEADER) != Some(SYMLINK)).then(|| Digest::from_crc64(Polynomial::Xz, crc64))
+    if header(OBJECT_TYPE_HEADER) == Some(SYMLINK) {
+        return None;
+    }
+    Some(Digest::from_crc64(Polynomial::Xz, crc64))
 }

@@ -45,10 +45,10 @@ impl LocatedSource {
     /// Locates the source, unless an earlier call did. After a failure, the next call retries.
     pub(crate) async fn locate_once(&self) {
         let Some(source) = self.source.http() else { return };
-        self.is_located
-            .get_or_try_init(|| async { source.locate().await.then_some(()).ok_or(()) })
-            .await
-            .ok();
+        let locate = || async { if source.locate().await { Ok(()) } else { Err(()) } };
+
+        // A failure only leaves the cell empty. The request that follows reports its own error.
+        self.is_located.get_or_try_init(locate).await.ok();
     }
 }
 

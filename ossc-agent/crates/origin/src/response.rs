@@ -84,8 +84,11 @@ impl ResponseHead {
     fn parse_header(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name.to_ascii_lowercase().as_str() {
             "content-length" => {
-                let digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-                let length: u64 = value.parse().ok().filter(|_| digits).ok_or("invalid Content-Length")?;
+                let is_digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
+                let length: u64 = match value.parse() {
+                    Ok(length) if is_digits => length,
+                    _ => return Err("invalid Content-Length".into()),
+                };
                 if self.content_length.is_some_and(|other| other != length) {
                     return Err("two different Content-Length headers".to_owned());
                 }
@@ -112,8 +115,10 @@ impl ResponseHead {
 
     /// The ETag, or the first header of this name that has no field of its own.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
-        let other = || self.others.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
-        if name == "etag" { self.etag.as_deref() } else { other() }
+        if name == "etag" {
+            return self.etag.as_deref();
+        }
+        self.others.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
     /// Whether the body is the whole object. Some servers send a range with status 200 (`rclone serve s3`).
@@ -133,7 +138,7 @@ impl ResponseHead {
 
     /// Length of an error response's body; None if the body cannot be read, because its length does not frame it.
     pub(super) fn error_body_length(&self) -> Option<u64> {
-        self.content_length.filter(|_| self.transfer_encoding.is_none())
+        if self.transfer_encoding.is_none() { self.content_length } else { None }
     }
 
     /// Whether the body arrives in chunks, as proxies and gateways may pass it on (RFC 9112, section 7.1).
@@ -187,10 +192,10 @@ impl ResponseHead {
             && found != expected
         {
             let modified = self.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
-            let size = self
-                .content_range
-                .as_deref()
-                .map_or(self.content_length, |range| range.rsplit('/').next()?.parse().ok());
+            let size = match &self.content_range {
+                Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
+                None => self.content_length,
+            };
             let looks_same = pin.is_none()
                 && size == Some(object.size)
                 && modified.is_some_and(|modified| is_same_second(object.modified, modified));

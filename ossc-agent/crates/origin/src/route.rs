@@ -92,12 +92,12 @@ impl Route {
     pub(crate) fn redact(&self, body: &[u8]) -> Vec<u8> {
         let query = self.target().split_once('?').map_or("", |(_, query)| query);
         let text = String::from_utf8_lossy(body);
-        if query.is_empty() {
+        let redacted = if query.is_empty() {
             text.into_owned()
         } else {
             text.replace(query, "***").replace(&query.replace('&', "&amp;"), "***")
-        }
-        .into_bytes()
+        };
+        redacted.into_bytes()
     }
 }
 

@@ -98,7 +98,8 @@ impl Session {
 
     /// Sends an unsigned HEAD, which needs no permission.
     pub(crate) async fn probe(&self, target: &str, timeout: Duration) -> io::Result<Response> {
-        let (authority, info) = (self.endpoint.authority(), RequestInfo::control(Operation::Probe, "/", 1));
+        let authority = self.endpoint.authority();
+        let info = RequestInfo::control(Operation::Probe, "/", 1);
         let request = exchange::Request {
             method: Method::HEAD,
             authority,
@@ -141,9 +142,11 @@ impl Session {
             headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
 
         if let Some(credentials) = credentials {
-            let (endpoint, query) = (&self.endpoint, &self.whole_query(query));
-            let (bucket, host, path) =
-                (&endpoint.bucket, &endpoint.authority().host_header(), &endpoint.path(key));
+            let endpoint = &self.endpoint;
+            let query = &self.whole_query(query);
+            let bucket = &endpoint.bucket;
+            let host = &endpoint.authority().host_header();
+            let path = &endpoint.path(key);
             let request = sign::Request { method, bucket, key, host, path, query, headers };
             signed.extend(self.signer.sign(&request, endpoint.region(), credentials, self.clock.now())?);
         }
@@ -213,7 +216,8 @@ impl Session {
 
     /// Pauses all requests to the server, as it asked. The pause holds even if the load abandons the rejected request.
     pub(crate) fn pause(&self, wait: Duration) {
-        let (now, mut until) = (Instant::now(), lock(&self.paused_until));
+        let now = Instant::now();
+        let mut until = lock(&self.paused_until);
         if until.is_none_or(|until| until <= now) {
             tracing::warn!(
                 event = "hub_limit_reached",
@@ -287,7 +291,8 @@ impl Session {
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
         let in_storage = route.filter(|route| !route.is_at_hub);
-        let credentials = credentials.filter(|_| in_storage.is_none());
+        let credentials = if in_storage.is_some() { None } else { credentials };
+
         let operation = if *method == Method::HEAD { "HEAD" } else { "GET" };
         let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
         let headers: Vec<(&str, &str)> =
@@ -325,7 +330,8 @@ impl Session {
         if let Some(route) = in_storage {
             *response.body = route.redact(&response.body);
         }
-        let (provider, proxy) = (self.endpoint.provider, self.endpoint.authority().forward_proxy());
+        let provider = self.endpoint.provider;
+        let proxy = self.endpoint.authority().forward_proxy();
         let error_response =
             ErrorResponse::of(provider, response.status, |name| response.header(name), proxy, &response.body);
         let mut error = self.service_error(operation, &url, &error_response, credentials.is_some());
@@ -377,7 +383,9 @@ impl AuthRecovery {
     /// Whether the cause of `error` was corrected, so that the request should be signed and sent again.
     pub(crate) async fn recover(&mut self, client: &Session, error: &Error) -> bool {
         let Some(service) = error.service() else { return false };
-        if let Some(wait) = service.retry_after.filter(|_| client.endpoint.provider.is_web_api)
+
+        if client.endpoint.provider.is_web_api
+            && let Some(wait) = service.retry_after
             && self.waits < MAX_WAITS
         {
             self.waits += 1;

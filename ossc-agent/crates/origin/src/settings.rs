@@ -120,8 +120,13 @@ impl<'a> Settings<'a> {
 
         let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {
             let (text, name) = value(name).or_else(|| value("ALL_PROXY"))?;
-            let warn = |reason| self.warn(format!("{name} is not used: {reason}"));
-            Proxy::parse(&Secret::new(text)).map_err(warn).ok().map(Arc::new)
+            match Proxy::parse(&Secret::new(text)) {
+                Ok(proxy) => Some(Arc::new(proxy)),
+                Err(reason) => {
+                    self.warn(format!("{name} is not used: {reason}"));
+                    None
+                }
+            }
         });
 
         ProxyVariables {
@@ -133,14 +138,17 @@ impl<'a> Settings<'a> {
 
     /// The file of `--credentials-file`.
     pub(crate) fn named_file(&self) -> Result<Option<PathBuf>, SettingError> {
-        self.credentials_file.map(|path| self.env.path("credentials file", path)).transpose()
+        match self.credentials_file {
+            Some(path) => self.env.path("credentials file", path).map(Some),
+            None => Ok(None),
+        }
     }
 
     /// The file of `--credentials-file`, which falls back to the file that systemd passes.
     pub(crate) fn given_file(&self) -> Result<Option<PathBuf>, SettingError> {
-        let of_unit =
+        let systemd_file =
             self.env.get("CREDENTIALS_DIRECTORY").map(|folder| Path::new(folder).join(SYSTEMD_CREDENTIAL));
-        Ok(self.named_file()?.or(of_unit.filter(|file| file.is_file())))
+        Ok(self.named_file()?.or(systemd_file.filter(|file| file.is_file())))
     }
 
     /// Whether the variable is set and empty, which asks for anonymous access, as with the OSS Connector.

@@ -36,8 +36,12 @@ impl SparseFile {
         if !matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Continuous) {
             return Ok(None);
         }
-        let (mut path, mut size, mut map) = (entry.path_bytes().into_owned(), None, Vec::new());
-        let (mut is_sparse, mut version) = (false, (0, 0));
+
+        let mut path = entry.path_bytes().into_owned();
+        let mut size = None;
+        let mut map = Vec::new();
+        let mut is_sparse = false;
+        let mut version = (0, 0);
         // The library fails on a record with a line break, such as that of an extended attribute.
         for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
             let Some(key) = record.key_bytes().strip_prefix(b"GNU.sparse.") else { continue };
@@ -56,8 +60,12 @@ impl SparseFile {
                 _ => {}
             }
         }
+
+        if !is_sparse {
+            return Ok(None);
+        }
+
         let map = match version {
-            _ if !is_sparse => return Ok(None),
             (0, 0 | 1) => Some(map),
             (1, 0) => None,
             (major, minor) => return Err(invalid(&format!("has the unknown format {major}.{minor}"))),
@@ -78,9 +86,14 @@ impl SparseFile {
     /// If the map does not fit the size of the file, or that of the entry.
     pub fn expand(self, data: impl Read, stored: u64) -> io::Result<impl Read> {
         let mut data = data.take(stored);
-        let map = self.map.map_or_else(|| read_map(&mut data), Ok)?;
+        let map = match self.map {
+            Some(map) => map,
+            None => read_map(&mut data)?,
+        };
+
         let (pairs, rest) = map.as_chunks();
-        let (mut regions, mut end) = (Vec::new(), 0);
+        let mut regions = Vec::new();
+        let mut end = 0;
         for &[offset, length] in pairs {
             let stop = offset.checked_add(length).filter(|stop| offset >= end && *stop <= self.size);
             end = stop.ok_or_else(|| invalid("has regions that overlap, or end after the file"))?;
@@ -111,7 +124,10 @@ impl<R: Read> Read for Expanded<R> {
             Some(region) if region.start <= self.position => {
                 self.data.by_ref().take(region.end - self.position).read(buffer)?
             }
-            next => io::repeat(0).take(next.map_or(self.size, |it| it.start) - self.position).read(buffer)?,
+            next => {
+                let hole_end = next.map_or(self.size, |region| region.start);
+                io::repeat(0).take(hole_end - self.position).read(buffer)?
+            }
         };
         self.position += count as u64;
         Ok(count)
@@ -122,7 +138,8 @@ impl<R: Read> Read for Expanded<R> {
 fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
     let stored = data.limit();
     let mut next = || {
-        let (mut line, mut byte) = (Vec::new(), [0]);
+        let mut line = Vec::new();
+        let mut byte = [0];
         while line.len() < MAX_LINE_BYTES {
             data.read_exact(&mut byte)?;
             if byte == *b"\n" {

@@ -32,7 +32,9 @@ const MAX_RECONSTRUCTION_BYTES: usize = 8 << 20;
 /// Seconds before its expiry at which a token is renewed (huggingface.co/docs/xet/auth).
 const TOKEN_MARGIN: u64 = 30;
 /// A term is only worth a request of its own if it is at least this large.
-const MIN_TERM: (u64, u64) = (4 << 20, 20);
+const MIN_TERM_BYTES: u64 = 4 << 20;
+/// A term is only worth a request of its own if compression saves at least one byte in this many.
+const MIN_SAVING_DIVISOR: u64 = 20;
 /// How long plain HTTP is used after a failure.
 const PAUSE: Duration = Duration::from_secs(300);
 
@@ -83,10 +85,10 @@ struct Token {
 impl State {
     /// The known terms of a file from the one at `offset` on, unless their addresses have expired.
     fn terms(&self, object: &Object, offset: u64) -> Option<&[Term]> {
-        let mut of_file = self.reconstructions.iter().rev().filter(|it| it.key == object.key);
-        let terms = &of_file.find(|it| it.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?.terms;
+        let mut newest_first = self.reconstructions.iter().rev().filter(|it| it.key == object.key);
+        let terms = &newest_first.find(|it| it.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?.terms;
         let terms = &terms[terms.partition_point(|term| term.in_file.end() <= offset)..];
-        (!terms.first()?.address.has_expired()).then_some(terms)
+        if terms.first()?.address.has_expired() { None } else { Some(terms) }
     }
 
     fn is_paused(&self) -> bool {
@@ -96,7 +98,7 @@ impl State {
 
 fn is_worth_a_request(term: &Term) -> bool {
     let size = term.in_file.len();
-    size >= MIN_TERM.0 && term.in_xorb.len() <= size - size / MIN_TERM.1
+    size >= MIN_TERM_BYTES && term.in_xorb.len() <= size - size / MIN_SAVING_DIVISOR
 }
 
 impl Xet {
@@ -115,19 +117,23 @@ impl Xet {
     /// Returns the start of the running query, if the terms have to be waited for.
     pub fn prepare(self: &Arc<Self>, object: &Object, offset: u64) -> Option<Instant> {
         let mut state = lock(&self.state);
-        if state.is_paused() || object.size < offset + MIN_TERM.0 || state.terms(object, offset).is_some() {
+        if state.is_paused() || object.size < offset + MIN_TERM_BYTES || state.terms(object, offset).is_some()
+        {
             return None;
         }
-        Some(*state.querying_since.get_or_insert_with(|| {
-            let (this, object) = (Arc::clone(self), object.clone());
+
+        if state.querying_since.is_none() {
+            let this = Arc::clone(self);
+            let object = object.clone();
             tokio::spawn(async move {
                 if let Err(error) = this.look_up(&object, offset).await {
                     this.on_failure(&object.key, &error);
                 }
                 lock(&this.state).querying_since = None;
             });
-            Instant::now()
-        }))
+            state.querying_since = Some(Instant::now());
+        }
+        state.querying_since
     }
 
     /// Asks the hub whether a file is in Xet, and then Xet for its terms.
@@ -143,7 +149,12 @@ impl Xet {
     #[must_use]
     pub fn compressed_term_at(&self, object: &Object, offset: u64) -> Option<ByteRange> {
         let state = lock(&self.state);
-        let term = state.terms(object, offset).filter(|_| !state.is_paused())?.first()?;
+        let terms = state.terms(object, offset)?;
+        if state.is_paused() {
+            return None;
+        }
+
+        let term = terms.first()?;
         (term.in_file.start() <= offset && is_worth_a_request(term)).then_some(term.in_file)
     }
 
@@ -151,7 +162,11 @@ impl Xet {
     /// begins up to a chunk earlier.
     pub(crate) fn compressed_term(&self, object: &Object, range: ByteRange) -> Option<(Term, ByteRange)> {
         let state = lock(&self.state);
-        let terms = state.terms(object, range.start()).filter(|_| !state.is_paused())?;
+        let terms = state.terms(object, range.start())?;
+        if state.is_paused() {
+            return None;
+        }
+
         let term = terms.iter().take_while(|term| term.in_file.start() < range.end()).find(|term| {
             term.in_file.start() + decoder::MAX_CHUNK_BYTES as u64 > range.start() && is_worth_a_request(term)
         })?;
@@ -207,7 +222,9 @@ impl Xet {
         if let Some(term) = known(self, object) {
             return Ok(term);
         }
-        let (this, owned) = (Arc::clone(self), object.clone());
+
+        let this = Arc::clone(self);
+        let owned = object.clone();
         let found = tokio::spawn(async move {
             let mut token = this.token.lock().await;
             if known(&this, &owned).is_none() {
@@ -248,7 +265,8 @@ impl Xet {
         }
         let terms = reconstruction::parse(&body, range, object.size, parse_url);
         let terms = terms.map_err(|reason| self.invalid(object, &reason))?;
-        if let Some(term) = terms.first().filter(|_| is_first) {
+
+        if is_first && let Some(term) = terms.first() {
             // A firewall may block only the host of the xorbs, and all connections would then wait for it.
             let dialed =
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;

@@ -53,7 +53,8 @@ impl SignedHead {
 
         let clock_offset = client.clock.offset_seconds();
         // A token must not leave the hub, and a signed address needs none.
-        let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
+        let is_at_origin = route.as_ref().is_none_or(|route| route.is_at_hub);
+        let signing = if is_at_origin { credentials.as_deref() } else { None };
         let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
         let (to, path) = match &route {
             Some(route) => (&route.server, route.target()),
@@ -64,7 +65,8 @@ impl SignedHead {
         // ETag of the response is checked in any case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
-        let (path, host) = (to.request_target(path), to.host_header());
+        let path = to.request_target(path);
+        let host = to.host_header();
         let mut text = Zeroizing::new(format!(
             "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
         ));
@@ -91,7 +93,9 @@ impl SignedHead {
     /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object
     /// integrity").
     pub(super) fn request(&self, range: ByteRange) -> Zeroizing<String> {
-        let (text, first, last) = (&*self.text, range.start(), range.end().saturating_sub(1));
+        let text = &*self.text;
+        let first = range.start();
+        let last = range.end().saturating_sub(1);
         Zeroizing::new(if self.form.is_whole {
             format!("{text}\r\n")
         } else {

@@ -39,8 +39,12 @@ impl Connection {
         mut range: ByteRange,
     ) -> Result<Received> {
         let session = source.session();
-        let (accepts_term, xet) = (std::mem::take(&mut self.accepts_term), source.xet(object));
-        if let Some(xet) = xet.as_ref().filter(|xet| xet.is_required(object)) {
+        let accepts_term = std::mem::take(&mut self.accepts_term);
+        let xet = source.xet(object);
+
+        if let Some(xet) = &xet
+            && xet.is_required(object)
+        {
             return self.request_required(session, xet, object, range).await;
         }
 
@@ -97,8 +101,10 @@ impl Connection {
         term: &Term,
     ) -> Result<Received> {
         self.select_socket(true);
-        let (target, range) = (session.object_url(&object.key), range.clip(term.in_file.end()));
-        let (form, route) = (Form { is_whole: false, headers: &[] }, Some(Arc::clone(&term.address)));
+        let target = session.object_url(&object.key);
+        let range = range.clip(term.in_file.end());
+        let form = Form { is_whole: false, headers: &[] };
+        let route = Some(Arc::clone(&term.address));
         let head = SignedHead::new(session, &target, object, None, route, form)?;
         let request = self.signed_head.insert(head).request(term.in_xorb);
 
@@ -124,8 +130,8 @@ impl Connection {
     /// Plain requests and terms go to different servers in turn, so each kind keeps its socket.
     fn select_socket(&mut self, is_for_terms: bool) {
         if std::mem::replace(&mut self.is_for_terms, is_for_terms) != is_for_terms {
-            (self.idle, self.server) =
-                std::mem::replace(&mut self.other, (self.idle.take(), self.server.take()));
+            std::mem::swap(&mut self.idle, &mut self.other.0);
+            std::mem::swap(&mut self.server, &mut self.other.1);
         }
     }
 }

@@ -76,12 +76,11 @@ impl CredentialCache {
         }
 
         let started_at = Instant::now();
-        let usable = || {
-            self.cached().filter(|cached| !self.has_come(cached.renew_at) || !self.has_come(cached.expires))
-        };
+        let usable =
+            || self.cached().filter(|cached| !self.is_past(cached.renew_at) || !self.is_past(cached.expires));
         if let Some(cached) = usable() {
             // If the lock is taken, another caller is renewing the keys.
-            if self.has_come(cached.renew_at)
+            if self.is_past(cached.renew_at)
                 && let Ok(mut last) = self.last_attempt.try_lock()
             {
                 return self.renew(&mut last, dialer).await;
@@ -145,7 +144,7 @@ impl CredentialCache {
 
         let next = match (result, old) {
             (Ok(credentials), _) => CachedCredentials::new(credentials, now),
-            (Err(error), Some(old)) if !self.has_come(old.expires) => {
+            (Err(error), Some(old)) if !self.is_past(old.expires) => {
                 tracing::warn!(
                     event = "credentials_renewal_failed",
                     %error,
@@ -160,7 +159,7 @@ impl CredentialCache {
         Ok(next.credentials)
     }
 
-    fn has_come(&self, time: Option<SystemTime>) -> bool {
+    fn is_past(&self, time: Option<SystemTime>) -> bool {
         time.is_some_and(|time| time <= self.clock.now())
     }
 

@@ -37,7 +37,11 @@ pub(crate) async fn read_text(
 ) -> Result<Zeroizing<String>, String> {
     let path = path.to_owned();
     let read = tokio::task::spawn_blocking(move || small_file::read_text(&open(&path)?, MAX_FILE_BYTES));
-    async { read.await? }.await.map_err(|error| error.to_string())
+    let text = match read.await {
+        Ok(text) => text,
+        Err(error) => Err(error.into()),
+    };
+    text.map_err(|error| error.to_string())
 }
 
 /// Detects the format and parses it. The error never quotes a value that may be secret.
@@ -64,7 +68,8 @@ struct ParsedKeys {
 impl ParsedKeys {
     /// Stores a value if its name is that of a field; returns whether it is.
     fn set_field(&mut self, name: &str, value: &str) -> Result<bool, String> {
-        let (name, value) = (normalize_key(name), unquote(value));
+        let name = normalize_key(name);
+        let value = unquote(value);
         let name = KEY_NAME_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
         let secret = || (!value.is_empty()).then(|| Secret::new(value));
         match name {
@@ -114,7 +119,9 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
             let current = json.get("current").and_then(Json::as_str).unwrap_or("default");
             let is_current = |profile: &&Json| profile.get("name").and_then(Json::as_str) == Some(current);
             let place = format!("in profile '{}'", sanitize_for_log(current));
-            (profiles.iter().find(is_current).ok_or_else(|| format!("there are no keys {place}"))?, place)
+            let profile =
+                profiles.iter().find(is_current).ok_or_else(|| format!("there are no keys {place}"))?;
+            (profile, place)
         }
         _ => (json, "in the file".to_owned()),
     };
@@ -173,11 +180,8 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     let found = SECTIONS.iter().find_map(|name| with_keys(name));
     if let Some(at) = found {
         let (name, found) = sections.swap_remove(at);
-        return found.into_credentials(&if name.is_empty() {
-            "in the file".to_owned()
-        } else {
-            format!("in section [{name}]")
-        });
+        let place = if name.is_empty() { "in the file".to_owned() } else { format!("in section [{name}]") };
+        return found.into_credentials(&place);
     }
 
     sections.retain(|(_, found)| !found.is_empty());

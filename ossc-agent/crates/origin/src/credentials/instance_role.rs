@@ -89,7 +89,8 @@ impl InstanceRole {
             .ok_or(CredentialsError::permanent("the instance has no role; bind one to it"))?;
 
         let path = format!("{roles_path}{}", uri::component(role));
-        Ok(parse_credentials(self.request(client, Method::GET, &path, header).await?.as_bytes())?)
+        let document = self.request(client, Method::GET, &path, header).await?;
+        Ok(parse_credentials(document.as_bytes())?)
     }
 
     /// Fetches the region of this instance.

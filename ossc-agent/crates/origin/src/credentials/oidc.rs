@@ -95,17 +95,16 @@ impl Oidc {
         if self.is_aws {
             let action = "AssumeRoleWithWebIdentity";
             form.extend([("Action", action), AWS_VERSION, ("WebIdentityToken", token)]);
-            return request_keys(client, action, &uri::query(&form), |_| {
-                Ok((self.sts_url.clone(), Vec::new()))
-            })
-            .await;
+            let build = |_| Ok((self.sts_url.clone(), Vec::new()));
+            return request_keys(client, action, &uri::query(&form), build).await;
         }
 
         let action = "AssumeRoleWithOIDC";
         form.extend([("OIDCToken", token), ("OIDCProviderArn", &self.provider_arn)]);
         let (server, path) = uri::split_address(&self.sts_url);
         let build = |now| {
-            let (path, time) = (path.trim_start_matches('/'), uri::component(&format_time(now)));
+            let path = path.trim_start_matches('/');
+            let time = uri::component(&format_time(now));
             let query = format!("Action={action}&Format=JSON&Timestamp={time}&Version=2015-04-01");
             Ok((format!("{server}/{path}?{query}"), Vec::new()))
         };
@@ -123,15 +122,21 @@ pub(crate) async fn request_keys(
     form: &str,
     build: impl Fn(SystemTime) -> Result<(String, Vec<Header>), String>,
 ) -> Result<Credentials, CredentialsError> {
-    let (clock, mut attempt) = (client.clock, 1);
+    let clock = client.clock;
+    let mut attempt = 1;
     loop {
         let (url, headers) = build(clock.now()).map_err(CredentialsError::permanent)?;
         let headers: Vec<_> =
             headers.iter().map(|(name, value)| (*name, value.as_str())).chain([FORM]).collect();
         let info = Some(RequestInfo::control(Operation::Credentials, action, attempt));
         let response = TokenClient { info, ..client }.send(Method::POST, &url, &headers, form).await?;
-        let date = response.header("date").filter(|_| attempt == 1 && (400..500).contains(&response.status));
-        if !date.is_some_and(|date| clock.is_skewed_from(date) && clock.sync_to_date_header(date)) {
+
+        let may_retry = attempt == 1 && (400..500).contains(&response.status);
+        let is_clock_corrected = may_retry
+            && response
+                .header("date")
+                .is_some_and(|date| clock.is_skewed_from(date) && clock.sync_to_date_header(date));
+        if !is_clock_corrected {
             return parse_credentials(response.status, &response.body);
         }
         attempt += 1;

@@ -79,8 +79,9 @@ impl CredentialSource {
         };
 
         let credentials = fetch.await.map_err(|error| error.of(self.name()))?;
-        let checked = credentials.iter().try_for_each(Credentials::check);
-        checked.map_err(|reason| CredentialsError::permanent(reason).of(self.name()))?;
+        if let Some(credentials) = &credentials {
+            credentials.check().map_err(|reason| CredentialsError::permanent(reason).of(self.name()))?;
+        }
         Ok(credentials)
     }
 

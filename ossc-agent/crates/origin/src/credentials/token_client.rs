@@ -100,7 +100,8 @@ impl<'a> TokenClient<'a> {
         url: &str,
         form: &[(&str, &str)],
     ) -> Result<Credentials, CredentialsError> {
-        self.token(&self.send(Method::POST, url, &[FORM], &uri::query(form)).await?)
+        let response = self.send(Method::POST, url, &[FORM], &uri::query(form)).await?;
+        self.token(&response)
     }
 
     /// Extracts the token from a response.
@@ -125,8 +126,11 @@ impl<'a> TokenClient<'a> {
         pem: &str,
     ) -> Result<String, CredentialsError> {
         let now = self.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        (header["alg"], header["typ"]) = ("RS256".into(), "JWT".into());
-        (claims["iat"], claims["exp"]) = (now.into(), (now + 600).into());
+        header["alg"] = "RS256".into();
+        header["typ"] = "JWT".into();
+        claims["iat"] = now.into();
+        claims["exp"] = (now + 600).into();
+
         let text = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let sign = || {
             let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;

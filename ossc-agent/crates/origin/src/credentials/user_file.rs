@@ -27,11 +27,13 @@ pub(crate) struct UserFile {
 impl UserFile {
     pub(crate) fn read(path: &Path) -> io::Result<Self> {
         let file = user_path::open(path)?;
-        let about = file.metadata()?;
+        let metadata = file.metadata()?;
+
         // A user's link may lead to a file of root with text of that user in it, such as a log.
         let is_direct = user_path::redirecting_user(path, &file)
-            .is_ok_and(|user| user.is_none_or(|user| user == about.uid()));
-        let author = (is_direct && about.mode() & WRITABLE_BY_OTHERS == 0).then(|| about.uid().into());
+            .is_ok_and(|user| user.is_none_or(|user| user == metadata.uid()));
+        let author = (is_direct && metadata.mode() & WRITABLE_BY_OTHERS == 0).then(|| metadata.uid().into());
+
         Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
     }
 

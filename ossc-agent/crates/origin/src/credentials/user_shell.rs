@@ -48,8 +48,13 @@ impl UserShell {
     /// CAP_SETUID and CAP_SETGID on its own thread.
     pub(crate) async fn output(&self, command: &str, user: Uid) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         let kept = lock(&self.0).take().filter(|shell| shell.user == user);
-        let mut shell = kept.map_or_else(|| Shell::start(user), Ok)?;
-        let (this, command) = (self.clone(), command.to_owned());
+        let mut shell = match kept {
+            Some(shell) => shell,
+            None => Shell::start(user)?,
+        };
+
+        let this = self.clone();
+        let command = command.to_owned();
         let run = move || {
             let printed = shell.run(&command)?;
             *lock(&this.0) = Some(shell).filter(|_| user != geteuid());
@@ -96,18 +101,22 @@ impl Shell {
     /// Runs a command, and returns its output and exit status.
     fn run(&mut self, command: &str) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         writeln!(self.input, "{command}")?;
-        let (mut limited, mut output, mut status) =
-            ((&mut self.output).take(MAX_OUTPUT_BYTES), Zeroizing::new(Vec::new()), String::new());
+
+        let mut limited = (&mut self.output).take(MAX_OUTPUT_BYTES);
+        let mut output = Zeroizing::new(Vec::new());
         limited.read_until(0, &mut output)?;
         if output.pop() != Some(0) {
             return Err(io::Error::other(format!(
                 "it printed more than {MAX_OUTPUT_BYTES} bytes, or its shell has ended"
             )));
         }
+
+        let mut status = String::new();
         limited.read_line(&mut status)?;
-        Ok((
-            output,
-            status.trim().parse::<u8>().map_or_else(|_| "unknown".to_owned(), |status| status.to_string()),
-        ))
+        let status = match status.trim().parse::<u8>() {
+            Ok(status) => status.to_string(),
+            Err(_) => "unknown".to_owned(),
+        };
+        Ok((output, status))
     }
 }

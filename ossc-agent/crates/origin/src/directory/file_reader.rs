@@ -49,7 +49,10 @@ impl Directory {
         range: ByteRange,
         info: RequestInfo<'_>,
     ) -> Result<(FileReader, ObservedRequest)> {
-        let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.observer.start(info));
+        let directory = self.clone();
+        let key = object.key.clone();
+        let mut observed = self.observer.start(info);
+
         let open = move || {
             let file = directory.access.open(&directory.path_of(&key)?)?;
             // Some file systems refuse `O_DIRECT`.
@@ -62,16 +65,15 @@ impl Directory {
         let file = opened.map_err(|error| observed.fail(self.read_error(object, error)))?;
         observed.on_connected(None, None);
         observed.on_response(200, None);
-        Ok((
-            FileReader {
-                directory: self.clone(),
-                object: object.clone(),
-                file,
-                end: range.end(),
-                reading: None,
-            },
-            observed,
-        ))
+
+        let reader = FileReader {
+            directory: self.clone(),
+            object: object.clone(),
+            file,
+            end: range.end(),
+            reading: None,
+        };
+        Ok((reader, observed))
     }
 }
 
@@ -80,25 +82,25 @@ impl FileReader {
     pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize> {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
-            let (file, range) = (file.clone(), ByteRange::new(*end - remaining, *end));
+            let file = file.clone();
+            let range = ByteRange::new(*end - remaining, *end);
             let shared = Arc::clone(directory);
             let buffer =
                 PooledBuffer::acquire(pieces.capacity().max(shared.min_piece.load(Ordering::Relaxed)));
             directory.pool.spawn(move || {
                 let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
                 let piece = read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer);
-                shared
-                    .min_piece
-                    .store(if Instant::now() < deadline { MIN_PIECE } else { 0 }, Ordering::Relaxed);
+                let min_piece = if Instant::now() < deadline { MIN_PIECE } else { 0 };
+                shared.min_piece.store(min_piece, Ordering::Relaxed);
                 piece
             })
         });
 
         let piece = job.wait(directory.timeout).await;
         *reading = None;
-        let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
-        let etag = directory.etag_of(&about);
-        if etag != object.etag && !super::listing::is_grown_log(object, about.len()) {
+        let (buffer, received, metadata) = piece.map_err(|error| directory.read_error(object, error))?;
+        let etag = directory.etag_of(&metadata);
+        if etag != object.etag && !super::listing::is_grown_log(object, metadata.len()) {
             return Err(directory.changed(object, &etag));
         }
         if received.is_empty() {

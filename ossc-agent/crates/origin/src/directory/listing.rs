@@ -29,8 +29,8 @@ use ossc_sys::small_file;
 const MAX_ENTRIES: usize = 200_000;
 /// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs`
 /// and a number.
-const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
-/// Ends of the names of logs, to which a training only appends. Those of TensorBoard have `.tfevents.` in the middle.
+const SYSTEM_FOLDERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
+/// Suffixes of logs, to which a training run only appends. Those of TensorBoard contain `.tfevents.` instead.
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
 /// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of
 /// Nix.
@@ -76,8 +76,17 @@ impl Directory {
         observer: Arc<RequestObserver>,
     ) -> io::Result<Arc<Self>> {
         let pool = ThreadPool::start(&access)?;
-        let (root, executables, min_piece) = Default::default();
-        Ok(Arc::new(Self { bucket, prefix, root, executables, min_piece, pool, access, timeout, observer }))
+        Ok(Arc::new(Self {
+            bucket,
+            prefix,
+            root: Mutex::default(),
+            executables: Mutex::default(),
+            min_piece: AtomicUsize::default(),
+            pool,
+            access,
+            timeout,
+            observer,
+        }))
     }
 
     pub(crate) fn url(&self, key: &str) -> String {
@@ -85,7 +94,8 @@ impl Directory {
     }
 
     pub(crate) async fn list(self: &Arc<Self>, filter: &ObjectFilter) -> Result<Selection> {
-        let (directory, prefix) = (self.clone(), &self.prefix);
+        let directory = self.clone();
+        let prefix = &self.prefix;
         let mut observed = self.observer.start(RequestInfo::control(Operation::List, prefix, 1));
 
         let walked = self.pool.spawn(move || directory.walk()).wait(self.timeout).await;
@@ -97,7 +107,8 @@ impl Directory {
     }
 
     pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object> {
-        let (directory, key) = (self.clone(), object.key.clone());
+        let directory = self.clone();
+        let key = object.key.clone();
         let stat = move || {
             let path = directory.path_of(&key)?;
             directory.describe(&path, key, &directory.access.metadata(&path)?)
@@ -126,7 +137,10 @@ impl Directory {
     /// `EAGAIN`.
     fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
         use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
-        let (target, errno) = (self.url(key), source.raw_os_error().map(Errno::from_raw));
+
+        let target = self.url(key);
+        let errno = source.raw_os_error().map(Errno::from_raw);
+
         if source.kind() == io::ErrorKind::TimedOut
             || matches!(errno, Some(EAGAIN | EIO | ENOTCONN | ECONNABORTED | ESHUTDOWN | EHOSTDOWN | ESTALE))
         {
@@ -174,8 +188,10 @@ impl Directory {
         let main = access
             .with(&path.join("refs/main"), |path| small_file::read(path, MAX_REFERENCE_BYTES))
             .unwrap_or_default();
-        let of_main = commits.iter().find(|commit| commit.as_encoded_bytes() == main.trim_ascii());
-        let commit = of_main.or(commits.first().filter(|_| commits.len() == 1));
+
+        let main_commit = commits.iter().find(|commit| commit.as_encoded_bytes() == main.trim_ascii());
+        let only_commit = if commits.len() == 1 { commits.first() } else { None };
+        let commit = main_commit.or(only_commit);
         let unknown =
             || io::Error::other("refs/main names none of its snapshots; name a folder below `snapshots`");
         Ok(snapshots.join(commit.ok_or_else(unknown)?))
@@ -184,7 +200,9 @@ impl Directory {
     pub(super) fn path_of(&self, key: &str) -> io::Result<PathBuf> {
         let mut path = self.root()?;
         let name = key.strip_prefix(&self.prefix).ok_or(io::ErrorKind::NotFound)?;
-        path.extend(name.strip_prefix('/'));
+        if let Some(name) = name.strip_prefix('/') {
+            path.push(name);
+        }
         Ok(path)
     }
 
@@ -193,34 +211,41 @@ impl Directory {
     /// Its ctime also changes with ln(1) and chown(1), so it counts only if a program such as tar set the mtime, which
     /// all versions may then share (inode(7)). Devices and inode numbers differ among nodes. Whole seconds, as on
     /// Lustre and in mounted buckets, do not tell two folders apart, so the path does.
-    pub(super) fn etag_of(&self, about: &Metadata) -> ETag {
+    pub(super) fn etag_of(&self, metadata: &Metadata) -> ETag {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.bucket.as_bytes());
-        let place = if about.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
-        let changed = if about.mtime_nsec() == 0 && (place.is_empty() || about.mtime() < EARLIEST_WRITE) {
-            &format!("{}.{:09}", about.ctime(), about.ctime_nsec())
+        let place = if metadata.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
+        let changed = if metadata.mtime_nsec() == 0 && (place.is_empty() || metadata.mtime() < EARLIEST_WRITE)
+        {
+            &format!("{}.{:09}", metadata.ctime(), metadata.ctime_nsec())
         } else {
             ETag::ANY_TIME
         };
-        ETag::new(&format!("{}-{}.{:09}-{changed}{place}", about.len(), about.mtime(), about.mtime_nsec()))
+        ETag::new(&format!(
+            "{}-{}.{:09}-{changed}{place}",
+            metadata.len(),
+            metadata.mtime(),
+            metadata.mtime_nsec()
+        ))
     }
 
     /// Builds the object of a regular file, without its name.
-    fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
-        if !about.is_file() {
+    fn describe(&self, path: &Path, key: String, metadata: &Metadata) -> io::Result<Object> {
+        if !metadata.is_file() {
             return refuse("it is a FIFO, a socket or a device; leave it out with --exclude");
         }
         // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
         let blob =
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
-        if about.mode() & 0o100 != 0 {
+
+        if metadata.mode() & 0o100 != 0 {
             lock(&self.executables).insert(key.clone());
         }
         Ok(Object {
-            size: about.len(),
-            etag: self.etag_of(about),
-            modified: about.modified()?,
+            size: metadata.len(),
+            etag: self.etag_of(metadata),
+            modified: metadata.modified()?,
             digest,
             ..empty_object(key)
         })
@@ -264,14 +289,17 @@ impl Directory {
         let root = self.root()?;
         let is_written = |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
         let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
-        let about = access.metadata(&root)?;
-        if !about.is_dir() {
-            walked.add(prefix.clone(), self.describe(&root, prefix.clone(), &about));
+
+        let metadata = access.metadata(&root)?;
+        if !metadata.is_dir() {
+            walked.add(prefix.clone(), self.describe(&root, prefix.clone(), &metadata));
             return Ok(walked);
         }
-        let inode = |about: &Metadata| (about.dev(), about.ino());
-        // Each folder with its key, and with the inodes on the way to it.
-        let (mut folders, mut count) = (vec![(root, prefix.clone(), vec![inode(&about)])], 0);
+
+        let inode = |metadata: &Metadata| (metadata.dev(), metadata.ino());
+        // The folders to visit, each with its key and with the inodes on the way to it.
+        let mut folders = vec![(root, prefix.clone(), vec![inode(&metadata)])];
+        let mut count = 0;
         while let Some((folder, above, inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
                 Err(error) if above != *prefix => {
@@ -289,7 +317,7 @@ impl Directory {
                 let entry = entry?;
                 pool.record_answer();
                 let name = entry.file_name().to_string_lossy().into_owned();
-                if OF_SERVERS.contains(&name.as_str()) || name.starts_with(".nfs") {
+                if SYSTEM_FOLDERS.contains(&name.as_str()) || name.starts_with(".nfs") {
                     continue;
                 }
 
@@ -299,22 +327,24 @@ impl Directory {
                         "it has more than {MAX_ENTRIES} files; check that the path names one model"
                     ));
                 }
-                let (path, key) = (folder.join(entry.file_name()), format!("{above}/{name}"));
+
+                let path = folder.join(entry.file_name());
+                let key = format!("{above}/{name}");
                 let object = match access.metadata(&path) {
                     _ if entry.file_name().to_str().is_none() => {
                         refuse("its name is not UTF-8; leave it out with --exclude")
                     }
-                    Ok(about) if inodes.contains(&inode(&about)) => {
+                    Ok(metadata) if inodes.contains(&inode(&metadata)) => {
                         refuse("it is a link to a folder above it; leave it out with --exclude")
                     }
                     Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
                         refuse("it is a link into the model directory; name another model directory")
                     }
-                    Ok(about) if about.is_dir() => {
-                        folders.push((path, key, [&inodes[..], &[inode(&about)]].concat()));
+                    Ok(metadata) if metadata.is_dir() => {
+                        folders.push((path, key, [&inodes[..], &[inode(&metadata)]].concat()));
                         continue;
                     }
-                    about => about.and_then(|about| self.describe(&path, key.clone(), &about)),
+                    metadata => metadata.and_then(|metadata| self.describe(&path, key.clone(), &metadata)),
                 };
                 walked.add(key, object);
             }

@@ -36,17 +36,23 @@ pub(super) struct JobHandle<T> {
 impl ThreadPool {
     /// Starts the pool. Its threads read as the user of `access`.
     pub(crate) fn start(access: &DirectoryAccess) -> io::Result<Self> {
-        let (reader, is_for_pod) = (access.user, access.roots.is_some());
-        let ((jobs, queue), (started, result)) = (mpsc::channel::<Job>(), mpsc::channel());
+        let reader = access.user;
+        let is_for_pod = access.roots.is_some();
+        let (jobs, queue) = mpsc::channel::<Job>();
+        let (started, result) = mpsc::channel();
+
         // The threads inherit user and capabilities from this one, which starts them.
         let dispatch = move || {
             let start = || {
                 // The user of pods is also that of other programs, which must not be able to signal the agent.
-                reader
-                    .map_or(Ok(()), |(user, group)| privileges::access_files_as(user, group, !is_for_pod))?;
-                let of_root = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
+                if let Some((user, group)) = reader {
+                    privileges::access_files_as(user, group, !is_for_pod)?;
+                }
+
+                let root_capabilities = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
                 let is_root = reader.is_none_or(|(user, _)| user == 0);
-                privileges::retain_capabilities(if is_root { &of_root } else { &[] });
+                privileges::retain_capabilities(if is_root { &root_capabilities } else { &[] });
+
                 let threads = ossc_sys::processors::scaled(2 * MAX_PARALLEL_READS) as usize;
                 Builder::new_current_thread().max_blocking_threads(threads).thread_name("ossc-share").build()
             };

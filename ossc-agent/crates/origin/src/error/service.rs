@@ -139,10 +139,11 @@ impl ServiceError {
         // A store gives each response a request id or at least a code, and a proxy does neither.
         let is_from_store =
             response.request_id.is_some() || response.ec.is_some() || !document.code.is_empty();
-        let proxy = response.proxy.filter(|_| !is_from_store);
+        let proxy = if is_from_store { None } else { response.proxy };
+
         let mut message = if document.code.is_empty() {
-            let of_hub = hub_message(&text);
-            sanitize_for_log(of_hub.as_deref().unwrap_or(excerpt(&text)))
+            let from_hub = hub_message(&text);
+            sanitize_for_log(from_hub.as_deref().unwrap_or(excerpt(&text)))
         } else {
             sanitize_for_log(&document.message)
         };
@@ -150,13 +151,17 @@ impl ServiceError {
         if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
             message.replace_range(at.., "***");
         }
-        let (provider, mut ec) = (response.provider, response.ec);
+
+        let provider = response.provider;
+        let mut ec = response.ec;
         if document.code.is_empty() && (provider.is_web_api || text.is_empty()) {
-            let of_status = provider.status_codes.iter().find(|(status, _)| *status == response.status);
-            let code = ec.take_if(|_| provider.is_web_api).or(of_status.map(|(_, code)| *code));
+            let status_row = provider.status_codes.iter().find(|(status, _)| *status == response.status);
+            let header_code = if provider.is_web_api { ec.take() } else { None };
+            let code = header_code.or(status_row.map(|(_, code)| *code));
             document.code = code.unwrap_or_default().to_owned();
         }
-        let bad = document.code.is_empty();
+
+        let has_no_code = document.code.is_empty();
         if let Some(endpoint) = document.endpoint {
             message = format!("{message} (endpoint of the bucket: {})", sanitize_for_log(&endpoint));
         }
@@ -166,7 +171,7 @@ impl ServiceError {
             operation,
             target: target.to_owned(),
             status: response.status,
-            code: if bad { "BadErrorResponse".to_owned() } else { sanitize_for_log(&document.code) },
+            code: if has_no_code { "BadErrorResponse".to_owned() } else { sanitize_for_log(&document.code) },
             provider: response.provider,
             message,
             request_id: header_or(response.request_id, document.request_id),
@@ -174,7 +179,11 @@ impl ServiceError {
             proxy: proxy.map(|proxy| sanitize_for_log(&proxy.to_string())),
             date: response.date.map(str::to_owned),
             // Hugging Face sends its limits with each response.
-            retry_after: response.retry_after.filter(|_| response.status == 429).and_then(parse_wait),
+            retry_after: if response.status == 429 {
+                response.retry_after.and_then(parse_wait)
+            } else {
+                None
+            },
             region: response.region.or(document.region.as_deref()).map(sanitize_for_log),
             wrong_settings: Vec::new(),
             is_outage: false,

@@ -63,6 +63,55 @@ impl SkippedObjects {
     }
 }
 
+/// The objects that a selection leaves out, by the reason.
+#[derive(Default)]
+struct Skipped {
+    folders: SkippedObjects,
+    tool_files: SkippedObjects,
+    excluded: SkippedObjects,
+    invalid: SkippedObjects,
+}
+
+impl Skipped {
+    /// Logs one line for each reason that applies.
+    fn log(&self) {
+        let Self { folders, tool_files, excluded, invalid } = self;
+
+        if folders.objects > 0 {
+            tracing::info!(
+                event = "folder_markers_skipped",
+                objects = folders.summary(),
+                "left out empty objects that only mark folders; the files in the folders are loaded"
+            );
+        }
+        if tool_files.objects > 0 {
+            tracing::info!(
+            event = "tool_files_skipped",
+            objects = tool_files.objects,
+            bytes = %ByteSize(tool_files.bytes),
+            names = tool_files.summary(),
+            "left out files that tools keep beside a model; to load one, name it with --include"
+            );
+        }
+        if excluded.objects > 0 {
+            let bytes = ByteSize(excluded.bytes);
+            tracing::info!(
+            event = "objects_excluded",
+            objects = excluded.objects,
+            %bytes,
+            "objects excluded by --include and --exclude"
+            );
+        }
+        if invalid.objects > 0 {
+            tracing::warn!(
+                event = "invalid_objects_skipped",
+                objects = invalid.summary(),
+                "left out objects that cannot be stored as files; rename them in the source if the model needs them"
+            );
+        }
+    }
+}
+
 /// The first names of `count` objects, for a log line.
 #[must_use]
 pub fn summarize_names(first: &[String], count: usize) -> String {
@@ -98,72 +147,46 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         .iter()
         .map(|one| (has_children(&listed, &one.object.name), is_hadoop_marker(&listed, one)))
         .collect();
-    let [mut tool_files, mut excluded, mut folders, mut invalid]: [SkippedObjects; 4] = Default::default();
+
+    let mut skipped = Skipped::default();
     let mut used = patterns.no_matches();
-    let (mut chosen, mut left_out) = (Vec::with_capacity(listed.len()), Vec::new());
+    let mut chosen = Vec::with_capacity(listed.len());
+    let mut left_out = Vec::new();
     for (mut one, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {
         if is_hadoop_marker {
             continue;
         }
-        if let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER).filter(|_| one.is_empty()) {
+        if one.is_empty()
+            && let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER)
+        {
             one.object.name = format!("{folder}/");
         }
         if one.is_empty() && is_parent {
-            folders.add(&one);
+            skipped.folders.add(&one);
             continue;
         }
 
         match patterns.classify(&one.object.name, &mut used) {
             FilterResult::Included => {}
             FilterResult::DefaultExcluded => {
-                tool_files.add(&one);
+                skipped.tool_files.add(&one);
                 left_out.push(one.object);
                 continue;
             }
             FilterResult::Excluded => {
-                excluded.add(&one);
+                skipped.excluded.add(&one);
                 left_out.push(one.object);
                 continue;
             }
         }
 
         match invalid_name_reason(&one, is_parent) {
-            Some(reason) if !is_weight(&one.object.name) => invalid.add_with(&one, reason),
+            Some(reason) if !is_weight(&one.object.name) => skipped.invalid.add_with(&one, reason),
             _ => chosen.push(one),
         }
     }
-    if folders.objects > 0 {
-        tracing::info!(
-            event = "folder_markers_skipped",
-            objects = folders.summary(),
-            "left out empty objects that only mark folders; the files in the folders are loaded"
-        );
-    }
-    if tool_files.objects > 0 {
-        tracing::info!(
-            event = "tool_files_skipped",
-            objects = tool_files.objects,
-            bytes = %ByteSize(tool_files.bytes),
-            names = tool_files.summary(),
-            "left out files that tools keep beside a model; to load one, name it with --include"
-        );
-    }
-    if excluded.objects > 0 {
-        let bytes = ByteSize(excluded.bytes);
-        tracing::info!(
-            event = "objects_excluded",
-            objects = excluded.objects,
-            %bytes,
-            "objects excluded by --include and --exclude"
-        );
-    }
-    if invalid.objects > 0 {
-        tracing::warn!(
-            event = "invalid_objects_skipped",
-            objects = invalid.summary(),
-            "left out objects that cannot be stored as files; rename them in the source if the model needs them"
-        );
-    }
+
+    skipped.log();
     for pattern in patterns.unmatched(&used) {
         tracing::warn!(
             event = "pattern_unmatched",
@@ -186,8 +209,8 @@ fn has_children(sorted: &[ListedObject], name: &str) -> bool {
 
 /// Whether the object marks a folder that exists without the marker, too.
 fn is_hadoop_marker(sorted: &[ListedObject], one: &ListedObject) -> bool {
-    let folder = one.object.name.strip_suffix(HADOOP_MARKER).filter(|_| one.is_empty());
-    folder.is_some_and(|folder| folder.is_empty() || has_children(sorted, folder))
+    let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER) else { return false };
+    one.is_empty() && (folder.is_empty() || has_children(sorted, folder))
 }
 
 /// Why the object cannot be stored as a file. `modeldir` checks all names again.

@@ -99,10 +99,12 @@ static PROVIDER: Provider = Provider {
 };
 
 fn advice(error: &Error, config: &Config, _: bool) -> Option<String> {
-    matches!(error.service()?.status, 401 | 403 | 404 | 409).then(|| {
-        format!(
-            "check account, container and path, and the rights of the credentials ({})",
-            config.credentials.name()
-        )
-    })
+    if !matches!(error.service()?.status, 401 | 403 | 404 | 409) {
+        return None;
+    }
+
+    Some(format!(
+        "check account, container and path, and the rights of the credentials ({})",
+        config.credentials.name()
+    ))
 }

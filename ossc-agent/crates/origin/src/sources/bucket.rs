@@ -13,17 +13,20 @@ use crate::provider::Reaction;
 /// Suggests what to do about an error. The request needs `permission`, and `keys` says how to supply keys.
 pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
     let service = error.service();
-    Some(match service.map(|service| service.status) {
-        _ if service.is_some_and(|service| service.is_about_keys()) => {
-            "check the access key id and its secret, and that they belong to this store".to_owned()
-        }
-        _ if error.reaction() == Reaction::SetRegion => {
-            "the bucket is in another region: correct --region and --endpoint".to_owned()
-        }
-        _ if error.is_foreign() => {
+    if service.is_some_and(|service| service.is_about_keys()) {
+        return Some("check the access key id and its secret, and that they belong to this store".to_owned());
+    }
+    if error.reaction() == Reaction::SetRegion {
+        return Some("the bucket is in another region: correct --region and --endpoint".to_owned());
+    }
+    if error.is_foreign() {
+        return Some(
             "the server does not speak the protocol of the store: check host and port of the endpoint"
-                .to_owned()
-        }
+                .to_owned(),
+        );
+    }
+
+    Some(match service.map(|service| service.status) {
         Some(401 | 403) if matches!(source.credentials, CredentialSource::Anonymous) => {
             format!("the request was anonymous, and the bucket is not public: set {keys}")
         }

@@ -37,7 +37,10 @@ pub static DIRECTORY: Kind = Kind {
 };
 
 fn parse_url(text: &str) -> Option<Parsed> {
-    let path = match text.get(..5).filter(|scheme| scheme.eq_ignore_ascii_case("file:")).and(text.get(5..)) {
+    let has_scheme = text.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("file:"));
+    let after_scheme = if has_scheme { text.get(5..) } else { None };
+
+    let path = match after_scheme {
         Some(rest) => {
             let path = rest.strip_prefix("//localhost").or_else(|| rest.strip_prefix("//")).unwrap_or(rest);
             if path.starts_with('/') {
@@ -51,23 +54,30 @@ fn parse_url(text: &str) -> Option<Parsed> {
         }
         None => return None,
     };
-    Some(path.and_then(|path| {
-        let absolute = std::path::absolute(&path).map_err(|_| "the working directory does not exist")?;
-        let absolute =
-            if absolute.ends_with("..") { absolute.canonicalize().unwrap_or(absolute) } else { absolute };
-        let (parent, name) =
-            absolute.parent().zip(absolute.file_name()).ok_or("it does not name a model's folder or file")?;
-        let (parent, name) = parent.to_str().zip(name.to_str()).ok_or("the path is not UTF-8")?;
-        Ok(Location {
-            bucket: parent.trim_end_matches('/').to_owned(),
-            prefix: name.to_owned(),
-            ..Location::default()
-        })
-    }))
+    Some(path.and_then(|path| split_path(&path)))
+}
+
+/// Makes a path absolute, and splits it into the bucket (its parent) and the prefix (its last component).
+fn split_path(path: &str) -> Parsed {
+    let mut absolute = std::path::absolute(path).map_err(|_| "the working directory does not exist")?;
+    if absolute.ends_with("..") {
+        absolute = absolute.canonicalize().unwrap_or(absolute);
+    }
+
+    let (parent, name) =
+        absolute.parent().zip(absolute.file_name()).ok_or("it does not name a model's folder or file")?;
+    let (parent, name) = parent.to_str().zip(name.to_str()).ok_or("the path is not UTF-8")?;
+    Ok(Location {
+        bucket: parent.trim_end_matches('/').to_owned(),
+        prefix: name.to_owned(),
+        ..Location::default()
+    })
 }
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
-    (config.endpoint, config.region, config.credentials) = (String::new(), None, CredentialSource::Anonymous);
+    config.endpoint = String::new();
+    config.region = None;
+    config.credentials = CredentialSource::Anonymous;
     config.access = DirectoryAccess::of(&config.path().unwrap_or_default(), settings.env)?;
     Ok(())
 }

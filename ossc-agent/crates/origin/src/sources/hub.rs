@@ -55,19 +55,24 @@ pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix
 
 /// Suggests what to do about an error. `token` and `address` name the environment variables of the hub's clients.
 pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
-    let (endpoint, model) = (&source.endpoint, &source.bucket);
+    if error.service().is_some_and(|service| service.is_outage) {
+        return None;
+    }
+
+    if error.is_throttled() {
+        let wait = error.service().and_then(|service| service.retry_after);
+        let wait = wait.map_or("a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()));
+        let more = match source.credentials {
+            CredentialSource::Token(..) => String::new(),
+            _ => format!("; with a token ({token}), the hub allows more requests"),
+        };
+        return Some(format!("wait {wait}{more}"));
+    }
+
+    let endpoint = &source.endpoint;
+    let model = &source.bucket;
     let answer = error.service().map(|service| (service.status, service.code.as_str()));
     Some(match answer {
-        _ if error.service().is_some_and(|service| service.is_outage) => return None,
-        _ if error.is_throttled() => {
-            let wait = error.service().and_then(|service| service.retry_after);
-            let wait = wait.map_or("a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()));
-            let more = match source.credentials {
-                CredentialSource::Token(..) => String::new(),
-                _ => format!("; with a token ({token}), the hub allows more requests"),
-            };
-            format!("wait {wait}{more}")
-        }
         Some((_, "GatedRepo")) => {
             format!("accept the terms of the model at {endpoint}/{model}, and set {token} of that account")
         }
@@ -105,12 +110,13 @@ pub(crate) fn configure(
         endpoint.trim_end_matches('/').clone_into(&mut config.endpoint);
     }
     config.proxy_variables = settings.proxy_variables();
-    let of_variable =
+
+    let from_variable =
         |name: &&'static str| Some(CredentialSource::Token(Secret::new(settings.first_word(name)?), name));
-    config.credentials = match settings.credentials {
+    let credentials = match settings.credentials {
         "anonymous" => None,
         "auto" | "env" | "file" => (settings.named_file()?.map(CredentialSource::TokenFile))
-            .or_else(|| config.kind.key_variables.iter().find_map(of_variable))
+            .or_else(|| config.kind.key_variables.iter().find_map(from_variable))
             .or(token_file.map(CredentialSource::TokenFile)),
         other => {
             return Err(SettingError::invalid(
@@ -119,8 +125,8 @@ pub(crate) fn configure(
                 "write auto or anonymous; a hub has access tokens",
             ));
         }
-    }
-    .unwrap_or(CredentialSource::Anonymous);
+    };
+    config.credentials = credentials.unwrap_or(CredentialSource::Anonymous);
     Ok(())
 }
 

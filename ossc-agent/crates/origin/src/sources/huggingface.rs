@@ -60,10 +60,15 @@ pub static HUGGING_FACE: Kind = Kind {
 };
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
-    let (env, home) = (settings.env, settings.engine_home.as_deref());
+    let env = settings.env;
+    let home = settings.engine_home.as_deref();
+
     let named = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
-    let file = named.or_else(|| Some(client_home(env, home)?.join("token")));
-    let file = file.filter(|_| env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") != Some(true));
+    let mut file = named.or_else(|| Some(client_home(env, home)?.join("token")));
+    if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) {
+        file = None;
+    }
+
     config.region = None;
     config.uses_xet = env.get_bool("HF_HUB_DISABLE_XET") != Some(true);
     let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
@@ -213,7 +218,9 @@ impl HttpSource for HuggingFace {
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let Commit { repository, id, time } = self.pinned().await?;
         let first = format!("{}/api/models/{repository}/tree/{id}?recursive=true", self.repository.base());
-        let (mut target, mut files) = (first.clone(), Vec::new());
+
+        let mut target = first.clone();
+        let mut files = Vec::new();
         for _ in 0..MAX_PAGES {
             let response = self.repository.get(&target, &[]).await?;
             let page =
@@ -239,12 +246,21 @@ impl HttpSource for HuggingFace {
     }
 
     fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
-        let (xet, Commit { repository, id, .. }) = (self.xet.as_ref()?, self.commit.get()?);
-        // Only the file's digest shows a wrong chunk.
-        object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
-        let (file, base) = (self.session().routes.of(&object.key), self.repository.base());
+        let xet = self.xet.as_ref()?;
+        let Commit { repository, id, .. } = self.commit.get()?;
+
+        // Only the file's digest reveals a wrong chunk.
+        if object.digest.as_ref()?.algorithm() != Algorithm::Sha256 {
+            return None;
+        }
+
+        let file = self.session().routes.of(&object.key);
+        let base = self.repository.base();
         if file.xet_hash.get().is_none() {
-            return xet.get().filter(|_| file.get().is_none()).cloned();
+            return match xet.get() {
+                Some(xet) if file.get().is_none() => Some(Arc::clone(xet)),
+                _ => None,
+            };
         }
 
         let new = || {
@@ -281,9 +297,12 @@ fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
 /// Parses the files of one page. The listing contains no times, so the time of the commit is used.
 pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, String> {
     let entries = parse_json::<Vec<Entry>>(body)?.into_iter().filter(|entry| entry.kind == "file");
-    let object = |Entry { path, size, oid, lfs, .. }| {
-        let (id, algorithm) =
-            lfs.map_or((oid, Algorithm::GitSha1), |lfs: LargeFile| (Some(lfs.oid), Algorithm::Sha256));
+    let object = |entry: Entry| {
+        let Entry { path, size, oid, lfs, .. } = entry;
+        let (id, algorithm) = match lfs {
+            Some(lfs) => (Some(lfs.oid), Algorithm::Sha256),
+            None => (oid, Algorithm::GitSha1),
+        };
         let digest = id.as_deref().and_then(|id| {
             Digest::from_hex(algorithm, id).or_else(|| Digest::from_hex(Algorithm::Sha256, id))
         });

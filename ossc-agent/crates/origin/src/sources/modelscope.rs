@@ -218,10 +218,11 @@ impl HttpSource for ModelScope {
 
     async fn locate(&self) -> bool {
         let session = &self.repository.session;
-        let Some(service) = self.metadata_service.as_ref().filter(|_| session.endpoint.region().is_none())
-        else {
+        let Some(service) = &self.metadata_service else { return true };
+        if session.endpoint.region().is_some() {
             return true;
-        };
+        }
+
         match service.region(TokenClient::new(&session.dialer, &session.clock)).await {
             Ok(region) if session.endpoint.set_region(&region) => {
                 tracing::info!(

@@ -81,15 +81,16 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     }
 
     let is_set = |text: &&str| !text.trim().is_empty();
-    let of_variable = KEY_VARIABLES
+    let from_variable = KEY_VARIABLES
         .iter()
         .find_map(|name| Some(CredentialSource::Token(Secret::new(env.get_raw(name).filter(is_set)?), name)));
     let named = settings.named_file()?.map(CredentialSource::File);
-    config.credentials = match settings.credentials {
+
+    let credentials = match settings.credentials {
         "anonymous" => None,
-        "env" => of_variable,
+        "env" => from_variable,
         "auto" | "file" => {
-            named.or(of_variable).or_else(|| usual_file(config, settings).map(CredentialSource::File))
+            named.or(from_variable).or_else(|| usual_file(config, settings).map(CredentialSource::File))
         }
         other => {
             return Err(SettingError::invalid(
@@ -98,8 +99,8 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
                 "write auto or anonymous for a registry",
             ));
         }
-    }
-    .unwrap_or(CredentialSource::Anonymous);
+    };
+    config.credentials = credentials.unwrap_or(CredentialSource::Anonymous);
     Ok(())
 }
 
@@ -111,13 +112,14 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
     let path_in = |variable| settings.env.get(variable).map(PathBuf::from);
     let in_home = |folder| Some(settings.engine_home.as_ref()?.join(folder));
-    let of_podman = |folder: PathBuf| folder.join("containers/auth.json");
-    let of_user = PathBuf::from(format!("/run/containers/{}/auth.json", getuid()));
+    let podman_file = |folder: PathBuf| folder.join("containers/auth.json");
+    let user_file = PathBuf::from(format!("/run/containers/{}/auth.json", getuid()));
+
     let files = [
         path_in("REGISTRY_AUTH_FILE"),
         path_in("DOCKER_CONFIG").or(in_home(".docker")).map(|folder| folder.join("config.json")),
-        Some(path_in("XDG_RUNTIME_DIR").map_or(of_user, of_podman)),
-        path_in("XDG_CONFIG_HOME").or(in_home(".config")).map(of_podman),
+        Some(path_in("XDG_RUNTIME_DIR").map_or(user_file, podman_file)),
+        path_in("XDG_CONFIG_HOME").or(in_home(".config")).map(podman_file),
     ];
 
     let existing: Vec<_> = files.into_iter().flatten().filter(|path| path.exists()).collect();

@@ -140,11 +140,17 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
 
 /// Returns the connector's keys, and falls back to those of Alibaba's SDKs.
 fn key_pair(settings: &Settings<'_>) -> Result<Option<CredentialSource>, SettingError> {
-    let of_connector =
+    let connector_keys =
         settings.key_pair(["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"])?;
-    let of_sdks =
-        ["ALIBABA_CLOUD_ACCESS_KEY_ID", "ALIBABA_CLOUD_ACCESS_KEY_SECRET", "ALIBABA_CLOUD_SECURITY_TOKEN"];
-    if of_connector.is_some() { Ok(of_connector) } else { settings.key_pair(of_sdks) }
+    if connector_keys.is_some() {
+        return Ok(connector_keys);
+    }
+
+    settings.key_pair([
+        "ALIBABA_CLOUD_ACCESS_KEY_ID",
+        "ALIBABA_CLOUD_ACCESS_KEY_SECRET",
+        "ALIBABA_CLOUD_SECURITY_TOKEN",
+    ])
 }
 
 fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {

@@ -72,10 +72,10 @@ fn parse_url(text: &str) -> Option<Parsed> {
 }
 
 fn in_arn(text: &str) -> Parsed {
-    let resource = text.splitn(6, ':').nth(5).filter(|_| text.to_ascii_lowercase().contains(":s3:::"));
-    resource
-        .map(Location::in_bucket)
-        .ok_or("of ARNs, only those of buckets have a name to load from; an access point has an alias")
+    match text.splitn(6, ':').nth(5) {
+        Some(resource) if text.to_ascii_lowercase().contains(":s3:::") => Ok(Location::in_bucket(resource)),
+        _ => Err("of ARNs, only those of buckets have a name to load from; an access point has an alias"),
+    }
 }
 
 /// Splits `PROFILE@BUCKET`.
@@ -105,8 +105,8 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         let path = address.object_path()?;
         let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
         let bucket = bucket.ok_or("the page of the console is not that of a bucket or an object")?;
-        let (prefix, region) =
-            (address.parameter("prefix")?.unwrap_or_default(), address.parameter("region")?);
+        let prefix = address.parameter("prefix")?.unwrap_or_default();
+        let region = address.parameter("region")?;
         Ok(Some(Location { prefix, region, ..Location::in_bucket(bucket.trim_end_matches('/')) }))
     } else if let Some(labels) = strip_aws_domain(host) {
         in_aws(labels, &address.object_path()?).map(Some).ok_or("the host name is not one of S3")

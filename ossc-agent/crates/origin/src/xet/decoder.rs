@@ -64,7 +64,8 @@ impl Decoder {
     /// The next unpacked bytes, at most `max`. `None` if more of the response is needed.
     pub(crate) fn take(&mut self, max: usize) -> Option<&[u8]> {
         let bytes = self.buffer[self.output.clone()].chunks(max.max(1)).next()?;
-        (self.output.start, self.pending) = (self.output.start + bytes.len(), 0);
+        self.output.start += bytes.len();
+        self.pending = 0;
         Some(bytes)
     }
 
@@ -75,7 +76,8 @@ impl Decoder {
 
     /// Processes `count` bytes that were put into [`Self::room`].
     pub(crate) fn advance(&mut self, count: usize) -> Result<(), &'static str> {
-        (self.filled, self.pending) = (self.filled + count, self.pending + count);
+        self.filled += count;
+        self.pending += count;
         self.packed_left = self.packed_left.saturating_sub(count as u64);
         if !self.room().is_empty() {
             return Ok(());
@@ -100,8 +102,11 @@ impl Decoder {
         }
 
         let left = self.unpacked_left.checked_sub(header.unpacked as u64);
-        let left = left.filter(|left| (*left == 0) == self.chunks.is_empty());
-        self.unpacked_left = left.ok_or("the chunks do not add up to their term")?;
+        self.unpacked_left = match left {
+            Some(left) if (left == 0) == self.chunks.is_empty() => left,
+            _ => return Err("the chunks do not add up to their term"),
+        };
+
         let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(header.unpacked);
         self.skip -= skipped as u64;
         if skipped < header.unpacked {
@@ -147,7 +152,9 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 
     let [flags, _block_size, rest @ ..] = frame.strip_prefix(&MAGIC.to_le_bytes())? else { return None };
     let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
-    let (mut rest, mut filled) = (rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?, 0);
+    let mut rest = rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?;
+
+    let mut filled = 0;
     loop {
         let (size, after) = rest.split_first_chunk()?;
         let size = u32::from_le_bytes(*size);
@@ -171,7 +178,9 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
     let groups =
         [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());
-    let ([a, b, c, d], (words, tail)) = (groups, output.as_chunks_mut());
+    let [a, b, c, d] = groups;
+    let (words, tail) = output.as_chunks_mut();
+
     for (word, (((a, b), c), d)) in words.iter_mut().zip(a.iter().zip(b).zip(c).zip(d)) {
         *word =
             (u32::from(*a) | u32::from(*b) << 8 | u32::from(*c) << 16 | u32::from(*d) << 24).to_le_bytes();

@@ -88,6 +88,10 @@ pub(crate) fn parse<A: Clone>(
             chunks: range.start - chunks.start..range.end - chunks.start,
         })
     };
-    let terms = document.terms.iter().map(term).collect::<Option<_>>();
-    Ok(terms.filter(|_| (wanted.end()..=size).contains(&end)).ok_or(WRONG)?)
+
+    let terms: Vec<_> = document.terms.iter().map(term).collect::<Option<_>>().ok_or(WRONG)?;
+    if !(wanted.end()..=size).contains(&end) {
+        return Err(WRONG.into());
+    }
+    Ok(terms)
 }

@@ -63,7 +63,9 @@ impl Bucket for Container {
 
     async fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> Result<Page> {
         let mut query = vec![("restype", "container"), ("comp", "list"), ("include", "metadata")];
-        query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
+        if !prefix.is_empty() {
+            query.push(("prefix", prefix));
+        }
         if let Some(Cursor::Token(marker)) = cursor {
             query.push(("marker", marker));
         }

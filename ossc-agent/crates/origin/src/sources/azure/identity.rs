@@ -175,7 +175,8 @@ impl CredentialProvider for Principal {
     }
 
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
-        let (proof, scope) = (self.proof.expose(), format!("{RESOURCE}/.default"));
+        let proof = self.proof.expose();
+        let scope = format!("{RESOURCE}/.default");
         let mut form =
             vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
 
@@ -188,7 +189,8 @@ impl CredentialProvider for Principal {
                 let certificate = CertificateDer::from_pem_slice(assertion.as_bytes())
                     .map_err(|_| CredentialsError::permanent("the file has no certificate in PEM format"))?;
                 let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
-                let (id, unique) = (&self.client_id, fastrand::u128(..).to_string());
+                let id = &self.client_id;
+                let unique = fastrand::u128(..).to_string();
                 let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": unique});
                 assertion = client.sign_jwt(header, claims, &assertion)?.into();
             }

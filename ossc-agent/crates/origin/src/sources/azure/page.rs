@@ -85,11 +85,9 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
         let object = checked_object(key, base, size, &properties.etag, modified, PROVIDER.polynomial)?;
         let object = Object { digest: md5(&properties.blob_type, &properties.md5), ..object };
         let is_archived = properties.access_tier == "Archive";
-        objects.extend((!object.name.is_empty()).then_some(ListedObject {
-            object,
-            is_symlink: false,
-            is_archived,
-        }));
+        if !object.name.is_empty() {
+            objects.push(ListedObject { object, is_symlink: false, is_archived });
+        }
     }
 
     Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
@@ -97,5 +95,6 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
 
 /// Returns the MD5 that the upload stored, if any. Only block blobs count: other types keep a stale MD5 after a write.
 pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
-    Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?).filter(|_| blob_type == "BlockBlob")
+    let digest = Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?);
+    if blob_type == "BlockBlob" { digest } else { None }
 }

@@ -35,21 +35,25 @@ impl<'a> ConnectionString<'a> {
     }
 
     /// Returns the endpoint of an account. An empty connection string uses `env_suffix`, the value of [`SUFFIX`].
-    fn endpoint(&self, account: Option<&str>, of_variable: Option<&str>) -> Option<String> {
+    fn endpoint(&self, account: Option<&str>, env_suffix: Option<&str>) -> Option<String> {
         let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
-        let suffix = if self.0.is_empty() { of_variable } else { self.get("EndpointSuffix") };
-        // run:ai's streamer wants the suffix with the name of the service, and other programs without it.
+        let suffix = if self.0.is_empty() { env_suffix } else { self.get("EndpointSuffix") };
+        // run:ai's streamer expects the suffix with the name of the service, and other programs without it.
         let suffix =
             suffix.unwrap_or("core.windows.net").trim_start_matches("blob.").trim_start_matches("dfs.");
-        self.get("BlobEndpoint")
-            .map(str::to_owned)
-            .or_else(|| Some(format!("{scheme}://{}.blob.{suffix}", account?)))
+
+        match self.get("BlobEndpoint") {
+            Some(endpoint) => Some(endpoint.to_owned()),
+            None => Some(format!("{scheme}://{}.blob.{suffix}", account?)),
+        }
     }
 }
 
 pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     config.proxy_variables = settings.proxy_variables();
-    let (bucket, endpoint) = (config.bucket.clone(), config.endpoint.clone());
+
+    let bucket = config.bucket.clone();
+    let endpoint = config.endpoint.clone();
     let mut parts = bucket.split('@');
     let container = parts.next().unwrap_or_default();
     let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
@@ -74,26 +78,39 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         check_bucket(&config.bucket)
             .map_err(|wanted| SettingError::invalid("storage account", "***", wanted))?;
     }
-    let endpoint = Some(endpoint.clone())
-        .filter(|text| !text.is_empty())
-        .or_else(|| connection.endpoint(account, settings.first_word(SUFFIX)));
+
+    let endpoint = if endpoint.is_empty() {
+        connection.endpoint(account, settings.first_word(SUFFIX))
+    } else {
+        Some(endpoint.clone())
+    };
     let missing = SettingError::Missing {
         what: "storage account",
         flag: "--from az://CONTAINER@ACCOUNT/PREFIX/",
         env: ACCOUNT[0],
         key: "from",
     };
-    // Messages show the endpoint, so a SAS that was pasted with it must go.
-    endpoint
-        .ok_or(missing)?
-        .split('?')
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches('/')
-        .clone_into(&mut config.endpoint);
-    let (choice, is_azure) = (settings.credentials.to_ascii_lowercase(), is_of_azure(&config.endpoint));
+    let endpoint = endpoint.ok_or(missing)?;
+    // Messages show the endpoint, so strip a SAS that was pasted with it.
+    let without_query = endpoint.split('?').next().unwrap_or_default();
+    without_query.trim_end_matches('/').clone_into(&mut config.endpoint);
+
+    let is_azure = is_of_azure(&config.endpoint);
+    config.credentials = choose_credentials(settings, &connection, account, are_keys_usable, is_azure)?;
+    Ok(())
+}
+
+/// Chooses the credentials, in the order that the header of this file describes.
+fn choose_credentials(
+    settings: &mut Settings<'_>,
+    connection: &ConnectionString<'_>,
+    account: Option<&str>,
+    are_keys_usable: bool,
+    is_azure: bool,
+) -> Result<CredentialSource, SettingError> {
+    let choice = settings.credentials.to_ascii_lowercase();
     let keys = if choice == "auto" || choice == "env" {
-        keys(settings, &connection, account, are_keys_usable)?
+        keys(settings, connection, account, are_keys_usable)?
     } else {
         None
     };
@@ -106,7 +123,8 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     ]
     .into_iter()
     .find(|(name, kind)| selection.allows(*kind) && settings.env.get(name).is_some());
-    config.credentials = match (&*choice, keys, proof) {
+
+    let credentials = match (&*choice, keys, proof) {
         (_, Some(keys), _) => keys,
         // The secret of a pod sets the variables of `env`, so they must not lead to a file.
         ("env", ..) => principal(settings, SECRET)?,
@@ -126,7 +144,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
             ));
         }
     };
-    Ok(())
+    Ok(credentials)
 }
 
 /// Finds a SAS or a key. `are_usable` means that the variables with a bare SAS or key belong to this account.

@@ -38,7 +38,8 @@ impl AzureSigner {
         })?;
 
         let [start, end] = [now - VALIDITY, now + VALIDITY].map(format_time);
-        let (account, container) = (&keys.access_key_id, &self.0);
+        let account = &keys.access_key_id;
+        let container = &self.0;
         let text =
             format!("rl\n{start}\n{end}\n/blob/{account}/{container}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n");
         let signature = STANDARD.encode(mac::<Hmac<Sha256>>(&key, text.as_bytes())?);
@@ -60,8 +61,10 @@ impl Signer for AzureSigner {
         keys: &Credentials,
         _: SystemTime,
     ) -> Result<Vec<Header>> {
-        let token = keys.bearer_token().filter(|token| !is_sas(token));
-        Ok(Vec::from_iter(token.map(|_| keys.authorization())))
+        match keys.bearer_token() {
+            Some(token) if !is_sas(token) => Ok(vec![keys.authorization()]),
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn sign_target(&self, target: &str, keys: Option<&Credentials>, now: SystemTime) -> Result<String> {

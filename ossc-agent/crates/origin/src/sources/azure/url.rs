@@ -26,10 +26,9 @@ pub(super) fn parse(text: &str) -> Option<Parsed> {
         "as" if rest.starts_with('/') => after_scheme(rest).map(|at| in_account(&at.bucket, &at.prefix)),
         _ => parse_address(&WebAddress::parse(text)?)?,
     };
-    Some(
-        checked(location, check_bucket)
-            .map(|location| Location { signature: sas.map(Secret::new), ..location }),
-    )
+
+    let location = checked(location, check_bucket);
+    Some(location.map(|location| Location { signature: sas.map(Secret::new), ..location }))
 }
 
 /// Whether a text is a shared access signature. An access token has no `=` inside.
@@ -45,8 +44,12 @@ pub(crate) fn is_of_azure(endpoint: &str) -> bool {
 /// The account in the host name of Azure's endpoints, or in the path of Azurite's.
 pub(super) fn account_at(endpoint: &str) -> Option<&str> {
     let (server, path) = uri::split_address(endpoint);
-    let of_host = server.rsplit('/').next().filter(|host| host.contains(".blob."));
-    of_host.map_or(path.split('/').nth(1), |host| host.split('.').next()).filter(|name| !name.is_empty())
+    let blob_host = server.rsplit('/').next().filter(|host| host.contains(".blob."));
+    let account = match blob_host {
+        Some(host) => host.split('.').next(),
+        None => path.split('/').nth(1),
+    };
+    account.filter(|name| !name.is_empty())
 }
 
 /// Resolves `CONTAINER@HOST`. The `dfs` host of an account has the same data as its `blob` host.
@@ -74,20 +77,31 @@ fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
     let WebAddress { scheme, host, port, path, .. } = address;
     let server = format!("{scheme}://{}{port}", host.replacen(".dfs.", ".blob.", 1));
     let is_emulator = *port == ":10000" || path.starts_with("devstoreaccount1/");
-    (is_emulator || is_of_azure(&server)).then(|| {
-        let path = address.object_path()?;
-        let (first, rest) = path.split_once('/').unwrap_or((&path, ""));
-        let (endpoint, path) =
-            if is_of_azure(&server) { (server, &*path) } else { (format!("{server}/{first}"), rest) };
-        let location = in_account(account_at(&endpoint).unwrap_or_default(), path);
-        Ok(Location { endpoint: Some(endpoint), ..location })
-    })
+    if !is_emulator && !is_of_azure(&server) {
+        return None;
+    }
+
+    Some(locate_at_server(address, server))
 }
 
-/// Checks `CONTAINER` or `CONTAINER@ACCOUNT` (learn.microsoft.com "Naming rules and restrictions for Azure resources"). `$web` and
-/// `$root` are containers, too.
+/// Finds the account, which is in the host name at Azure and in the first segment of the path at Azurite.
+fn locate_at_server(address: &WebAddress<'_>, server: String) -> Parsed {
+    let path = address.object_path()?;
+    let (first, rest) = path.split_once('/').unwrap_or((&path, ""));
+    let (endpoint, path) =
+        if is_of_azure(&server) { (server, &*path) } else { (format!("{server}/{first}"), rest) };
+
+    let location = in_account(account_at(&endpoint).unwrap_or_default(), path);
+    Ok(Location { endpoint: Some(endpoint), ..location })
+}
+
+/// Checks `CONTAINER` or `CONTAINER@ACCOUNT` (learn.microsoft.com "Naming rules and restrictions for Azure resources").
+/// `$web` and `$root` are containers, too.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
-    let (container, account) = name.split_once('@').map_or((name, None), |(one, other)| (one, Some(other)));
+    let (container, account) = match name.split_once('@') {
+        Some((container, account)) => (container, Some(account)),
+        None => (name, None),
+    };
     let is_name = |name: &str, longest, more: &str| {
         (3..=longest).contains(&name.len())
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))

@@ -36,9 +36,14 @@ pub(crate) trait Bucket: HttpSource {
     /// Fetches one page of the objects below a prefix. Defaults to ListObjectsV2.
     fn page(&self, prefix: &str, cursor: Option<&Cursor>) -> impl Future<Output = Result<Page>> + Send {
         async move {
-            let (session, mut query) = (self.session(), vec![("max-keys", MAX_KEYS)]);
-            query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
-            query.extend((Self::PAGING != Paging::Plain).then_some(("encoding-type", "url")));
+            let session = self.session();
+            let mut query = vec![("max-keys", MAX_KEYS)];
+            if !prefix.is_empty() {
+                query.push(("prefix", prefix));
+            }
+            if Self::PAGING != Paging::Plain {
+                query.push(("encoding-type", "url"));
+            }
             match cursor {
                 None => query.push(("list-type", "2")),
                 Some(Cursor::Token(token)) => {
@@ -131,12 +136,16 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
         let page = bucket.page(prefix, cursor.as_ref()).await?;
 
         // Some S3-compatible stores return the same pages repeatedly, with new tokens.
-        let first = page.objects.first().filter(|_| is_plain).map(|first| first.object.key.clone());
+        let first = match page.objects.first() {
+            Some(first) if is_plain => Some(first.object.key.clone()),
+            _ => None,
+        };
         let token = match &page.next {
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
             _ => None,
         };
-        if first.into_iter().chain(token).any(|mark| !seen.insert(mark)) {
+        let is_repeated = first.into_iter().chain(token).any(|mark| !seen.insert(mark));
+        if is_repeated {
             match (cursor, objects.last()) {
                 (Some(Cursor::Token(_)), Some(last)) if is_plain => {
                     cursor = Some(Cursor::Marker(last.object.key.clone()));

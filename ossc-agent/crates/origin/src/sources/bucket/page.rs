@@ -114,7 +114,9 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
             checked_object(decode(&entry.key)?, base, entry.size, &entry.etag, modified, polynomial)?;
         let is_symlink = entry.kind == SYMLINK;
         let is_archived = head::is_archived(&entry.storage_class, entry.restore_info.as_deref());
-        objects.extend((!object.name.is_empty()).then_some(ListedObject { object, is_symlink, is_archived }));
+        if !object.name.is_empty() {
+            objects.push(ListedObject { object, is_symlink, is_archived });
+        }
     }
     Ok(Page { objects, next })
 }

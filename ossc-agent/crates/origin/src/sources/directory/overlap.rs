@@ -18,14 +18,16 @@ impl Config {
         let is_apart = !written.starts_with(&source);
 
         let check = move || {
-            let (source, written) = (resolve(&source), resolve(&written));
+            let source = resolve(&source);
+            let written = resolve(&written);
             // A single file may lie further down.
             let levels = if source.is_file() { 2 } else { usize::MAX };
-            (!is_within(&written, &source, usize::MAX) && !is_within(&source, &written, levels), written)
+            let overlaps = is_within(&written, &source, usize::MAX) || is_within(&source, &written, levels);
+            (!overlaps, written)
         };
 
         // The driver, which must not wait, has a folder of its own.
-        let pool = self.access.roots.is_none().then(|| ThreadPool::start(&self.access).ok()).flatten();
+        let pool = if self.access.roots.is_none() { ThreadPool::start(&self.access).ok() } else { None };
         let Some((is_apart, written)) = pool.and_then(|pool| pool.wait_for(TIMEOUT, check)) else {
             return is_apart;
         };

@@ -65,9 +65,11 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
     let mut found = HashSet::new();
     for one in &listed {
         let name = one.object.name.as_str();
-        found.extend(
-            Format::of(name).filter(|format| *format < Format::Other).map(|format| (folder(name), format)),
-        );
+        if let Some(format) = Format::of(name)
+            && format < Format::Other
+        {
+            found.insert((folder(name), format));
+        }
     }
 
     let is_copy = |one: &ListedObject| {
@@ -82,7 +84,9 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
     let (copies, chosen): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_copy);
 
     let mut skipped = SkippedObjects::default();
-    copies.iter().for_each(|one| skipped.add(one));
+    for copy in &copies {
+        skipped.add(copy);
+    }
     if skipped.objects > 0 {
         tracing::info!(
             event = "copies_skipped",

@@ -144,7 +144,10 @@ impl Repository {
 
         files.retain(|file| file.key.strip_prefix(prefix).is_some_and(is_below));
         files.sort_by(|a, b| a.key.cmp(&b.key));
-        files.iter_mut().for_each(|file| file.name = self.session.name(&file.key).to_owned());
+        for file in &mut files {
+            file.name = self.session.name(&file.key).to_owned();
+        }
+
         let listed = files
             .into_iter()
             .map(|object| ListedObject { object, is_symlink: false, is_archived: false })
@@ -173,6 +176,15 @@ pub(crate) fn file(
     let Some(etag) = id.and_then(parse_etag).filter(|_| size <= Object::MAX_SIZE) else {
         return Err(format!("{path} has no usable id or size"));
     };
-    let (polynomial, source) = (Polynomial::Xz, SourceId::default());
-    Ok(Object { name: path.clone(), key: path, size, etag, modified, digest, polynomial, source })
+
+    Ok(Object {
+        name: path.clone(),
+        key: path,
+        size,
+        etag,
+        modified,
+        digest,
+        polynomial: Polynomial::Xz,
+        source: SourceId::default(),
+    })
 }

@@ -36,7 +36,10 @@ impl Repository {
         if let Some(route) = file.get() {
             return Ok(route);
         }
-        let (this, owned, route) = (Arc::clone(self), object.clone(), self.at_hub(target));
+
+        let this = Arc::clone(self);
+        let owned = object.clone();
+        let route = self.at_hub(target);
         let found = search
             .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&owned, route).await }))
             .await;
@@ -57,7 +60,8 @@ impl Repository {
     async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
-            return self.pin_contents(&url, object, &route).await.and(Ok(route));
+            self.pin_contents(&url, object, &route).await?;
+            return Ok(route);
         }
 
         for _ in 0..MAX_REDIRECTS {
@@ -94,7 +98,11 @@ impl Repository {
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
 
         let listed = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256);
-        let Some(listed) = listed.filter(|_| response.status == 200) else { return Ok(()) };
+        let Some(listed) = listed else { return Ok(()) };
+        if response.status != 200 {
+            return Ok(());
+        }
+
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
             return Err(Error::changed(url, &object.etag, &ETag::new(&hex(&found)), false));
@@ -112,16 +120,21 @@ impl Repository {
         // Mirrors may have ids of another kind.
         let found =
             found.and_then(parse_etag).filter(|etag| etag.as_str().len() == object.etag.as_str().len());
-        if let Some(found) = found.filter(|found| *found != object.etag) {
+        if let Some(found) = found
+            && found != object.etag
+        {
             return Err(Error::changed(url, &object.etag, &found, false));
         }
 
         let size = response.header("x-linked-size").and_then(|size| size.parse::<u64>().ok());
-        match size.filter(|size| *size != object.size) {
-            Some(size) => {
-                Err(Error::protocol(url, format!("the hub has {size} bytes, but listed {}", object.size)))
-            }
-            None => Ok(()),
+        if let Some(size) = size
+            && size != object.size
+        {
+            return Err(Error::protocol(
+                url,
+                format!("the hub has {size} bytes, but listed {}", object.size),
+            ));
         }
+        Ok(())
     }
 }

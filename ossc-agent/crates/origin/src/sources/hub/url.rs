@@ -66,7 +66,10 @@ fn parse_page(path: &str) -> Parsed {
     }
 
     let names_revision = ["tree", "blob", "resolve", "raw", "commit", "view"].contains(&tab);
-    let revision = parts.next().filter(|_| names_revision).map(decode).transpose()?;
+    let revision = match parts.next() {
+        Some(revision) if names_revision => Some(decode(revision)?),
+        _ => None,
+    };
     let below = parts.collect::<Vec<_>>().join("/");
     let below = if revision.is_some() && tab != "commit" { decode(&below)? } else { String::new() };
     checked(&repository, revision, &below)
@@ -100,8 +103,8 @@ fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
     if revision.as_ref().is_some_and(|name| !is_revision(name)) {
         return Err("the revision must be a branch, a tag or a commit");
     }
-    let (bucket, prefix) = (repository.to_owned(), path.to_owned());
-    Ok(Location { bucket, prefix, revision, ..Location::default() })
+
+    Ok(Location { bucket: repository.to_owned(), prefix: path.to_owned(), revision, ..Location::default() })
 }
 
 /// Whether a hub accepts this as the name of a model.

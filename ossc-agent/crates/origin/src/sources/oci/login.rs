@@ -99,8 +99,9 @@ impl Login {
         let host = self.server.host_header();
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
         let is_bearer = challenge.to_ascii_lowercase().starts_with("bearer");
-        let (Some(realm), true) = (parameter("realm"), is_bearer) else {
-            return Ok(keys.filter(|keys| keys.access_key_id != REFRESH_TOKEN));
+        let realm = match parameter("realm") {
+            Some(realm) if is_bearer => realm,
+            _ => return Ok(keys.filter(|keys| keys.access_key_id != REFRESH_TOKEN)),
         };
 
         if self.server.tls && !realm.starts_with("https://") {
@@ -110,7 +111,10 @@ impl Login {
         let client = TokenClient { named_by: Some(&self.server), ..client };
         let scope = format!("repository:{}:pull", self.name);
         let mut form = vec![("scope", scope.as_str())];
-        form.extend(parameter("service").map(|service| ("service", service)));
+        if let Some(service) = parameter("service") {
+            form.push(("service", service));
+        }
+
         if let Some(keys) = &keys
             && keys.access_key_id == REFRESH_TOKEN
         {
@@ -122,6 +126,7 @@ impl Login {
         let basic = keys.as_ref().map(|keys| keys.authorization());
         let header = basic.as_ref().map(|(name, value)| (*name, value.as_str()));
         let url = format!("{realm}{}{}", if realm.contains('?') { '&' } else { '?' }, uri::query(&form));
-        client.token(&client.get(&url, header.as_slice()).await?).map(Some)
+        let response = client.get(&url, header.as_slice()).await?;
+        client.token(&response).map(Some)
     }
 }

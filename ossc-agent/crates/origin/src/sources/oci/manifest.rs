@@ -119,8 +119,8 @@ impl Manifest {
     /// For an index, the digest of its manifest for this machine, or else of the first one.
     pub(crate) fn in_index(&self) -> Option<Digest> {
         let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-        let of_machine = self.manifests.iter().find(|entry| entry.platform["architecture"] == own);
-        sha256(&of_machine.or(self.manifests.first())?.digest)
+        let for_this_machine = self.manifests.iter().find(|entry| entry.platform["architecture"] == own);
+        sha256(&for_this_machine.or(self.manifests.first())?.digest)
     }
 
     /// Returns the time to use for all files, because layers carry none.
@@ -132,8 +132,8 @@ impl Manifest {
     /// The digest of the configuration, if that is the Kitfile of a ModelKit without a layer for its model.
     pub(super) fn kitfile_without_model(&self) -> Option<Digest> {
         let has_model = self.layers.iter().any(|layer| layer.media_type.contains(".modelkit.model."));
-        sha256(&self.config.digest)
-            .filter(|_| self.config.media_type.contains(".modelkit.config.") && !has_model)
+        let is_kitfile = self.config.media_type.contains(".modelkit.config.");
+        if is_kitfile && !has_model { sha256(&self.config.digest) } else { None }
     }
 
     /// Returns the ModelKit that contains this one's model. See [`Self::kitfile_without_model`] for `kitfile`.
@@ -174,13 +174,17 @@ impl Manifest {
                 self.layers.len()
             ));
         }
-        let (is_image, base_layers) = (self.is_image(), self.base_layers());
+
+        let is_image = self.is_image();
+        let base_layers = self.base_layers();
         let layer = |(index, layer): (usize, &Descriptor)| {
             let fail = |reason: &str| {
                 format!("layer {} ({}, {}) {reason}", index + 1, layer.media_type, ByteSize(layer.size))
             };
-            let digest = sha256(&layer.digest).filter(|_| layer.size <= Object::MAX_SIZE);
-            let digest = digest.ok_or_else(|| fail("has no SHA-256 or no usable size"))?;
+            let digest = match sha256(&layer.digest) {
+                Some(digest) if layer.size <= Object::MAX_SIZE => digest,
+                _ => return Err(fail("has no SHA-256 or no usable size")),
+            };
             Ok(Layer {
                 digest,
                 size: layer.size,
@@ -196,23 +200,33 @@ impl Manifest {
         let kind = &layer.media_type;
         let name = layer.name();
         // oras labels each file as a tar.
-        let is_of_oras = !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
-        if layer.is_compressed() || kind.ends_with(".tar") && !is_of_oras {
+        let is_oras_file =
+            !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
+
+        if layer.is_compressed() || kind.ends_with(".tar") && !is_oras_file {
             let of_file = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
-            Ok(Packing::Tar { folder: if is_image || of_file.is_some() { "models/" } else { "" }, of_file })
+            let folder = if is_image || of_file.is_some() { "models/" } else { "" };
+            Ok(Packing::Tar { folder, of_file })
         } else if let Some(name) = name {
             Ok(Packing::Raw(name.to_owned()))
         } else {
-            let license = kind.ends_with(".license").then_some(("", "LICENSE", ""));
-            let role = ROLES.into_iter().find(|(end, ..)| kind.ends_with(end)).or(license);
-            let (_, stem, extension) =
-                role.ok_or("has no file name; Ollama's models load only if they are GGUF files")?;
-            let count =
-                |layers: usize| self.layers.iter().take(layers).filter(|it| it.media_type == *kind).count();
-            let (number, all) = (count(index + 1), count(MAX_LAYERS));
-            let part = if all > 1 { format!("-{number:05}-of-{all:05}") } else { String::new() };
-            Ok(Packing::Raw(format!("{stem}{part}{extension}")))
+            self.name_by_role(index, kind).map(Packing::Raw)
         }
+    }
+
+    /// Derives a file name from the media type of an unnamed layer. Layers of the same type are numbered.
+    fn name_by_role(&self, index: usize, kind: &str) -> Result<String, String> {
+        let license = kind.ends_with(".license").then_some(("", "LICENSE", ""));
+        let role = ROLES.into_iter().find(|(end, ..)| kind.ends_with(end)).or(license);
+        let (_, stem, extension) =
+            role.ok_or("has no file name; Ollama's models load only if they are GGUF files")?;
+
+        let count =
+            |layers: usize| self.layers.iter().take(layers).filter(|it| it.media_type == kind).count();
+        let number = count(index + 1);
+        let all = count(MAX_LAYERS);
+        let part = if all > 1 { format!("-{number:05}-of-{all:05}") } else { String::new() };
+        Ok(format!("{stem}{part}{extension}"))
     }
 }
 

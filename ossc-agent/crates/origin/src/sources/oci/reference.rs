@@ -22,7 +22,9 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     let (name, rest) = rest.split_at(rest.find([':', '@']).unwrap_or(rest.len()));
     let (version, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let (tag, digest) = version.split_once('@').map_or((version, None), |(tag, digest)| (tag, Some(digest)));
-    let (name, tag) = (name.trim_end_matches('/'), tag.strip_prefix(':').unwrap_or("latest"));
+    let name = name.trim_end_matches('/');
+    let tag = tag.strip_prefix(':').unwrap_or("latest");
+
     let is_word = |word: &str| {
         word.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '_')
             && word.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
@@ -31,7 +33,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     let library = if host == default && !name.contains('/') { "library/" } else { "" };
     let bucket = format!("{}/{library}{name}", host.to_ascii_lowercase());
     let endpoint = Some(endpoint(&bucket));
-    Some(if host.contains('@') || Authority::parse(host).is_err() {
+
+    let location = if host.contains('@') || Authority::parse(host).is_err() {
         Err(
             "write oci://HOST[:PORT]/NAME:TAG, and log in with `docker login` instead of a password in the URL",
         )
@@ -43,7 +46,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     } else {
         let revision = Some(digest.unwrap_or(tag).to_owned());
         Ok(Location { bucket, prefix: prefix.to_owned(), revision, endpoint, ..Location::default() })
-    })
+    };
+    Some(location)
 }
 
 /// The server of `HOST/NAME`. Like Docker, it expects no TLS on this machine.

@@ -77,7 +77,15 @@ struct ImageLayer {
     ranged: OnceCell<Option<Vec<Object>>>,
 }
 
-/// What some layers add up to.
+/// What is known about one layer before it is applied.
+struct LayerChanges {
+    /// The layer is read as a stream, not by ranges.
+    is_stream: bool,
+    /// `None` until the layer is unpacked.
+    changes: Option<Vec<Change>>,
+}
+
+/// The result of applying some layers.
 #[derive(Debug, Default)]
 struct Contents {
     overlay: Overlay,
@@ -99,8 +107,8 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     }
 
     let name = config.bucket.split_once('/').unwrap_or_default().1.to_owned();
-    let (path, reference) =
-        (format!("{}/v2/{name}", session.endpoint.base), config.revision.clone().unwrap_or_default());
+    let path = format!("{}/v2/{name}", session.endpoint.base);
+    let reference = config.revision.clone().unwrap_or_default();
     let login = Login {
         keys: config.credentials.clone(),
         server: session.endpoint.authority().clone(),
@@ -164,13 +172,8 @@ impl Registry {
         let Layer { digest, size, packing, .. } = layer;
         let (folder, of_file) = match packing {
             Packing::Raw(name) => {
-                return Ok(Some(vec![self.object(
-                    image,
-                    name,
-                    *size,
-                    &digest.to_string(),
-                    Some(digest.clone()),
-                )?]));
+                let object = self.object(image, name, *size, &digest.to_string(), Some(digest.clone()))?;
+                return Ok(Some(vec![object]));
             }
             Packing::Tar { folder, of_file } => (folder, of_file),
         };
@@ -184,13 +187,8 @@ impl Registry {
         let mut files = Vec::new();
         for member in members {
             let id = format!("{digest}-{}-{size}", member.range.start());
-            files.push(self.object(
-                image,
-                &member.name,
-                member.range.len(),
-                &id,
-                member.digest.or(of_file.clone()),
-            )?);
+            let file_digest = member.digest.or(of_file.clone());
+            files.push(self.object(image, &member.name, member.range.len(), &id, file_digest)?);
         }
 
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
@@ -206,10 +204,11 @@ impl Registry {
     fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
         let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
         // Release 0.5 stored a sparse file as it appears in the archive, so such a layer is unpacked again.
-        if entries
-            .iter()
-            .any(|it| matches!(it, LayerEntry::File { name, .. } if SparseFile::is_stand_in(name)))
-        {
+        let is_stand_in = |entry: &LayerEntry| match entry {
+            LayerEntry::File { name, .. } => SparseFile::is_stand_in(name),
+            _ => false,
+        };
+        if entries.iter().any(is_stand_in) {
             return None;
         }
 
@@ -217,8 +216,8 @@ impl Registry {
             Ok(match entry {
                 LayerEntry::File { name, size, crc64 } => {
                     let name = if let Packing::Raw(name) = &layer.layer.packing { name } else { &name };
-                    let (etag, digest) =
-                        (layer.packed.etag_of(index), Digest::from_crc64(Polynomial::Xz, crc64));
+                    let etag = layer.packed.etag_of(index);
+                    let digest = Digest::from_crc64(Polynomial::Xz, crc64);
                     Change::File(self.object(image, name, size, etag.as_str(), Some(digest))?)
                 }
                 LayerEntry::HardLink { name, target } => Change::HardLink { name, target },
@@ -231,19 +230,17 @@ impl Registry {
     }
 
     /// Decides how a layer is read, and finds its changes if they are known.
-    async fn changes(
-        &self,
-        image: &Image,
-        layer: &ImageLayer,
-        must_stream: bool,
-    ) -> Result<(bool, Option<Vec<Change>>)> {
+    async fn changes(&self, image: &Image, layer: &ImageLayer, must_stream: bool) -> Result<LayerChanges> {
         if let Some(changes) = self.unpacked_changes(image, layer) {
-            return Ok((true, Some(changes?)));
-        } else if must_stream || layer.layer.is_compressed || self.redirects_to_http(image).await {
-            return Ok((true, None));
+            return Ok(LayerChanges { is_stream: true, changes: Some(changes?) });
         }
+        if must_stream || layer.layer.is_compressed || self.redirects_to_http(image).await {
+            return Ok(LayerChanges { is_stream: true, changes: None });
+        }
+
         let files = layer.ranged.get_or_try_init(|| self.ranged_files(image, &layer.layer)).await?;
-        Ok((files.is_none(), files.clone().map(|files| files.into_iter().map(Change::File).collect())))
+        let changes = files.clone().map(|files| files.into_iter().map(Change::File).collect());
+        Ok(LayerChanges { is_stream: files.is_none(), changes })
     }
 
     /// Checks where the largest layer redirects to. An error is ignored: the load will hit it again and report it.
@@ -262,7 +259,8 @@ impl Registry {
     /// Reads the headers of a tar layer. They may be corrupted in transit, so every error except an exceeded limit is
     /// retryable.
     async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
-        let (target, blob) = (self.session().object_url(""), format!("{}/blobs/sha256:{digest}", self.path));
+        let target = self.session().object_url("");
+        let blob = format!("{}/blobs/sha256:{digest}", self.path);
         let invalid = |reason: &str| {
             Error::protocol(&target, format!("layer sha256:{digest}: {}", sanitize_for_log(reason)))
         };
@@ -328,8 +326,8 @@ impl Registry {
                     (Some(folder), if folder.is_empty() { "tar" } else { "image" })
                 }
             };
-            let (id, name) =
-                (format!("{}_{way}", layer.digest), format!("layer sha256:{:.12}", layer.digest.to_string()));
+            let id = format!("{}_{way}", layer.digest);
+            let name = format!("layer sha256:{:.12}", layer.digest.to_string());
             let etag = format!("{id}{}", Object::LAYER_MARK);
             let object = file(name, layer.size, Some(&etag), Some(layer.digest.clone()), manifest.created())?;
             Ok(ImageLayer { layer, packed: PackedLayer { id, object, folder }, ranged: OnceCell::new() })
@@ -352,7 +350,7 @@ impl Registry {
         let changes: Vec<_> = stream::iter(changes).buffered(MAX_PARALLEL_LAYERS).try_collect().await?;
 
         let mut contents = Contents::default();
-        for (layer, (is_stream, changes)) in layers.into_iter().zip(changes) {
+        for (layer, LayerChanges { is_stream, changes }) in layers.into_iter().zip(changes) {
             contents.has_streams |= is_stream;
             match changes {
                 None => contents.packed.push(layer.packed.object.clone()),
@@ -393,7 +391,8 @@ impl Registry {
         if !packed.is_empty() {
             packed.extend(overlay.files().unwrap_or_default());
             return Ok(packed);
-        } else if let Some(name) = overlay.replaced.as_ref().filter(|_| !is_image) {
+        }
+        if !is_image && let Some(name) = &overlay.replaced {
             return Err(refuse(format!("it has two files named {name}")));
         }
 
@@ -412,7 +411,8 @@ impl Registry {
             match self.read_files().await {
                 // The session already retries the other kinds of failure.
                 Err(error @ Error::Protocol { .. }) => {
-                    tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
+                    let delay = retry.next_delay(&error, fastrand::f64()).ok_or(error)?;
+                    tokio::time::sleep(delay).await;
                 }
                 result => return result,
             }

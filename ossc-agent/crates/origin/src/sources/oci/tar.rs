@@ -54,16 +54,23 @@ pub(crate) struct TarIndex {
 impl TarIndex {
     /// Returns the range that [`Self::add`] needs next from a layer of `size` bytes, or `None` when it is done.
     pub(crate) fn next_range(&self, size: u64) -> Option<ByteRange> {
-        (self.position < size && !self.needs_stream)
-            .then(|| ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
+        if self.position >= size || self.needs_stream {
+            return None;
+        }
+        Some(ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
     }
 
     /// Indexes the bytes of the range from [`Self::next_range`]. The model is in `folder`.
     pub(crate) fn add(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let start = self.position;
         self.add_entries(window, size, folder)?;
-        self.short_steps += u32::from(self.position < size && self.position - start < SHORT_STEP_BYTES);
-        self.needs_stream |= self.short_steps >= MAX_SHORT_STEPS && size <= MAX_STREAMED_BYTES;
+
+        if self.position < size && self.position - start < SHORT_STEP_BYTES {
+            self.short_steps += 1;
+        }
+        if self.short_steps >= MAX_SHORT_STEPS && size <= MAX_STREAMED_BYTES {
+            self.needs_stream = true;
+        }
         Ok(())
     }
 
@@ -73,7 +80,8 @@ impl TarIndex {
     }
 
     fn add_entries(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
-        let (start, end) = (self.position, self.position + window.len() as u64);
+        let start = self.position;
+        let end = self.position + window.len() as u64;
         let first = start.next_multiple_of(RECORD_BYTES);
         let part = |from: u64, to: u64| {
             let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
@@ -123,8 +131,9 @@ impl TarIndex {
             let is_read = stop <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
             let kept = part(self.position, if is_read { stop } else { at });
             self.tail.extend(kept);
-            (self.position, self.entries, self.kept_bytes) =
-                (stop, self.entries + 1, self.kept_bytes + kept.len());
+            self.position = stop;
+            self.entries += 1;
+            self.kept_bytes += kept.len();
             if self.exceeds_limits() {
                 return Err(format!(
                     "it has more than {MAX_ENTRIES} entries, or {} MiB of headers",
@@ -137,7 +146,9 @@ impl TarIndex {
             }
             let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(part(at, stop)))
                 .filter(|_| is_read || stop == at);
-            self.members.extend(name.map(|name| Member { name, range: ByteRange::new(at, stop), digest }));
+            if let Some(name) = name {
+                self.members.push(Member { name, range: ByteRange::new(at, stop), digest });
+            }
             is_at_end = false;
         }
 

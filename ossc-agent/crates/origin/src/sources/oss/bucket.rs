@@ -55,7 +55,8 @@ struct LocationConstraint {
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
-    Ok(Source::Http(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?, signer })))
+    let session = config.session(endpoint, signer, observer)?;
+    Ok(Source::Http(Box::new(OssBucket { session, signer })))
 }
 
 impl Signer for OssSigner {
@@ -70,21 +71,21 @@ impl Signer for OssSigner {
         credentials: &Credentials,
         now: SystemTime,
     ) -> Result<Vec<Header>> {
-        match region.filter(|_| !self.is_v1) {
-            Some(region) => v4::sign(&v4::OSS, request, region, credentials, now),
-            None => v1::sign(request, credentials, now),
+        match region {
+            Some(region) if !self.is_v1 => v4::sign(&v4::OSS, request, region, credentials, now),
+            _ => v1::sign(request, credentials, now),
         }
     }
 
     fn wrong_settings(&self, endpoint: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
         let is_v1 = is_signed && (self.is_v1 || endpoint.region().is_none());
-        let of_v1 = (is_v1 && (400..500).contains(&error.status) && error.status != 404).then_some(
+        let v1_advice = (is_v1 && (400..500).contains(&error.status) && error.status != 404).then_some(
             "the request was signed with signature V1, which OSS refuses for new accounts and buckets: set OSS_REGION, such as \
              cn-hangzhou, for V4",
         );
         advice_on_setting(endpoint, &error.code, &error.ec)
             .into_iter()
-            .chain(of_v1.map(str::to_owned))
+            .chain(v1_advice.map(str::to_owned))
             .collect()
     }
 }
@@ -104,8 +105,12 @@ impl HttpSource for OssBucket {
         discover_style(session).await;
 
         let needs_region = session.endpoint.region().is_none() && !self.signer.is_v1;
-        let is_signed = async { matches!(session.credentials.get(&session.dialer).await, Ok(Some(_))) };
-        !needs_region || !is_signed.await || discover_region(session).await
+        if !needs_region {
+            return true;
+        }
+
+        let is_signed = matches!(session.credentials.get(&session.dialer).await, Ok(Some(_)));
+        !is_signed || discover_region(session).await
     }
 
     async fn head(&self, object: &Object, _: Ask) -> Result<Object> {
@@ -141,10 +146,11 @@ impl OssBucket {
     /// the credentials may not read the target by its own key.
     async fn digest_of_target(&self, link: &Object) -> Option<Digest> {
         let response = self.session.request(Method::GET, &link.key, &[("symlink", "")], &[]).await.ok()?;
-        let target =
-            self.stat_itself(&uri::decode(response.header("x-oss-symlink-target")?)?).await.ok()?.object;
-        // The link may have another target by now.
-        target.digest.filter(|_| target.etag == link.etag)
+        let target_key = uri::decode(response.header("x-oss-symlink-target")?)?;
+        let target = self.stat_itself(&target_key).await.ok()?.object;
+
+        // The link may have changed its target in the meantime.
+        if target.etag == link.etag { target.digest } else { None }
     }
 }
 

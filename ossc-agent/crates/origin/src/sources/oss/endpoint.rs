@@ -67,8 +67,12 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
             "OSS_REGION = '{region}' is not the region of the bucket: write its id, such as cn-hangzhou, or unset it"
         ));
     }
-    let given = Some(&endpoint.server)
-        .filter(|_| endpoint.may_use_path_style && WRONG_BUCKET_CODES.contains(&code))?;
+
+    if !endpoint.may_use_path_style || !WRONG_BUCKET_CODES.contains(&code) {
+        return None;
+    }
+
+    let given = &endpoint.server;
     let host = given.host.strip_prefix(&endpoint.bucket)?.strip_prefix('.')?;
     let without_bucket = Authority { host: host.to_owned(), ..given.clone() };
     Some(format!(
@@ -80,7 +84,7 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
 
 /// Parses the configured region. OSS's own endpoints need the exact id, while other servers may use any name.
 fn parse_region(text: &str, is_official: bool) -> Result<String> {
-    let city = is_official.then(|| domain::region_of_city(text)).flatten();
+    let city = if is_official { domain::region_of_city(text) } else { None };
     match city.or_else(|| domain::region_id(text)) {
         Some(id) => Ok(id),
         None if is_host_name(text) && !is_official => Ok(text.to_owned()),
@@ -93,7 +97,7 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let is_valid = (3..=63).contains(&name.len()) && name.bytes().all(is_plain);
-    is_valid.then_some(()).ok_or("the bucket name must be 3 to 63 of a-z, 0-9 and '-'")
+    if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 63 of a-z, 0-9 and '-'") }
 }
 
 /// Parses an endpoint in any form that users copy: a region alone, or a URL with the path to the bucket.
@@ -107,9 +111,10 @@ fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     let authority = Authority::parse(address)?;
 
     let path = path.trim_matches('/');
-    let is_of_bucket = path.strip_prefix(bucket).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let is_bucket_path =
+        path.strip_prefix(bucket).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     // Below OSS's own endpoints there are only objects, and OSS_PATH names those to load.
-    if path.is_empty() || is_of_bucket || AliyunEndpoint::parse(&authority.host).is_some() {
+    if path.is_empty() || is_bucket_path || AliyunEndpoint::parse(&authority.host).is_some() {
         Ok(authority)
     } else {
         Err("expected [http://|https://]host[:port] without a path")

@@ -49,13 +49,18 @@ impl AssumedRole {
             ("RoleSessionName", &self.session_name),
             DURATION,
         ];
-        query.extend(self.external_id.as_deref().map(|id| ("ExternalId", id)));
+        if let Some(id) = &self.external_id {
+            query.push(("ExternalId", id));
+        }
         let body = uri::query(&query);
 
         let build = |now| {
             let (server, path) = uri::split_address(&self.sts_url);
-            let (sts, path) = (Authority::parse(server)?, if path.is_empty() { "/" } else { path });
-            let (host, region) = (&sts.host_header(), &self.signing_region(&sts.host));
+            let sts = Authority::parse(server)?;
+            let path = if path.is_empty() { "/" } else { path };
+            let host = &sts.host_header();
+            let region = &self.signing_region(&sts.host);
+
             let request = sign::Request {
                 method: "POST",
                 bucket: "",

@@ -46,11 +46,8 @@ struct S3Bucket {
 }
 
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
-    at(
-        resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?,
-        config,
-        observer,
-    )
+    let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
+    at(endpoint, config, observer)
 }
 
 /// Opens the bucket at a resolved endpoint.
@@ -119,10 +116,14 @@ impl HttpSource for S3Bucket {
         if !self.needs_digest_request() {
             return (crc64_xz(header), true);
         }
-        match is_whole.then(|| offered(header)) {
-            Some(Some(Offered::Whole(digest))) => (Some(digest), true),
-            Some(None) => (None, true),
-            Some(Some(Offered::Composite(..))) | None => (None, false),
+        if !is_whole {
+            return (None, false);
+        }
+
+        match offered(header) {
+            Some(Offered::Whole(digest)) => (Some(digest), true),
+            Some(Offered::Composite(..)) => (None, false),
+            None => (None, true),
         }
     }
 }
@@ -158,9 +159,10 @@ impl S3Bucket {
         let response = response?;
 
         let mut found = head::parse(&self.session, key, &response)?;
-        let offered = match self.needs_digest_request() {
-            true => offered(&|name| response.header(name)),
-            false => crc64_xz(&|name| response.header(name)).map(Offered::Whole),
+        let offered = if self.needs_digest_request() {
+            offered(&|name| response.header(name))
+        } else {
+            crc64_xz(&|name| response.header(name)).map(Offered::Whole)
         };
         found.object.digest = match offered {
             Some(Offered::Whole(digest)) => Some(digest),
@@ -186,8 +188,11 @@ async fn discover_region(session: &Session) -> bool {
     };
     let region = response.header(REGION_HEADER).filter(|region| is_host_name(region));
     tracing::debug!(event = "region_discovered", region, "the store returned the bucket's region");
-    // A server that fails says nothing about the region.
-    region
-        .or((response.status < 500).then_some(DEFAULT_REGION))
-        .is_some_and(|region| session.endpoint.set_region(region))
+
+    match region {
+        Some(region) => session.endpoint.set_region(region),
+        None if response.status < 500 => session.endpoint.set_region(DEFAULT_REGION),
+        // A server error says nothing about the region.
+        None => false,
+    }
 }

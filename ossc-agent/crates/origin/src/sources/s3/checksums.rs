@@ -31,7 +31,8 @@ pub(super) enum Offered {
 pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
     let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
-    let of_s3 = |(name, algorithm): (&str, Algorithm)| {
+
+    let s3_checksum = |(name, algorithm): (&str, Algorithm)| {
         let value = header(name)?;
         let digest = decode(algorithm, value.split('-').next()?)?;
         let is_crc64 = digest.crc64().is_some();
@@ -43,10 +44,12 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         };
         match parts {
             None => Some(Offered::Whole(digest)),
-            Some(parts) => (!is_crc64).then_some(Offered::Composite(digest, parts)),
+            Some(_) if is_crc64 => None,
+            Some(parts) => Some(Offered::Composite(digest, parts)),
         }
     };
-    let of_google = || {
+
+    let google_checksum = || {
         let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
         decode(Algorithm::Crc32c, crc32c?)
     };
@@ -63,7 +66,8 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
             Some(Offered::Whole(digest))
         }
     };
-    HEADERS.into_iter().find_map(of_s3).or_else(|| of_google().map(Offered::Whole)).or_else(md5)
+
+    HEADERS.into_iter().find_map(s3_checksum).or_else(|| google_checksum().map(Offered::Whole)).or_else(md5)
 }
 
 /// The MD5 of all bytes that rclone adds to a multipart upload (rclone.org/s3 "Hashes").

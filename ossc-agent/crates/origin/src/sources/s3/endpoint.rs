@@ -29,9 +29,10 @@ pub(crate) fn resolve(
     if let Some(region) = region.filter(|region| !is_host_name(region)) {
         return Err(Error::setting("region", region, "write the id of the region, such as eu-west-1"));
     }
-    let of_aws = aws_host("s3", region);
-    let (server, path) =
-        uri::split_address(Some(text.trim()).filter(|text| !text.is_empty()).unwrap_or(&of_aws));
+
+    let aws_endpoint = aws_host("s3", region);
+    let trimmed = text.trim();
+    let (server, path) = uri::split_address(if trimmed.is_empty() { &aws_endpoint } else { trimmed });
     let mut authority =
         Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
 
@@ -63,14 +64,15 @@ pub(crate) fn resolve(
         style.unwrap_or(if is_in_host { AddressingStyle::VirtualHost } else { AddressingStyle::Path });
 
     let mut endpoint = Endpoint::new(&store.provider, authority, bucket, style, region);
-    (endpoint.base, endpoint.host_in_region) = (base.to_owned(), aws_host_in_region);
+    endpoint.base = base.to_owned();
+    endpoint.host_in_region = aws_host_in_region;
     Ok(endpoint)
 }
 
 /// The host of a service of AWS in a region; without one, that for buckets of unknown regions.
 pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
     let domain = aws_domain(region.unwrap_or_default());
-    let region = region.or((service != "s3").then_some(DEFAULT_REGION));
+    let region = if service == "s3" { region } else { region.or(Some(DEFAULT_REGION)) };
     let region = region.map(|region| format!(".{region}")).unwrap_or_default();
     format!("{service}{region}{domain}")
 }
@@ -78,10 +80,10 @@ pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
 /// The same endpoint in another region, if it is an ordinary one of AWS.
 fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
     let name = strip_aws_domain(host)?;
-    let service = name
-        .rsplit_once('.')
-        .filter(|(_, last)| region_id(last).is_some())
-        .map_or(name, |(service, _)| service);
+    let service = match name.rsplit_once('.') {
+        Some((service, last)) if region_id(last).is_some() => service,
+        _ => name,
+    };
     AWS_SERVICES.contains(&service).then(|| aws_host(service, Some(region)))
 }
 
@@ -91,7 +93,7 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
     let is_valid = (3..=255).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('.');
-    is_valid.then_some(()).ok_or("the bucket name must be 3 to 255 of A-Z, a-z, 0-9, '-', '.' and '_'")
+    if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 255 of A-Z, a-z, 0-9, '-', '.' and '_'") }
 }
 
 #[cfg(test)]

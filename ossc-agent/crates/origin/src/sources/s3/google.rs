@@ -36,9 +36,11 @@ pub(super) fn is_at(endpoint: &str) -> bool {
 pub(super) fn locate(mut location: Location) -> Parsed {
     let is_generation =
         |text: &str| text.len() >= GENERATION_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
-    if let Some((key, generation)) = location.prefix.rsplit_once('#').filter(|(_, last)| is_generation(last))
+    if let Some((key, generation)) = location.prefix.rsplit_once('#')
+        && is_generation(generation)
     {
-        (location.revision, location.prefix) = (Some(generation.to_owned()), key.to_owned());
+        location.revision = Some(generation.to_owned());
+        location.prefix = key.to_owned();
     }
 
     if location.revision.is_some() && (location.prefix.is_empty() || location.prefix.ends_with('/')) {
@@ -52,7 +54,8 @@ pub(super) fn configure(
     config: &mut Config,
     settings: &Settings<'_>,
 ) -> Result<Option<CredentialSource>, SettingError> {
-    let (env, is_at_google) = (settings.env, is_at(&config.endpoint));
+    let env = settings.env;
+    let is_at_google = is_at(&config.endpoint);
     if !is_at_google && settings.location.endpoint.as_deref() != Some(GOOGLE_ENDPOINT) {
         return Ok(None);
     }
@@ -64,16 +67,23 @@ pub(super) fn configure(
         |variable, field| env.get(variable).map(str::to_owned).or_else(|| key.as_ref()?.field(field));
     let project = project("GOOGLE_CLOUD_QUOTA_PROJECT", "quota_project_id")
         .or(project("GOOGLE_CLOUD_PROJECT", "project_id"));
-    config.query.extend(project.filter(|_| config.request_payer).map(|project| ("userProject", project)));
-    config.query.extend(config.revision.clone().map(|generation| ("generation", generation)));
+    if config.request_payer
+        && let Some(project) = project
+    {
+        config.query.push(("userProject", project));
+    }
+    if let Some(generation) = &config.revision {
+        config.query.push(("generation", generation.clone()));
+    }
+
     Ok(key.map(CredentialSource::provider))
 }
 
 /// Whether the profile comes from the shell's setup for AWS, and so is not meant for this `gs://` URL.
 pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
-    let of_shell = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
+    let shell_profile = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
     let is_given =
-        settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != of_shell;
+        settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != shell_profile;
 
     settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) && !is_given && !has_hmac_key(profile)
 }
@@ -84,31 +94,37 @@ pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) 
 /// instead.
 fn has_hmac_key(profile: Section<'_>) -> bool {
     if let Some(id) = profile.get("aws_access_key_id") {
-        return !is_of_aws(&id);
+        return !is_aws_key(&id);
     }
     profile.get("credential_process").is_some() && profile.endpoint_of("s3").is_some_and(|url| is_at(&url))
 }
 
 /// Whether AWS issued the key with this id (docs.aws.amazon.com "IAM identifiers").
-fn is_of_aws(id: &str) -> bool {
+fn is_aws_key(id: &str) -> bool {
     id.starts_with("AKIA") || id.starts_with("ASIA")
 }
 
 /// Finds the key. Returns `None` if there is none, or if the settings ask for an HMAC key. The login of `gcloud` is
 /// only sent to Google's servers.
 fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
-    let (env, choice) = (settings.env, settings.credentials.to_ascii_lowercase());
-    let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_of_aws(id));
+    let env = settings.env;
+    let choice = settings.credentials.to_ascii_lowercase();
+    let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_aws_key(id));
+
     let named = settings.given_file()?;
     let is_auto = choice == "auto" && !has_hmac_key;
-    if let Some(path) = named.as_ref().filter(|_| is_auto || choice == "file") {
-        // A file of another format has an HMAC key.
+    if let Some(path) = &named
+        && (is_auto || choice == "file")
+    {
+        // A file of another format contains an HMAC key.
         return Ok(Key::read(path).ok());
     }
 
     let is_auto = is_auto && settings.profile.is_none();
     let text = env.get_raw(KEY_TEXT).filter(|text| !text.is_empty());
-    if let Some(text) = text.filter(|_| is_auto || choice == "env" && !has_hmac_key) {
+    if let Some(text) = text
+        && (is_auto || choice == "env" && !has_hmac_key)
+    {
         return Key::of_text(text).map(Some).map_err(|wanted| SettingError::invalid(KEY_TEXT, "***", wanted));
     }
 
@@ -149,6 +165,9 @@ impl CredentialProvider for ServiceAccount {
         let response = client.local().get(&url, &[("metadata-flavor", "Google")]).await?;
 
         // The machine has no service account, and can still read public buckets.
-        (response.status != 404).then(|| client.token(&response)).transpose()
+        if response.status == 404 {
+            return Ok(None);
+        }
+        client.token(&response).map(Some)
     }
 }

@@ -10,19 +10,31 @@ use crate::credentials::file::strip_comment;
 /// Finds a value in the section whose name consists of these words. `key` is in lower case, and is `a.b` for `b` nested
 /// in `a`.
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
+    let mut is_inside = false;
     // The key above, and its indentation.
-    let (mut is_inside, mut above) = (false, None::<(String, usize)>);
+    let mut above: Option<(String, usize)> = None;
+
     let lines = text.lines().flat_map(|line| line.split('\r'));
     for line in lines.filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         if let Some(name) = section_name(line) {
-            (is_inside, above) = (is_section(name, section), None);
+            is_inside = is_section(name, section);
+            above = None;
             continue;
         }
-        let Some((name, value)) = line.split_once(['=', ':']).filter(|_| is_inside) else { continue };
-        let (name, indentation) = (name.trim().to_ascii_lowercase(), line.len() - line.trim_start().len());
+        if !is_inside {
+            continue;
+        }
+
+        let Some((name, value)) = line.split_once(['=', ':']) else { continue };
+        let name = name.trim().to_ascii_lowercase();
+        let indentation = line.len() - line.trim_start().len();
         let is_found = match &above {
             Some((parent, outer)) if indentation > *outer => key.split_once('.') == Some((parent, &name)),
-            _ => above.insert((name, indentation)).0 == key,
+            _ => {
+                let is_found = name == key;
+                above = Some((name, indentation));
+                is_found
+            }
         };
 
         // A command may contain quotes and `;` anywhere.

@@ -47,12 +47,16 @@ impl PartRequests {
         }
 
         let (first, last) = tokio::join!(self.size_of(&object.key, 1), self.size_of(&object.key, count));
-        let (first, last) = (first.filter(|first| *first < object.size)?, last?);
+        let first = first.filter(|first| *first < object.size)?;
+        let last = last?;
+
         let may_be_equal = count > 2
             && (1..=first).contains(&last)
             && first.checked_mul(u64::from(count - 1)) == Some(object.size - last);
-        let inferred = NonZeroU64::new(first).filter(|_| may_be_equal);
-        let inferred = inferred.map(|size| digest.clone().by_parts(size, Certainty::Inferred));
+        let inferred = match NonZeroU64::new(first) {
+            Some(size) if may_be_equal => Some(digest.clone().by_parts(size, Certainty::Inferred)),
+            _ => None,
+        };
         if inferred.is_some() && ask == Ask::FirstAndLast {
             return inferred;
         }
@@ -60,7 +64,7 @@ impl PartRequests {
         let Some(between) = self.sizes_between(&object.key, count).await else { return inferred };
         let sizes = [&[first], between.as_slice(), &[last]].concat();
         let sum = sizes.iter().try_fold(0_u64, |sum, size| sum.checked_add(*size));
-        (sum == Some(object.size)).then(|| digest.clone().by_part_sizes(&sizes)).or(inferred)
+        if sum == Some(object.size) { Some(digest.clone().by_part_sizes(&sizes)) } else { inferred }
     }
 
     /// The sizes of all parts but the first and the last one.
@@ -84,8 +88,12 @@ impl PartRequests {
 /// The size counts as known if no other whole number of MiB or MB does. Only an MD5 is guessed at: a wrong guess costs
 /// it one more fetch, but would fail the file with any other checksum.
 pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
+    if digest.algorithm() != Algorithm::Md5 {
+        return None;
+    }
+
     let fits = |part: &u64| size.div_ceil(*part) == u64::from(count);
-    let part = USUAL_SIZES.into_iter().find(fits).filter(|_| digest.algorithm() == Algorithm::Md5)?;
+    let part = USUAL_SIZES.into_iter().find(fits)?;
     let nearest = [part - MIB, part + MIB, part - part % MEGABYTE, part.next_multiple_of(MEGABYTE)];
     let certainty = if nearest.iter().any(fits) { Certainty::Guessed } else { Certainty::Known };
     Some(digest.by_parts(NonZeroU64::new(part)?, certainty))

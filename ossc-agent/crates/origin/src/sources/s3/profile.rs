@@ -136,25 +136,28 @@ impl CredentialProvider for AwsProfile {
         let profile = self.clone();
         let read = tokio::task::spawn_blocking(move || profile.read()).await;
         let (source, roles) = read.map_err(|error| error.to_string())??;
-        let mut keys =
-            match source {
-                ProfileKeys::Keys(keys) => keys,
-                ProfileKeys::Source(source) => source.fetch(client).await?.ok_or("its source has no keys")?,
-                ProfileKeys::Process(command, user) => self.shell.run(&command, user).await?,
-                ProfileKeys::Login(command, user) => self.shell.run(&command, user).await.or(Err(
-                    "the login has expired, or the `aws` command is not in the PATH: run `aws login`",
-                ))?,
-                ProfileKeys::Sso(role, renewal) => {
-                    match role.cached_token(&self.home, client.clock.now()).await {
-                        Some(token) => role.fetch(&token, client).await?,
-                        None => {
-                            let expired = "the login is missing or has expired: run `aws sso login`";
-                            let (command, user) = renewal.ok_or(expired)?;
-                            self.shell.run(&command, user).await.or(Err(expired))?
-                        }
+
+        let mut keys = match source {
+            ProfileKeys::Keys(keys) => keys,
+            ProfileKeys::Source(source) => source.fetch(client).await?.ok_or("its source has no keys")?,
+            ProfileKeys::Process(command, user) => self.shell.run(&command, user).await?,
+            ProfileKeys::Login(command, user) => {
+                let expired =
+                    "the login has expired, or the `aws` command is not in the PATH: run `aws login`";
+                self.shell.run(&command, user).await.or(Err(expired))?
+            }
+            ProfileKeys::Sso(role, renewal) => {
+                match role.cached_token(&self.home, client.clock.now()).await {
+                    Some(token) => role.fetch(&token, client).await?,
+                    None => {
+                        let expired = "the login is missing or has expired: run `aws sso login`";
+                        let (command, user) = renewal.ok_or(expired)?;
+                        self.shell.run(&command, user).await.or(Err(expired))?
                     }
                 }
-            };
+            }
+        };
+
         for role in roles {
             keys = role.fetch(&keys, client).await?;
         }
@@ -170,7 +173,10 @@ impl AwsProfile {
 
     /// Returns the keys, and the roles to assume with them, in order.
     fn read(&self) -> Result<(ProfileKeys, Vec<AssumedRole>), String> {
-        let (files, mut name, mut roles) = (&self.files(), self.name.clone(), Vec::new());
+        let files = &self.files();
+        let mut name = self.name.clone();
+        let mut roles = Vec::new();
+
         let keys = loop {
             let section = Section { name: &name, files };
             let Some(role_arn) = section.get("role_arn") else { break self.keys(section) };
@@ -254,13 +260,12 @@ impl AwsProfile {
         }
 
         let Some(login) = section.get("sso_session").or_else(|| section.get("sso_start_url")) else {
-            return Err(match section.exists() {
-                true => {
-                    "it has no aws_access_key_id, credential_process, login_session, sso_session, or role_arn with a source"
-                }
-                false => "there is no such profile",
-            }
-            .to_owned());
+            let reason = if section.exists() {
+                "it has no aws_access_key_id, credential_process, login_session, sso_session, or role_arn with a source"
+            } else {
+                "there is no such profile"
+            };
+            return Err(reason.to_owned());
         };
 
         let required = |key| {
@@ -269,12 +274,12 @@ impl AwsProfile {
                 .or_else(|| section.get(key))
                 .ok_or(format!("{key} is missing"))
         };
-        let of_region = aws_host("portal.sso", Some(&required("sso_region")?));
+        let regional_portal = aws_host("portal.sso", Some(&required("sso_region")?));
         let portal_url =
             self.sso_url.clone().or_else(|| section.get_linked("services", "services", "sso.endpoint_url"));
         let role = SsoRole {
             login,
-            portal_url: portal_url.unwrap_or(of_region),
+            portal_url: portal_url.unwrap_or(regional_portal),
             account_id: required("sso_account_id")?,
             role_name: required("sso_role_name")?,
         };

@@ -47,8 +47,8 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let files = &profile.files();
     for (file, path) in files.iter().zip([&profile.credentials_file, &profile.config_file]) {
         let is_default = path.starts_with(profile.home.join(".aws"));
-        if let Some(error) =
-            file.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound || !is_default)
+        if let Err(error) = file
+            && (error.kind() != ErrorKind::NotFound || !is_default)
         {
             settings.warn(format!("{} is not used: {error}", path.display()));
         }
@@ -99,10 +99,8 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
         .iter()
         .any(|key| is_on("AWS_USE_DUALSTACK_ENDPOINT", key));
     if config.endpoint.is_empty() && (is_dual || !fips.is_empty()) {
-        config.endpoint = aws_host(
-            &format!("s3{fips}{}", if is_dual { ".dualstack" } else { "" }),
-            config.region.as_deref(),
-        );
+        let service = format!("s3{fips}{}", if is_dual { ".dualstack" } else { "" });
+        config.endpoint = aws_host(&service, config.region.as_deref());
     }
 
     config.addressing = config.addressing.or(match section.get("s3.addressing_style").as_deref() {
@@ -119,8 +117,9 @@ fn credentials(
     has_keys: bool,
 ) -> Result<CredentialSource, SettingError> {
     let env = settings.env;
-    let oidc =
-        oidc(env, profile.sts_url.clone().unwrap_or_else(|| Oidc::aws_sts_url(config.region.as_deref())));
+    let sts_url = profile.sts_url.clone().unwrap_or_else(|| Oidc::aws_sts_url(config.region.as_deref()));
+    let oidc = oidc(env, sts_url);
+
     let named = [
         ("Environment", settings.key_pair(KEY_PAIR).ok().flatten()),
         ("EcsContainer", container(env)),
@@ -163,14 +162,23 @@ fn credentials(
             let found = if settings.has_endpoint_in_url {
                 // Keys that are meant for AWS do not go to Google.
                 let is_near = env.get("GCE_METADATA_HOST").is_some() || is_machine_of("Google");
-                let of_machine =
-                    || (is_near && config.endpoint == GOOGLE_ENDPOINT).then(|| service_account(env));
-                is_named.then_some(shared).or_else(of_machine)
+                if is_named {
+                    Some(shared)
+                } else if is_near && config.endpoint == GOOGLE_ENDPOINT {
+                    Some(service_account(env))
+                } else {
+                    None
+                }
             } else {
                 let is_near = Store::at(&config.endpoint).is_aws()
                     && env.get_bool("AWS_EC2_METADATA_DISABLED") != Some(true);
-                let of_machine = || container(env).or_else(|| is_near.then(|| instance(env)));
-                oidc.or((is_named || has_keys).then_some(shared)).or_else(of_machine)
+                if oidc.is_some() {
+                    oidc
+                } else if is_named || has_keys {
+                    Some(shared)
+                } else {
+                    container(env).or_else(|| is_near.then(|| instance(env)))
+                }
             };
             Ok(settings.key_pair(KEY_PAIR)?.or(found).unwrap_or(CredentialSource::Anonymous))
         }
@@ -188,10 +196,14 @@ fn is_json(path: &Path) -> bool {
 
 /// The profile, and the files that it may be in.
 fn profile(settings: &Settings<'_>, region: Option<String>) -> Result<AwsProfile, SettingError> {
-    let (env, home) = (settings.env, settings.home.clone().unwrap_or_default());
+    let env = settings.env;
+    let home = settings.home.clone().unwrap_or_default();
     let credentials_file = settings.given_file()?;
-    let config_file =
-        env.get("AWS_CONFIG_FILE").map(|path| env.path("AWS_CONFIG_FILE", path.as_ref())).transpose()?;
+    let config_file = match env.get("AWS_CONFIG_FILE") {
+        Some(path) => Some(env.path("AWS_CONFIG_FILE", path.as_ref())?),
+        None => None,
+    };
+
     Ok(AwsProfile {
         name: settings.profile.unwrap_or("default").to_owned(),
         credentials_file: credentials_file.unwrap_or_else(|| home.join(".aws/credentials")),

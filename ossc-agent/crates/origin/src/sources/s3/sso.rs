@@ -59,7 +59,8 @@ impl SsoRole {
             serde_json::from_str(&read_text(&path, ossc_sys::user_path::open).await.ok()?).ok()?;
 
         // Old versions of the command write `UTC` for `Z`.
-        (parse_time(&cached.expires_at.replace("UTC", "Z"))? > now).then_some(cached.access_token)
+        let expires_at = parse_time(&cached.expires_at.replace("UTC", "Z"))?;
+        if expires_at > now { Some(cached.access_token) } else { None }
     }
 
     /// Exchanges the access token for keys.

@@ -111,12 +111,15 @@ impl Key {
                 ];
                 let project = field("workforce_pool_user_project")
                     .map(|id| uri::component(&json!({"userProject": id}).to_string()));
-                form.extend(project.as_deref().map(|options| ("options", options)));
+                if let Ok(options) = &project {
+                    form.push(("options", options));
+                }
                 client.post_form(url, &form).await
             }
             // A login of `gcloud`. RFC 6749, 2.3.1 allows both ways to name the client.
             kind => {
-                let (id, secret) = (field("client_id")?, field("client_secret")?);
+                let id = field("client_id")?;
+                let secret = field("client_secret")?;
                 let mut form =
                     vec![("grant_type", "refresh_token"), ("refresh_token", field("refresh_token")?)];
                 let basic = format!("Basic {}", STANDARD.encode(format!("{id}:{secret}")));
@@ -145,14 +148,17 @@ impl CredentialProvider for Key {
         let scope =
             if key[IMPERSONATION_URL].is_string() { "cloud-platform" } else { "devstorage.read_only" };
         let scope = format!("https://www.googleapis.com/auth/{scope}");
-        let mut token =
-            Self::own_token(client, if source.is_object() { source } else { &key }, &scope).await?;
+
+        let own_key = if source.is_object() { source } else { &key };
+        let mut token = Self::own_token(client, own_key, &scope).await?;
+
         for key in [source, &key] {
             let Some(url) = key[IMPERSONATION_URL].as_str() else { continue };
             let bearer = format!("Bearer {}", token.access_key_secret.expose());
             let headers = [("authorization", &*bearer), ("content-type", "application/json")];
             let body = json!({"scope": [scope], "delegates": key["delegates"]});
-            token = client.token(&client.send(Method::POST, url, &headers, &body.to_string()).await?)?;
+            let response = client.send(Method::POST, url, &headers, &body.to_string()).await?;
+            token = client.token(&response)?;
         }
         Ok(Some(token))
     }
@@ -190,7 +196,10 @@ fn parse(text: &str, types: &[&str]) -> Result<Value, String> {
         format!("it is not JSON from line {} on: use the key as Google has issued it", error.line())
     })?;
     let is_known = types.iter().any(|kind| document["type"] == *kind);
-    is_known.then_some(document).ok_or_else(|| format!("its \"type\" must be one of {}", types.join(", ")))
+    if !is_known {
+        return Err(format!("its \"type\" must be one of {}", types.join(", ")));
+    }
+    Ok(document)
 }
 
 fn required<'a>(document: &'a Value, name: &str) -> Result<&'a str, CredentialsError> {
