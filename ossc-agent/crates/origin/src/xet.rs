@@ -8,6 +8,7 @@
 
 pub(crate) mod decoder;
 pub(crate) mod reconstruction;
+mod xorb;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -168,7 +169,7 @@ impl Xet {
         }
 
         let term = terms.iter().take_while(|term| term.in_file.start() < range.end()).find(|term| {
-            term.in_file.start() + decoder::MAX_CHUNK_BYTES as u64 > range.start() && is_worth_a_request(term)
+            term.in_file.start() + xorb::MAX_CHUNK_BYTES as u64 > range.start() && is_worth_a_request(term)
         })?;
         Some((term.clone(), ByteRange::new(term.in_file.start().max(range.start()), term.in_file.end())))
     }

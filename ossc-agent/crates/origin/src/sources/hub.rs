@@ -1,6 +1,7 @@
 //! What the model hubs share: URLs, tokens, listings and the addresses of files.
 
 pub(crate) mod formats;
+mod open;
 pub(crate) mod repository;
 mod routing;
 pub(crate) mod url;

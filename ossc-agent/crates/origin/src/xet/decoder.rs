@@ -7,11 +7,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use super::reconstruction::Term;
-
-/// A chunk's header: version, packed size, compression, unpacked size.
-pub(super) const HEADER_BYTES: usize = 8;
-/// Largest chunk. A chunk that would grow by compression is stored without it.
-pub(super) const MAX_CHUNK_BYTES: usize = 128 << 10;
+use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES};
 
 thread_local! {
     /// The output of LZ4, so that each connection needs memory for only one chunk.

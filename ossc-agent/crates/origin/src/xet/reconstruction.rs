@@ -7,11 +7,8 @@ use std::ops::{Range, RangeInclusive};
 
 use serde::Deserialize;
 
-use super::decoder::{HEADER_BYTES, MAX_CHUNK_BYTES};
+use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES, MAX_XORB_BYTES};
 use ossc_base::ByteRange;
-
-/// Maximum size of a xorb's chunks: 64 MiB (huggingface.co/docs/xet/xorb), and room for their headers.
-const MAX_XORB_BYTES: u64 = 65 << 20;
 
 /// Consecutive chunks of one xorb, which are consecutive bytes of a file.
 #[derive(Debug, Clone)]

@@ -1,13 +1,11 @@
 //! Requests about a repository of a hub or a registry, and its files.
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
 use super::formats::split_off_copies;
-use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
 use crate::list::choose::{Selection, select_some};
@@ -18,10 +16,7 @@ use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest, Session, Signer};
 use crate::sign::{Header, Request};
 use ossc_base::{Digest, Object, Polynomial, SourceId};
-use ossc_http::address::is_host_name;
 use ossc_http::exchange::Response;
-use ossc_http::request_observer::RequestObserver;
-use ossc_http::uri;
 
 /// The extra headers that a hub expects.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,8 +35,8 @@ pub(crate) struct Repository {
     pub(crate) name: String,
     /// The configured branch, tag or commit, percent-encoded.
     pub(crate) revision: String,
-    headers: HubHeaders,
-    is_hub: bool,
+    pub(super) headers: HubHeaders,
+    pub(super) is_hub: bool,
 }
 
 impl Signer for HubHeaders {
@@ -59,27 +54,6 @@ impl Signer for HubHeaders {
 }
 
 impl Repository {
-    pub(crate) fn open(config: &Config, headers: HubHeaders, observer: Arc<RequestObserver>) -> Result<Self> {
-        let Config { bucket: name, region, .. } = config;
-        let is_part = |part: &str| is_host_name(part) && part.len() <= 96;
-        if config.is_hub() && (name.split('/').count() > 2 || !name.split('/').all(is_part)) {
-            return Err(Error::setting("model", name, "expected ORG/NAME, as on the web page of the model"));
-        }
-        if let Some(region) = region.as_deref().filter(|region| !is_host_name(region)) {
-            return Err(Error::setting("region", region, "write the id of the region, such as cn-hangzhou"));
-        }
-
-        let revision = config.revision.as_deref().or(config.kind.hub.map(|hub| hub.default_revision));
-        let revision = uri::component(revision.unwrap_or_default());
-        Ok(Self {
-            session: config.session(config.plain_endpoint()?, headers, observer)?,
-            name: name.clone(),
-            revision,
-            headers,
-            is_hub: config.is_hub(),
-        })
-    }
-
     /// Path of the hub on its server, without a `/` at its end.
     pub(crate) fn base(&self) -> &str {
         &self.session.endpoint.base

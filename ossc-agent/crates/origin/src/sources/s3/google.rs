@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
+pub(super) use self::key::KEY_TEXT;
 use self::key::Key;
 use super::profile::Section;
 use super::stores::{GOOGLE, GOOGLE_ENDPOINT, Store};
@@ -21,8 +22,6 @@ use crate::settings::{SettingError, Settings};
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 /// Environment variable with the path of a key file.
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
-/// Environment variable with the text of a key file, as object_store reads it.
-pub(super) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 /// Digits of a generation, which is a time in microseconds. A shorter number after a `#` is part of a name.
 const GENERATION_DIGITS: usize = 16;
 

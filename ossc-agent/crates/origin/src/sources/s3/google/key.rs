@@ -20,6 +20,8 @@ use crate::error::CredentialsError;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
+/// Environment variable with the text of a key file, as object_store reads it.
+pub(crate) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
 const LOGIN_ADVICE: &str =
@@ -66,7 +68,7 @@ impl Key {
     pub(crate) fn of_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
         let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
-        Ok(Self { name: super::KEY_TEXT.to_owned(), text: Secret::new(&plain.to_string()) })
+        Ok(Self { name: KEY_TEXT.to_owned(), text: Secret::new(&plain.to_string()) })
     }
 
     fn document(&self) -> Value {
