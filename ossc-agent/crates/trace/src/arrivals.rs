@@ -1,24 +1,13 @@
 //! Records when the parts of a model arrive, from the status of its load.
-//!
-//! The load is that of a traced process of ossc, or that of a traced folder. No other load is asked.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Mutex;
-use std::time::Duration;
 
 use serde::Serialize;
 
-use super::recorder::Recorder;
-use ossc_base::lock;
-use ossc_status::Client;
-use ossc_status::snapshot::{FileStatus, LoadState};
-use ossc_sys::process::monotonic_ns;
+use ossc_status::snapshot::FileStatus;
 
 /// Equal parts of a file, each of which is a few pixels high on the page.
 const PARTS: usize = 128;
-/// The pause between two requests is this, or a 256th of the time so far if that is longer.
-const PAUSE_MIN_NS: u64 = 100_000_000;
 
 /// When the parts of a file were first seen to be there, in nanoseconds since the start of the trace.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -31,41 +20,8 @@ pub(super) struct Arrival {
 /// The arrivals by the name and size of the file.
 pub(super) type Arrivals = BTreeMap<(String, u64), Arrival>;
 
-/// Follows the load until it is complete.
-pub(super) async fn follow(
-    recorder: &Mutex<Recorder>,
-    paths: &[PathBuf],
-    start_ns: u64,
-    arrivals: &mut Arrivals,
-) {
-    let mut clients = Vec::new();
-    loop {
-        let pause_ns = ((monotonic_ns() - start_ns) / 256).max(PAUSE_MIN_NS);
-        tokio::time::sleep(Duration::from_nanos(pause_ns)).await;
-        if clients.is_empty() {
-            let (pids, folders) = lock(recorder).possible_loads();
-            clients.extend(paths.iter().chain(&folders).map(|folder| Client::of_any_load(folder)));
-            clients.extend(pids.into_iter().filter_map(Client::of_process));
-        }
-        while let Some(client) = clients.pop() {
-            let Ok(status) = client.status().await else { continue };
-            for file in &status.files {
-                arrivals
-                    .entry((file.name.clone(), file.size))
-                    .or_default()
-                    .update(file, monotonic_ns() - start_ns);
-            }
-            if status.state == LoadState::Complete && !status.unpacking {
-                return;
-            }
-            clients = vec![client];
-            break;
-        }
-    }
-}
-
 impl Arrival {
-    fn update(&mut self, file: &FileStatus, now_ns: u64) {
+    pub(super) fn update(&mut self, file: &FileStatus, now_ns: u64) {
         let counts =
             file.blocks.split(|letter: char| !letter.is_ascii_digit()).filter_map(|count| count.parse().ok());
         let mut runs = file.blocks.matches(|letter: char| !letter.is_ascii_digit()).zip(counts);
@@ -86,6 +42,7 @@ impl Arrival {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ossc_status::snapshot::LoadState;
 
     #[test]
     fn a_part_keeps_the_time_at_which_it_was_first_there() {

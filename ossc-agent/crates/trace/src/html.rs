@@ -147,7 +147,7 @@ fn encode_mark(mark: &PlotMark, before_us: &mut u64, thread: u64) -> [u64; 8] {
 mod tests {
     use super::*;
     use crate::recorder::Recorder;
-    use crate::recorder::Thread;
+    use crate::threads::Thread;
     use ossc_base::{Access, ByteRange, FileId};
 
     fn nobody(pid: u32, tid: u32) -> Thread {

@@ -9,9 +9,9 @@ use super::arrivals::Arrival;
 use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
-use super::recorder::Thread;
 use super::start::{Advice, Start};
 use super::summary::{FileSummary, Summary};
+use super::threads::Thread;
 use ossc_order::model_header::Tensor;
 
 /// Version of the format.

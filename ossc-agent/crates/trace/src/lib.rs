@@ -16,6 +16,7 @@ mod files;
 mod format_writer;
 mod html;
 mod json;
+mod load_poller;
 mod perfetto;
 mod plot;
 mod range_set;
@@ -26,6 +27,7 @@ mod start;
 mod summary;
 mod tensors;
 mod text;
+mod threads;
 mod timeline;
 mod waits;
 

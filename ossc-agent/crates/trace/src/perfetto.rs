@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
-use super::recorder::Thread;
 use super::start::{Interval, Row};
 use super::summary::Summary;
+use super::threads::Thread;
 use ossc_base::AccessKind;
 
 /// Further tracks of a thread have its id plus a multiple of this: one more than any thread's id (`PID_MAX_LIMIT`,

@@ -6,12 +6,13 @@
 //! The number of lines that wait to be taken is limited. Further accesses are left out of the lines and counted, so
 //! that a slow reader of the output costs detail, but never memory or the accuracy of the summary.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use super::coalesce::{CoalescedAccess, Coalescer};
 use super::files::{self, TracedFile};
 use super::summary::{FileCounts, Summary};
+use super::threads::{Thread, Threads};
 use super::timeline::Timeline;
 use super::waits::Waits;
 use ossc_base::{Access, AccessKind, FileId};
@@ -238,20 +239,6 @@ impl Recorder {
         }
     }
 }
-
-/// A thread that was seen.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(super) struct Thread {
-    pub(super) pid: u32,
-    pub(super) tid: u32,
-    /// Name of the process, as ps(1) shows it; empty when it had ended already.
-    pub(super) process: String,
-    /// Name of the thread itself.
-    pub(super) name: String,
-}
-
-/// The threads seen, by thread id. If the kernel reuses an id, it stands for the first thread that had it.
-pub(super) type Threads = BTreeMap<u32, Thread>;
 
 /// Looks a thread up in /proc.
 ///

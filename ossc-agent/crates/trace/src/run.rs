@@ -18,7 +18,10 @@ use super::recorder::{Batch, Recorder};
 use super::start::{End, Start};
 use super::summary::Summary;
 use super::timeline::{OSSC_PREFIX, Timeline};
-use super::{Config, Error, Format, arrivals, html, json, perfetto, ready_command, recorder, tensors, text};
+use super::{
+    Config, Error, Format, arrivals, html, json, load_poller, perfetto, ready_command, recorder, tensors,
+    text,
+};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::command::{ChildProcess, shell_status};
@@ -103,7 +106,7 @@ async fn trace<'a>(
     let follow_load = async {
         // Only these outputs have the arrivals.
         if matches!(config.format, Format::Html | Format::Json) {
-            arrivals::follow(&recorder, &config.paths, start_ns, &mut arrivals).await;
+            load_poller::follow(&recorder, &config.paths, start_ns, &mut arrivals).await;
         }
         std::future::pending().await
     };

@@ -9,7 +9,6 @@ use serde::Serialize;
 use super::access_pattern::{AccessPattern, PatternDetector};
 use super::range_set::RangeSet;
 use super::start::Start;
-use super::waits;
 use ossc_base::{Access, AccessKind};
 
 /// Most [`FileSummary::positions`].
@@ -96,7 +95,7 @@ impl FileCounts {
             AccessKind::Read | AccessKind::Fault => {
                 self.touched.insert(access.range);
                 counts.positions.truncate(POSITIONS_MAX - 1);
-                counts.positions.extend(waits::position(access).filter(|_| bytes > 0));
+                counts.positions.extend(position(access).filter(|_| bytes > 0));
                 self.steps.entry(access.tid).or_default().record(access.kind, access.range);
                 self.all_threads.record(access.kind, access.range);
             }
@@ -133,6 +132,13 @@ impl FileCounts {
             ..self.counts.clone()
         }
     }
+}
+
+/// The middle of a read or a fault, because its ends may be rounded into other tensors. The same goes for the first
+/// pages of a file, which count as its header.
+pub(super) fn position(access: &Access) -> Option<u64> {
+    (matches!(access.kind, AccessKind::Read | AccessKind::Fault) && access.range.end() > 64 << 10)
+        .then(|| access.range.start().midpoint(access.range.end()))
 }
 
 /// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).

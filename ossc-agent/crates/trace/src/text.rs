@@ -325,7 +325,8 @@ fn name_suffix(name: &str) -> String {
 mod tests {
     use super::*;
     use crate::files::TracedFile;
-    use crate::recorder::{Recorder, Thread};
+    use crate::recorder::Recorder;
+    use crate::threads::Thread;
     use ossc_base::{Access, ByteRange};
 
     #[test]

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use super::format_writer::TraceInfo;
 use super::start::{Row, Wait};
+use super::summary::position;
 use super::tensors;
 use ossc_base::text::escape_control;
 use ossc_base::{Access, AccessKind, FileId};
@@ -128,11 +129,4 @@ impl Waits {
         waits.truncate(LISTED_MAX);
         waits
     }
-}
-
-/// The middle of a read or a fault, because its ends may be rounded into other tensors. The same goes for the first
-/// pages of a file, which count as its header.
-pub(super) fn position(access: &Access) -> Option<u64> {
-    (matches!(access.kind, AccessKind::Read | AccessKind::Fault) && access.range.end() > 64 << 10)
-        .then(|| access.range.start().midpoint(access.range.end()))
 }

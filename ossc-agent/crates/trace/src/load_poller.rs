@@ -1,0 +1,50 @@
+//! Polls the status of a load, to learn when the parts of its model arrive.
+//!
+//! The load is that of a traced process of ossc, or that of a traced folder. No other load is polled.
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use super::arrivals::Arrivals;
+use super::recorder::Recorder;
+use ossc_base::lock;
+use ossc_status::Client;
+use ossc_status::snapshot::LoadState;
+use ossc_sys::process::monotonic_ns;
+
+/// The pause between two requests is this, or a 256th of the time so far if that is longer.
+const PAUSE_MIN_NS: u64 = 100_000_000;
+
+/// Follows the load until it is complete.
+pub(super) async fn follow(
+    recorder: &Mutex<Recorder>,
+    paths: &[PathBuf],
+    start_ns: u64,
+    arrivals: &mut Arrivals,
+) {
+    let mut clients = Vec::new();
+    loop {
+        let pause_ns = ((monotonic_ns() - start_ns) / 256).max(PAUSE_MIN_NS);
+        tokio::time::sleep(Duration::from_nanos(pause_ns)).await;
+        if clients.is_empty() {
+            let (pids, folders) = lock(recorder).possible_loads();
+            clients.extend(paths.iter().chain(&folders).map(|folder| Client::of_any_load(folder)));
+            clients.extend(pids.into_iter().filter_map(Client::of_process));
+        }
+        while let Some(client) = clients.pop() {
+            let Ok(status) = client.status().await else { continue };
+            for file in &status.files {
+                arrivals
+                    .entry((file.name.clone(), file.size))
+                    .or_default()
+                    .update(file, monotonic_ns() - start_ns);
+            }
+            if status.state == LoadState::Complete && !status.unpacking {
+                return;
+            }
+            clients = vec![client];
+            break;
+        }
+    }
+}
