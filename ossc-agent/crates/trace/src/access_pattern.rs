@@ -10,13 +10,13 @@ use serde::Serialize;
 
 use ossc_base::{AccessKind, ByteRange};
 
-/// Different jump lengths that are counted; a reader with more has no stride.
+/// Maximum number of distinct jump lengths that are counted. A reader that uses more is not strided.
 const JUMPS_MAX: usize = 64;
 /// Largest gap between two faults of one run: pages that a fault has mapped do not fault again. A fault maps a large
 /// folio, a huge page at most; since Linux 6.18 all of it is mapped, but only 64 KiB are reported (`filemap_map_pages`,
 /// mm/filemap.c).
 const MAX_FAULT_GAP: u64 = ossc_sys::pages::PIECE_SIZE;
-/// Most runs of a thread that are still called sequential.
+/// Maximum number of runs per thread that still counts as sequential.
 const MAX_SEQUENTIAL_RUNS: u64 = 10;
 /// Runs of this average length are sequential, however many there are: the jumps between them cost next to nothing.
 const LONG_RUN: u64 = 64 << 20;
@@ -62,6 +62,7 @@ impl PatternDetector {
     pub(super) fn record(&mut self, kind: AccessKind, range: ByteRange) {
         self.accesses += 1;
         self.bytes = self.bytes.saturating_add(range.len());
+
         let max_gap = if kind == AccessKind::Fault { MAX_FAULT_GAP } else { 0 };
         let run_start = match self.last {
             Some(last) if is_contiguous(kind, last.range, range, max_gap) => last.run_start,
@@ -95,11 +96,12 @@ impl PatternDetector {
         self.runs
     }
 
-    /// The pattern of the steps, which this many threads made.
+    /// Classifies the recorded steps. `threads` is the number of threads that made them.
     pub(super) fn pattern(&self, threads: u64) -> AccessPattern {
         if self.accesses == 0 {
             return AccessPattern::None;
         }
+
         let jumps = self.runs.saturating_sub(threads);
         let common = self.jumps.iter().max_by_key(|&(jump, count)| (count, std::cmp::Reverse(jump.abs())));
         if let Some((&stride, &count)) = common

@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use ossc_status::snapshot::FileStatus;
 
-/// Equal parts of a file, each of which is a few pixels high on the page.
+/// Number of equal parts into which a file is divided. Each is a few pixels high on the HTML page.
 const PARTS: usize = 128;
 
-/// When the parts of a file were first seen to be there, in nanoseconds since the start of the trace.
+/// When each part of a file was first reported as loaded, in nanoseconds since the start of the trace.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Arrival {
     /// `None` for a part that was missing at `last_seen_ns`.
@@ -21,6 +21,7 @@ pub(super) struct Arrival {
 pub(super) type Arrivals = BTreeMap<(String, u64), Arrival>;
 
 impl Arrival {
+    /// Marks the parts that this status reports as loaded for the first time.
     pub(super) fn update(&mut self, file: &FileStatus, now_ns: u64) {
         let counts =
             file.blocks.split(|letter: char| !letter.is_ascii_digit()).filter_map(|count| count.parse().ok());

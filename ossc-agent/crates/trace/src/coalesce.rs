@@ -1,5 +1,7 @@
-//! Coalesces accesses into lines. A line has the accesses of one kind by one thread to one file, where each continues
-//! the one before within a moment. The module is pure: times come with the accesses and from the caller.
+//! Coalesces accesses into lines.
+//!
+//! A line merges the accesses of one kind by one thread to one file, where each continues the previous one within a
+//! moment. The module is pure: times come with the accesses and from the caller.
 //!
 //! Lines are returned in the order of their first access. So a finished line waits for those that began before it and
 //! are still open, for [`MAX_DURATION_NS`] at most.
@@ -63,6 +65,7 @@ impl Coalescer {
             last: range,
         };
         let key = (tid, file, kind);
+
         match self.open.get_mut(&key) {
             Some(open) if open.can_extend(access) => {
                 open.range =

@@ -35,7 +35,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether processes are named. Only their start can be explained.
+    /// Whether the user named processes to trace. A start can be explained only for such targets.
     pub(super) fn has_target(&self) -> bool {
         !(self.pids.is_empty() && self.cgroups.is_empty() && self.command.is_empty())
     }

@@ -1,5 +1,6 @@
-//! Collects the files to trace: the given ones, and all files below given directories. Called once at the start. A path
-//! that cannot be read ends the trace. The probes find weights that appear later.
+//! Collects the files to trace: the given ones, and all files below given directories.
+//!
+//! This runs once, at the start. A path that cannot be read ends the trace. The probes find weights that appear later.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
@@ -20,12 +21,13 @@ pub(super) struct TracedFile {
     pub(super) path: PathBuf,
     /// Size when the trace began, or when the probes found the file.
     pub(super) size: u64,
-    /// If the probes have found the file: its path in /proc through the process that opened it, which may be in a container.
+    /// For a file that the probes found: its path in /proc through the process that opened it. That process may run
+    /// in a container.
     pub(super) through_process: Option<PathBuf>,
 }
 
 impl TracedFile {
-    /// This file, with an absolute path if a process that still runs has opened it by a relative one.
+    /// A copy of this file. A relative path is made absolute if the process that opened it is still running.
     pub(super) fn resolved(&self) -> Self {
         let absolute = || {
             let through =

@@ -25,9 +25,9 @@ pub(super) struct TraceInfo {
     pub(super) threads: Threads,
     /// The tensors of the files, in the same order, as far as they are known. Empty until the end.
     pub(super) tensors: Vec<Vec<Tensor>>,
-    /// When the bytes of files have arrived. Empty until the end.
+    /// When the bytes of each file arrived. Empty until the end.
     pub(super) arrivals: Arrivals,
-    /// Whether the user has named files, and so gets their accesses as text, too.
+    /// Whether the user named files. Only then does the text format list their accesses.
     pub(super) has_paths: bool,
     /// When the trace began, in the format of RFC 3339, and by `CLOCK_MONOTONIC`.
     pub(super) started: String,
@@ -52,7 +52,7 @@ pub(super) trait FormatWriter {
     fn access(&mut self, _info: &TraceInfo, _line: &CoalescedAccess, _out: &mut dyn Write) -> io::Result<()> {
         Ok(())
     }
-    /// Redraws a live document with the summary so far. Called regularly if `is_live`.
+    /// Redraws a live document with the summary so far. Called regularly with `--top`.
     fn redraw(&mut self, _info: &TraceInfo, _summary: &Summary, _out: &mut dyn Write) -> io::Result<()> {
         Ok(())
     }
@@ -84,7 +84,7 @@ impl TraceInfo {
         }
     }
 
-    /// When the bytes of a file have arrived, if a load was seen to have it.
+    /// When the bytes of a file arrived, if the status of a load listed the file.
     pub(super) fn arrival(&self, file: &TracedFile) -> Option<&Arrival> {
         file.path_suffixes().find_map(|name| self.arrivals.get(&(name.to_str()?.to_owned(), file.size)))
     }

@@ -1,7 +1,7 @@
-//! Renders a trace as a self-contained HTML page. It shows the start, plots offset against time for each
-//! file, and contains all it
-//! needs, so that it can be sent and opened anywhere. The page (`html/page.html`) draws the plot; this module inserts
-//! the data as JSON.
+//! Renders a trace as a self-contained HTML page.
+//!
+//! The page shows the start, and plots offset against time for each file. It needs no other resource, so it can be sent
+//! and opened anywhere. The page (`html/page.html`) draws the plot; this module inserts the data as JSON.
 //!
 //! The page is written at the end, from a [`Plot`] that stays small however long the trace was.
 
@@ -31,7 +31,7 @@ const KINDS: [AccessKind; 6] = [
     AccessKind::Fault,
 ];
 
-/// Most tensors whose names a page has, in about a megabyte.
+/// Maximum number of tensors that a page names. They take about a megabyte.
 const TENSORS_MAX: usize = 10_000;
 
 const NS_PER_US: u64 = 1000;
@@ -114,6 +114,7 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
             })
         })
         .collect();
+
     let threads: Vec<_> = info
         .threads
         .values()
@@ -135,6 +136,7 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
 
 fn encode_mark(mark: &PlotMark, before_us: &mut u64, thread: u64) -> [u64; 8] {
     let PlotMark { access: line, is_sweep } = mark;
+
     let first_us = line.first_ns / NS_PER_US;
     let since = first_us.saturating_sub(std::mem::replace(before_us, first_us));
     let took = (line.last_ns / NS_PER_US).saturating_sub(first_us);

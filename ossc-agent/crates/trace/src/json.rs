@@ -1,5 +1,6 @@
-//! Writes a trace as JSON lines, for programs (docs/reference/trace.md). Only this module knows the format. Every change
-//! but an added field or record type raises [`VERSION`].
+//! Writes a trace as JSON lines, for programs (docs/reference/trace.md).
+//!
+//! Only this module knows the format. Any change other than an added field or record type must increment [`VERSION`].
 
 use std::io::{self, Write};
 
@@ -118,6 +119,7 @@ impl FormatWriter for Json {
                 write(&Record::Arrival { file, arrival }, out)?;
             }
         }
+
         if let Some(start) = &summary.start {
             write(&Record::Start { start, advice: start.advice() }, out)?;
         }

@@ -1,11 +1,12 @@
-//! Implements `ossc-agent trace`, which explains a start and records file accesses. It shows where the time of the
-//! chosen processes goes, and which bytes of which files they access, in which order, and whether by system call or by page
-//! fault. It works with any files, and holds and changes nothing.
+//! Implements `ossc-agent trace`, which explains a start and records file accesses.
 //!
-//! `cli` calls [`run()`]. The eBPF probes pass each access to a [`recorder`], which counts it and merges related accesses
-//! into lines, and each state of a thread to a [`timeline`].
-//! An event loop writes these lines in the requested format, and the summary at the end. The summary always
-//! states what the probes lost and what this kernel does not show.
+//! It shows where the chosen processes spend their time, and which bytes of which files they access, in which order,
+//! and whether by system call or by page fault. It works with any files, and neither holds readers nor changes a file.
+//!
+//! `cli` calls [`run()`]. The eBPF probes pass each access to a [`recorder`], which counts it and merges related
+//! accesses into lines, and each state of a thread to a [`timeline`]. An event loop writes these lines in the requested
+//! format, and the summary at the end. The summary always states what the probes lost and what this kernel does not
+//! show.
 
 mod access_pattern;
 mod arrivals;

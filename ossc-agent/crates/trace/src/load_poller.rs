@@ -13,10 +13,10 @@ use ossc_status::Client;
 use ossc_status::snapshot::LoadState;
 use ossc_sys::process::monotonic_ns;
 
-/// The pause between two requests is this, or a 256th of the time so far if that is longer.
+/// Minimum pause between two polls. The pause grows to a 256th of the elapsed time.
 const PAUSE_MIN_NS: u64 = 100_000_000;
 
-/// Follows the load until it is complete.
+/// Polls the load until it is complete.
 pub(super) async fn follow(
     recorder: &Mutex<Recorder>,
     paths: &[PathBuf],
@@ -27,11 +27,14 @@ pub(super) async fn follow(
     loop {
         let pause_ns = ((monotonic_ns() - start_ns) / 256).max(PAUSE_MIN_NS);
         tokio::time::sleep(Duration::from_nanos(pause_ns)).await;
+
         if clients.is_empty() {
             let (pids, folders) = lock(recorder).possible_loads();
             clients.extend(paths.iter().chain(&folders).map(|folder| Client::of_any_load(folder)));
             clients.extend(pids.into_iter().filter_map(Client::of_process));
         }
+
+        // Keep only the first client that answers. If none does, search again in the next round.
         while let Some(client) = clients.pop() {
             let Ok(status) = client.status().await else { continue };
             for file in &status.files {
@@ -40,6 +43,7 @@ pub(super) async fn follow(
                     .or_default()
                     .update(file, monotonic_ns() - start_ns);
             }
+
             if status.state == LoadState::Complete && !status.unpacking {
                 return;
             }

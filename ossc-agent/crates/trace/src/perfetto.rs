@@ -17,10 +17,10 @@ use super::summary::Summary;
 use super::threads::Thread;
 use ossc_base::AccessKind;
 
-/// Further tracks of a thread have its id plus a multiple of this: one more than any thread's id (`PID_MAX_LIMIT`,
-/// include/linux/threads.h).
+/// The id of an additional track is the thread's id plus a multiple of this stride, which exceeds every thread id
+/// (`PID_MAX_LIMIT`, include/linux/threads.h).
 const TRACK_ID_STRIDE: u64 = 1 << 22;
-/// The track with the rows of a process has its id plus this. The program as a whole has the id 0.
+/// Added to a process id to form the id of the track that shows its rows. The program as a whole uses the id 0.
 const ROWS_TRACK: u64 = 255 * TRACK_ID_STRIDE;
 
 /// Writes a trace as Chrome trace events, each on a line.
@@ -58,11 +58,12 @@ impl Perfetto {
         })
     }
 
-    /// The first track of the thread that is free from `first_ns`; whether it is a new one.
+    /// Reserves the first track of the line's thread that is free when the line begins, or adds a track.
     fn track(&mut self, line: &CoalescedAccess) -> (u64, bool) {
         let tracks = self.tracks.entry(line.tid).or_default();
         let free = tracks.iter().position(|&until| until <= line.first_ns);
         let index = free.unwrap_or(tracks.len());
+
         let until = line.last_ns.max(line.first_ns + 1);
         match tracks.get_mut(index) {
             Some(track) => *track = until,
@@ -98,6 +99,7 @@ impl FormatWriter for Perfetto {
                 json!({"ph": "M", "name": "thread_name", "pid": line.pid, "tid": track, "args": args});
             self.write(&event, out)?;
         }
+
         let slice = json!({
             "ph": "X",
             "name": info.name(line.file),
@@ -138,11 +140,12 @@ impl FormatWriter for Perfetto {
                 "waits": start.waits, "advice": start.advice(),
             });
         }
+
         writeln!(out, "\n],\"metadata\":{metadata}}}")
     }
 }
 
-/// Nanoseconds as the microseconds with a fraction that the format counts in.
+/// Converts nanoseconds to the format's unit, fractional microseconds.
 fn microseconds(ns: u64) -> f64 {
     ns as f64 / 1000.0
 }

@@ -8,11 +8,11 @@
 use super::coalesce::CoalescedAccess;
 use ossc_base::ByteRange;
 
-/// Most marks of a page: with about 40 bytes each, a page stays near a megabyte.
+/// Maximum number of marks on a page. With about 40 bytes each, a page stays near a megabyte.
 const MARKS_MAX: usize = 30_000;
-/// Initial number of time bins: more than the widest screen has pixels.
+/// Initial number of time bins: more than the width of any screen in pixels.
 const TIME_BINS: u64 = 4096;
-/// Initial number of offset bins in a file: more than its part of the screen has pixels.
+/// Initial number of offset bins in a file: more than the height of its plot in pixels.
 const OFFSET_BINS: u64 = 1024;
 
 /// A range of a file that a thread accessed.
@@ -64,7 +64,8 @@ impl Plot {
         let span = self.marks.iter().map(|mark| mark.access.last_ns).max().unwrap_or(0);
         self.bin_ns = self.bin_ns.max(span / TIME_BINS).max(1);
         self.merge();
-        // Down to half of the limit, or the next line would exceed it again.
+
+        // Shrink to half of the limit, or the next line would exceed it again.
         while self.marks.len() > self.limit / 2 {
             let time_bins = span / self.bin_ns;
             if time_bins == 0 && self.offset_bins == 0 {
@@ -72,6 +73,7 @@ impl Plot {
                 self.limit = self.limit.max(self.marks.len().saturating_mul(2));
                 return;
             }
+
             if time_bins > self.offset_bins.saturating_mul(TIME_BINS / OFFSET_BINS / 2) {
                 self.bin_ns = self.bin_ns.saturating_mul(2);
             } else {
@@ -86,6 +88,7 @@ impl Plot {
         self.marks.sort_by_key(|PlotMark { access: line, .. }| {
             (line.file, line.tid, line.kind as u8, line.first_ns / bin, line.range.start())
         });
+
         self.marks.dedup_by(|mark, before| {
             let size = self.sizes.get(mark.access.file.index()).copied().unwrap_or(0);
             let can_merge = before.can_merge(mark, bin, size.checked_div(self.offset_bins).unwrap_or(size));

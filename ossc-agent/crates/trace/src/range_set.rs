@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ossc_base::ByteRange;
 
-/// Most separate ranges of one file: some 50 MB of memory at worst.
+/// Maximum number of separate ranges per file: about 50 MB of memory at worst.
 const RANGES_MAX: usize = 1 << 20;
 /// First granularity when ranges are rounded: the window of fault-around (`fault_around_bytes`, mm/memory.c).
 const FIRST_GRAIN: u64 = 64 << 10;
@@ -45,6 +45,7 @@ impl RangeSet {
 
     pub(super) fn insert(&mut self, range: ByteRange) {
         self.add(range);
+
         while self.ranges.len() > self.limit {
             self.granularity = self.granularity.saturating_mul(2).max(FIRST_GRAIN);
             let fine = std::mem::take(&mut self.ranges);
@@ -59,8 +60,10 @@ impl RangeSet {
         if range.is_empty() {
             return;
         }
+
         let mut start = range.start() / self.granularity * self.granularity;
         let mut end = range.end().checked_next_multiple_of(self.granularity).unwrap_or(u64::MAX);
+
         // Everything that overlaps or touches the new range becomes one with it.
         while let Some((&other, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < start {
@@ -73,6 +76,7 @@ impl RangeSet {
             self.total -= other_end - other;
             (start, end) = (start.min(other), end.max(other_end));
         }
+
         self.ranges.insert(start, end);
         self.total += end - start;
     }

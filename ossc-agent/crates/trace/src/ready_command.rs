@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 
-/// Pause between two tries.
+/// Pause before the command is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The shell's `$0`, with which its error messages begin.
 const SHELL_NAME: &str = "ossc-agent trace --ready";
@@ -19,17 +19,20 @@ struct Shell(Child);
 impl Drop for Shell {
     fn drop(&mut self) {
         if let Some(pid) = self.0.id() {
+            // The group may be gone already.
             killpg(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok();
         }
     }
 }
 
-/// Repeats a shell command until it succeeds; forever if there is none. Only the first try writes to standard error,
+/// Repeats a shell command until it succeeds; forever if there is none. Only the first run writes to standard error,
 /// which shows a mistyped command once.
 pub(super) async fn succeeds(line: Option<&OsStr>) {
     let Some(line) = line else { return std::future::pending().await };
+
     let mut command = Command::new("/bin/sh");
     command.arg("-c").arg(line).arg(SHELL_NAME).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+
     loop {
         if let Ok(mut shell) = command.spawn().map(Shell)
             && shell.0.wait().await.is_ok_and(|status| status.success())

@@ -1,7 +1,8 @@
-//! Records the accesses that the probes report. It clips each access to its file, counts it, and merges it into a line.
-//! It also adds the weights that the probes find, and passes the steps of threads to the timeline and to the waits.
-//! The thread of the probes calls [`Recorder::record`], and the event loop takes the lines. The caller provides the
-//! lock around the recorder.
+//! Records the accesses that the probes report.
+//!
+//! The recorder clips each access to its file, counts it, and merges it into a line. It also adds the weights that the
+//! probes find, and passes the steps of threads to the timeline and to the waits. The probes' thread calls
+//! [`Recorder::record`], and the event loop takes the lines. The caller provides the lock around the recorder.
 //!
 //! The number of lines that wait to be taken is limited. Further accesses are left out of the lines and counted, so
 //! that a slow reader of the output costs detail, but never memory or the accuracy of the summary.
@@ -20,26 +21,26 @@ use ossc_bpf::{Stall, Step, ThreadEvent};
 use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::procfs;
 
-/// Lines that wait to be written: some 100 MB, ten seconds of a machine that does nothing but random reads.
+/// Maximum number of unwritten lines: about 100 MB, or ten seconds of a machine that only does random reads.
 const MAX_PENDING: usize = 1 << 20;
 /// A header lies within these first bytes of a file. A file of this size counts as weights, whatever its name.
 const HEADER_BYTES: u64 = 32 << 20;
-/// The probes name a model's file in anonymous memory by this, and its name in the model.
+/// The probes report a model's file in anonymous memory as this prefix, followed by its name in the model.
 const IN_MEMORY: &str = PATH_IN_PROC.split_at("/".len()).1;
 
 /// Counts accesses and merges them into lines.
 #[derive(Debug)]
 pub(super) struct Recorder {
-    /// `CLOCK_MONOTONIC` when the trace began, if it has.
+    /// `CLOCK_MONOTONIC` when the trace began. `None` until then.
     start_ns: Option<u64>,
     files: Vec<(TracedFile, FileCounts)>,
-    /// The index of the first file with this size whose path ends so. A program may open a file by a relative path.
+    /// The index of the first file with each size and path suffix. A program may open a file by a relative path.
     by_suffix: HashMap<(u64, PathBuf), usize>,
-    /// The number of files that a batch or the caller has had.
+    /// The number of files that the caller already knows, from the start or from a batch.
     told_files: usize,
     /// The files that the probes have found to be weights, by the ids that their events have.
     weights: HashMap<FileId, FileId>,
-    /// Name and size of the files in memory that only ossc has mapped so far. The probes find each of them only once.
+    /// Name and size of the in-memory files that only ossc mapped so far. The probes report each of them only once.
     in_memory: HashMap<FileId, (PathBuf, u64)>,
     /// If there are any, only weights at or below these paths are traced.
     pub(super) paths: Vec<PathBuf>,
@@ -107,21 +108,25 @@ impl Recorder {
     /// Records an access that the probes reported.
     pub(super) fn record(&mut self, access: Access) {
         let Some(start_ns) = self.start_ns else { return };
+
         if !self.timeline.is_ossc(access.pid)
             && let Some((name, size)) = self.in_memory.remove(&access.file)
         {
             self.add_weights(access.pid, access.file, &name, size);
         }
+
         let weights = self.weights.get(&access.file).copied();
         let id = weights.unwrap_or(access.file);
         let Some((file, counts)) = self.files.get_mut(id.index()) else { return };
         let at_ns = access.at_ns.saturating_sub(start_ns);
         let access = Access { file: id, range: access.range.clip(file.size), at_ns, ..access };
+
         if !self.timeline.is_ossc(access.pid) {
             let is_past_header = access.range.end() > HEADER_BYTES.min(file.size / 2);
             if is_past_header && (weights.is_some() || file.size >= HEADER_BYTES) {
                 self.timeline.access_weights(at_ns);
             }
+
             let waited_ns = self.waits.access(&access);
             // The probes time the other calls themselves.
             if waited_ns > 0 && access.kind == AccessKind::Open {
@@ -130,6 +135,7 @@ impl Recorder {
         } else if file.through_process.is_some() {
             return;
         }
+
         self.accesses += 1;
         counts.record(&access);
         self.threads.entry(access.tid).or_insert_with(|| {
@@ -137,6 +143,7 @@ impl Recorder {
             self.new_threads.push(thread.clone());
             thread
         });
+
         if self.coalescer.finished_count() < MAX_PENDING {
             self.coalescer.push(&access);
         } else {
@@ -149,11 +156,13 @@ impl Recorder {
         let Some(start_ns) = self.start_ns else { return };
         let at_ns = event.at_ns.saturating_sub(start_ns);
         self.timeline.record(event, at_ns);
+
         let is_ossc = self.timeline.is_ossc(event.pid);
         if !is_ossc || matches!(event.step, Step::OpensModel(_)) {
             self.waits.is_closed = !self.timeline.is_running_at(at_ns);
             self.waits.record(event.tid, &event.step, at_ns);
         }
+
         if let Step::FoundWeights(id, size) = event.step
             && let Some(opened) = self.waits.path_of(event.tid).cloned()
         {
@@ -165,7 +174,7 @@ impl Recorder {
         }
     }
 
-    /// Traces the weights that a process has opened by this path, unless they are outside the traced paths.
+    /// Traces the weights that a process opened by this path, unless they are outside the traced paths.
     fn add_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) {
         if let Some(index) =
             self.index_of_weights(pid, id, opened, size).and_then(|it| u32::try_from(it).ok())
@@ -174,13 +183,14 @@ impl Recorder {
         }
     }
 
-    /// The index of these weights, which are added if they are new.
+    /// Returns the index of these weights, and adds them if they are new. `None` if they are outside the traced paths.
     fn index_of_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) -> Option<usize> {
         let index = self.weights.get(&id).unwrap_or(&id).index();
         if self.files.get(index).is_some_and(|(file, _)| file.through_process.is_none() || file.size == size)
         {
             return Some(index);
         }
+
         let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
         let known = self.by_suffix.get(&(size, path.to_owned())).copied();
         if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
@@ -192,7 +202,7 @@ impl Recorder {
         Some(self.add_file(TracedFile { path: path.into(), size, through_process }))
     }
 
-    /// The processes and the folders that may have a load of the traced files.
+    /// The processes that may be loading the traced files, and the folders that they may be loading into.
     pub(super) fn possible_loads(&self) -> (Vec<u32>, BTreeSet<PathBuf>) {
         let weights = self.weights.values().filter_map(|file| self.files[file.index()].0.path.parent());
         (self.timeline.ossc_pids(), weights.map(Path::to_owned).collect())
@@ -242,7 +252,7 @@ impl Recorder {
 
 /// Looks a thread up in /proc.
 ///
-/// It is called at the first access of a thread, which may have ended by the time its name is needed.
+/// It is called at the first access of a thread, which may have exited by the time its name is needed.
 pub(super) fn resolve_thread(pid: u32, tid: u32) -> Thread {
     let name = |id| procfs::name_of(id).unwrap_or_default();
     Thread { pid, tid, process: name(pid), name: name(tid) }

@@ -1,6 +1,8 @@
-//! Runs a trace from start to end. It starts the probes first, then the command, and then a loop that writes the
-//! recorded accesses until a signal arrives, the program is ready or ends, or the duration is over. The probes end before the last
-//! line is written, so that no recorded access is missing.
+//! Runs a trace from start to end.
+//!
+//! The probes start first, then the command. A loop then writes the recorded accesses until a signal arrives, the
+//! program is ready or exits, or the duration is over. The probes stop before the last line is written, so that no
+//! recorded access is missing.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -36,13 +38,14 @@ const TICK: Duration = Duration::from_millis(100);
 /// Interval between two drawings of the table, long enough to read it.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time within which the events of the probes have reached the recorder, in nanoseconds.
+/// Maximum delay until an event of the probes reaches the recorder, in nanoseconds.
 const EVENT_DELAY_NS: u64 = 500_000_000;
 
-/// Traces until a signal arrives, the program is ready or ends, or the duration is over.
-/// `stdout` gets the trace, or the summary if
-/// the trace goes to a file. `stderr` gets the summary if the trace on `stdout` is in a format for programs. Returns the
-/// status of the command, if there is one.
+/// Traces until a signal arrives, the program is ready or exits, or the duration is over. Returns the exit status of
+/// the command, if there is one.
+///
+/// The trace is written to `stdout`, unless it goes to a file; then the summary is. If the trace on `stdout` is in a
+/// format for programs, the summary is written to `stderr`.
 ///
 /// # Errors
 /// If the trace cannot start, or cannot be written. A command that was started keeps running in that case.
@@ -66,12 +69,15 @@ async fn trace<'a>(
     (recorder.paths, recorder.timeline) = (config.paths.clone(), Timeline::new(config.ready.is_none()));
     let recorder = Arc::new(Mutex::new(recorder));
     let probes = start_probes(config, &files, &recorder)?;
-    // Until here, a signal ends the process at once, even if the kernel takes long to attach the probes.
+
+    // Until here, a signal kills the process at once, even if the kernel takes long to attach the probes.
     let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
     lock(&recorder).timeline.awaits_ossc = config.pids.iter().copied().any(is_run_before_program);
-    // The trace begins now: attaching the eBPF programs took some hundred milliseconds.
+
+    // The trace begins only here, because attaching the eBPF programs takes a few hundred milliseconds.
     let (start_ns, started) = (monotonic_ns(), jiff::Timestamp::now().to_string());
     lock(&recorder).start(start_ns);
+
     let blind_spots = blind_spots(&probes);
     let info = TraceInfo { has_paths: !config.paths.is_empty(), ..TraceInfo::new(files, started, start_ns) };
     let mut writer = TraceOutput {
@@ -104,7 +110,7 @@ async fn trace<'a>(
     prctl::set_name(&own_name).ok();
     let mut arrivals = arrivals::Arrivals::new();
     let follow_load = async {
-        // Only these outputs have the arrivals.
+        // Only these formats include the arrivals.
         if matches!(config.format, Format::Html | Format::Json) {
             load_poller::follow(&recorder, &config.paths, start_ns, &mut arrivals).await;
         }
@@ -114,10 +120,12 @@ async fn trace<'a>(
         result = event_loop(config, &mut signals, command.as_mut(), &recorder, &probes, &mut writer) => result,
         never = follow_load => never,
     };
+
     let duration_ns = monotonic_ns().saturating_sub(start_ns);
     let exited = result.as_ref().ok().copied().flatten();
     let end = if exited.is_some() { End::Exited } else { End::Stopped };
     lock(&recorder).timeline.end(duration_ns, end);
+
     let dropped = probes.dropped();
     if config.has_target() && probes.is_at_file_limit() {
         tracing::warn!(
@@ -126,22 +134,25 @@ async fn trace<'a>(
             "the trace has reached its limit of files; any weights that the program has opened after that are missing"
         );
     }
-    // When this returns, the recorder has all accesses.
+    // Dropping the probes delivers their remaining events to the recorder.
     drop(probes);
     let result = result.and_then(|status| writer.write(&lock(&recorder).take(u64::MAX)).map(|()| status));
+
     let mut summary = Summary { duration_ns, dropped, blind_spots, ..lock(&recorder).summary() };
     (writer.info.tensors, writer.info.arrivals) =
         (tensors::read(&writer.info.files, &summary.files), arrivals);
     let waits = lock(&recorder).waits.longest(&writer.info);
     summary.start =
         std::mem::take(&mut lock(&recorder).timeline).finish().map(|start| Start { waits, ..start });
+
     let result = result.and_then(|status| writer.end(&summary).map(|()| status));
     let info = writer.info;
     let status = match result {
-        // The reader of the output has closed it.
+        // The reader of the output closed it.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => exited,
         other => other.map_err(failed)?,
     };
+
     let summary_output = match (&config.output, config.format) {
         (Some(_), _) => Some(stdout),
         (None, Format::Text) => None,
@@ -152,8 +163,9 @@ async fn trace<'a>(
     {
         tracing::debug!(event = "trace_summary_failed", %error, "cannot write the summary of the trace");
     }
+
     match (status, command) {
-        // The command is no longer traced, but still gets the signals, and its status becomes the agent's.
+        // The command is no longer traced, but signals are still forwarded, and the agent exits with its status.
         (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await.0))),
         (status, _) => Ok(status),
     }
@@ -170,7 +182,7 @@ fn writer_for(config: &Config, info: &TraceInfo) -> Box<dyn FormatWriter> {
     }
 }
 
-/// Writes the recorded accesses until the trace ends. Returns the status of the command if it has ended.
+/// Writes the recorded accesses until the trace ends. Returns the exit status of the command if it exited.
 async fn event_loop(
     config: &Config,
     signals: &mut Signals,
@@ -185,11 +197,14 @@ async fn event_loop(
     redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
     let mut ready = std::pin::pin!(ready_command::succeeds(config.ready.as_deref()));
-    // A service gets a new cgroup of the same name at each start, and the probes know only the old one.
+
+    // Each start of a service creates a new cgroup of the same name, and the probes know only the old one.
     let inode_of = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
     let cgroups: Vec<_> = config.cgroups.iter().filter_map(|path| Some((path, inode_of(path)?))).collect();
+
     let start_ns = writer.info.start_ns;
     let elapsed_ns = || monotonic_ns().saturating_sub(start_ns);
+
     loop {
         tokio::select! {
             biased;
@@ -207,15 +222,18 @@ async fn event_loop(
             _ = tick.tick() => {
                 let batch = lock(recorder).take(monotonic_ns());
                 writer.write(&batch)?;
+
                 let has_exited = config.has_target()
                     && command.is_none()
                     && (config.pids.is_empty() || !probes.has_live_pid())
                     && cgroups.iter().all(|(path, before)| inode_of(path) != Some(*before));
+
                 let timeline = &mut lock(recorder).timeline;
                 timeline.advance(elapsed_ns().saturating_sub(EVENT_DELAY_NS));
                 if has_exited {
                     timeline.end(elapsed_ns(), End::Exited);
                 }
+
                 // The accesses to named files are traced beyond the start.
                 if has_exited || config.paths.is_empty() && !timeline.is_running_at(u64::MAX) {
                     return Ok(None);
@@ -238,7 +256,7 @@ fn is_run_before_program(pid: u32) -> bool {
         && ProcessTree::new(pid).poll().iter().all(is_ossc)
 }
 
-/// Waits for the end of the command; forever if there is none.
+/// Waits for the command to exit. Never returns if there is no command.
 async fn command_exit(command: Option<&mut ChildProcess>) -> u8 {
     match command {
         Some(command) => shell_status(command.wait().await),
@@ -246,6 +264,7 @@ async fn command_exit(command: Option<&mut ChildProcess>) -> u8 {
     }
 }
 
+/// Starts the probes for these files, and connects them to the recorder.
 fn start_probes(
     config: &Config,
     files: &[TracedFile],
@@ -257,6 +276,7 @@ fn start_probes(
     } else {
         ossc_bpf::Targets::AllProcesses
     };
+
     let recorder = Arc::clone(recorder);
     let sink = move |event| match event {
         ProbeEvent::Access(access) => lock(&recorder).record(access),
@@ -264,6 +284,7 @@ fn start_probes(
         ProbeEvent::Thread(event) => lock(&recorder).record_step(&event),
         ProbeEvent::Holes(_) => {}
     };
+
     // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
     let handles = files.iter().filter_map(|file| file.open_path().ok());
     let (reads, faults) = (config.reads, config.faults);
@@ -277,6 +298,7 @@ fn start_probes(
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });
     }
+
     for (index, file) in (0..).zip(files) {
         probes.watch(file.open_path()?, ossc_base::FileId(index))?;
     }
@@ -312,10 +334,12 @@ impl TraceOutput<'_> {
             self.format_writer.file(index, file, self.out)?;
         }
         self.info.add_files(batch.files.iter().cloned());
+
         for thread in &batch.threads {
             self.info.threads.insert(thread.tid, thread.clone());
             self.format_writer.thread(thread, self.out)?;
         }
+
         for line in &batch.accesses {
             self.format_writer.access(&self.info, line, self.out)?;
         }

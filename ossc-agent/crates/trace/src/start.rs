@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 
 use serde::{Serialize, Serializer};
 
-/// Advice concerns at least a twentieth of the start, and at least this time.
+/// Advice is given only for a cause that takes at least this long, and at least a twentieth of the start.
 const ADVICE_MIN_NS: u64 = 100_000_000;
 
 /// What the time of a start went to.
@@ -25,7 +25,7 @@ impl Row {
     pub(super) const ALL: [Self; 6] =
         [Self::Model, Self::Disk, Self::Processor, Self::BeforeWeights, Self::Afterwards, Self::Idle];
 
-    /// The words for people.
+    /// The label that is shown to users.
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Model => "waiting for the model",
@@ -99,7 +99,7 @@ pub(super) struct Process {
     pub(super) intervals: Vec<Interval>,
 }
 
-/// Parts of a row of computing.
+/// The time that Python's module loading takes within a row of computing.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Python {
     /// Imports, without the compiling.
@@ -108,7 +108,7 @@ pub(super) struct Python {
     pub(super) compiling_ns: u64,
 }
 
-/// How long all threads together have waited for one tensor, or for a file as a whole.
+/// How long all threads together waited for one tensor, or for a file as a whole.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Wait {
     pub(super) row: Row,
@@ -118,19 +118,19 @@ pub(super) struct Wait {
     pub(super) waited_ns: u64,
 }
 
-/// What has ended a start.
+/// The reason why a start ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
-    /// The program has begun to listen after it accessed weights.
+    /// The program began to listen after it accessed weights.
     Listens,
-    /// It listened before that, or on a port that the kernel chose, and has become idle.
+    /// The program became idle. It listened before it accessed weights, or on a port that the kernel chose.
     Idle,
-    /// The command of `--ready` has succeeded.
+    /// The command of `--ready` succeeded.
     Command,
-    /// The program has ended.
+    /// The program exited.
     Exited,
-    /// The trace has ended first.
+    /// The trace ended first.
     Stopped,
 }
 
@@ -184,6 +184,7 @@ impl Start {
         let mut lines = Vec::new();
         for row in Row::ALL {
             lines.push((Some(row), row.label(), self.times[row]));
+
             if let Row::BeforeWeights | Row::Afterwards = row {
                 let Python { imports_ns, compiling_ns } = self.python[usize::from(row == Row::Afterwards)];
                 let parts =
@@ -224,6 +225,7 @@ impl Start {
                 "No thread worked: look for a sleep, a timeout, or a download that `ossc-agent run` could do.",
             ),
         ];
+
         let mut advice = all.map(|(cause, concerns_ns, text)| Advice { cause, concerns_ns, text }).to_vec();
         advice.retain(|advice| advice.concerns_ns >= ADVICE_MIN_NS.max(self.duration_ns / 20));
         advice.sort_by_key(|advice| Reverse(advice.concerns_ns));

@@ -11,7 +11,7 @@ use super::range_set::RangeSet;
 use super::start::Start;
 use ossc_base::{Access, AccessKind};
 
-/// Most [`FileSummary::positions`].
+/// Maximum length of [`FileSummary::positions`].
 const POSITIONS_MAX: usize = 1024;
 
 /// Counts the accesses of one file.
@@ -90,6 +90,7 @@ impl FileCounts {
                 counts.fault_bytes = counts.fault_bytes.saturating_add(bytes);
             }
         }
+
         match access.kind {
             AccessKind::Map | AccessKind::Remap => self.mapped.insert(access.range),
             AccessKind::Read | AccessKind::Fault => {
@@ -101,6 +102,7 @@ impl FileCounts {
             }
             AccessKind::Open | AccessKind::Unmap => {}
         }
+
         counts.first_ns.get_or_insert(access.at_ns);
         counts.last_ns = counts.last_ns.max(Some(access.at_ns));
         self.pids.insert(access.pid);
@@ -118,6 +120,7 @@ impl FileCounts {
         self.steps.values().for_each(|thread| steps.merge(thread));
         let each = steps.pattern(self.steps.len() as u64);
         let together = self.all_threads.pattern(1);
+
         // Threads that take the next piece from a common queue are random each and sequential together.
         let across_threads = each == AccessPattern::Random && together != AccessPattern::Random;
         FileSummary {
@@ -134,8 +137,8 @@ impl FileCounts {
     }
 }
 
-/// The middle of a read or a fault, because its ends may be rounded into other tensors. The same goes for the first
-/// pages of a file, which count as its header.
+/// The offset that identifies the tensor of a read or a fault. It is the middle of the range, because the ends may be
+/// rounded into other tensors. For the same reason, the first pages of a file count as its header, and yield `None`.
 pub(super) fn position(access: &Access) -> Option<u64> {
     (matches!(access.kind, AccessKind::Read | AccessKind::Fault) && access.range.end() > 64 << 10)
         .then(|| access.range.start().midpoint(access.range.end()))

@@ -12,7 +12,7 @@ use ossc_base::FileId;
 use ossc_base::text::escape_control;
 use ossc_order::model_header::{HeaderError, Tensor, header_and_tensors};
 
-/// How long the headers of all files may take. A gate may hold their reads for as long as a load takes.
+/// Timeout for reading the headers of all files. A gate may hold their reads for as long as a load takes.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The tensors of each file from which bytes were read. The list ends early if a file takes too long.
@@ -23,7 +23,7 @@ pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<T
     let read_all = move || {
         files.iter().try_for_each(|file| sender.send(file.as_ref().and_then(of_file).unwrap_or_default()))
     };
-    // Without the thread, the channel is closed.
+    // If the thread cannot start, the channel closes and the list stays empty.
     std::thread::Builder::new().name("ossc-headers".into()).spawn(read_all).ok();
     std::iter::from_fn(|| receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
         .collect()

@@ -1,6 +1,8 @@
-//! Formats a trace as text: lines or a live table, and a summary. The lines are printed as the accesses happen, the
-//! summary at the end. The wording may change at any time; programs should read the JSON format. Standard output also
-//! gets the summary when the trace, in any format, is written to a file.
+//! Formats a trace as text: lines or a live table, and a summary.
+//!
+//! The lines are printed as the accesses happen, the summary at the end. The wording may change at any time; programs
+//! should read the JSON format. The summary is also printed to standard output when the trace, in any format, is
+//! written to a file.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
@@ -15,7 +17,7 @@ use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, ByteSize, FileId};
 
 const NS_PER_MS: u64 = 1_000_000;
-/// Most processes, and most waits, in the summary of a start, so that it fits one screen.
+/// Maximum number of processes, and of waits, in the summary of a start, so that it fits one screen.
 const LISTED_MAX: usize = 4;
 
 /// Writes a trace as lines of text, and a summary.
@@ -27,6 +29,7 @@ impl FormatWriter for Text {
         if !info.has_paths {
             return Ok(());
         }
+
         let total = info.files.iter().map(|file| file.size).fold(0, u64::saturating_add);
         writeln!(out, "# {} files, {}", info.files.len(), ByteSize(total))?;
         writeln!(
@@ -39,6 +42,7 @@ impl FormatWriter for Text {
         if !info.has_paths {
             return Ok(());
         }
+
         let process = info.threads.get(&line.tid).map_or("", |thread| thread.process.as_str());
         let reader = format!("{} {}/{}", escape_control(process), line.pid, line.tid);
         let name = info.name(line.file);
@@ -48,6 +52,7 @@ impl FormatWriter for Text {
             format_seconds(line.first_ns),
             kind_name(line.kind)
         )?;
+
         // An open has no range.
         if line.kind != AccessKind::Open {
             let length = ByteSize(line.range.len()).to_string();
@@ -131,6 +136,7 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     });
     processes.truncate(LISTED_MAX);
     processes.sort_by_key(|process| process.begin_ns);
+
     let title = format!("Processes ({} of {})", processes.len(), start.processes.len());
     writeln!(out, "\n{title:<26}   begins     model      disk processor computing      idle")?;
     for Process { pid, name, begin_ns, times, .. } in processes {
@@ -158,6 +164,7 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
     let FileSummary { first_ns, last_ns, .. } = file;
     writeln!(out, "\n{name}  {}", ByteSize(file.size))?;
+
     let about = if file.touched_grain > 1 { "at most " } else { "" };
     writeln!(
         out,
@@ -165,6 +172,7 @@ fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result
         ByteSize(file.touched),
         format_percent(file.touched, file.size)
     )?;
+
     let reads = pluralize(file.reads, "read call", "read calls");
     let faults = pluralize(file.faults, "page fault", "page faults");
     writeln!(
@@ -173,6 +181,7 @@ fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result
         ByteSize(file.read_bytes),
         ByteSize(file.fault_bytes)
     )?;
+
     let opens = pluralize(file.opens, "open", "opens");
     let maps = pluralize(file.maps, "mapping", "mappings");
     write!(out, "  through  {opens}, {maps} of {}", ByteSize(file.mapped))?;
@@ -182,10 +191,12 @@ fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result
         }
     }
     writeln!(out)?;
+
     let threads = pluralize(file.threads as u64, "thread", "threads");
     let processes = pluralize(file.processes as u64, "process", "processes");
     writeln!(out, "  from     {threads} of {processes}")?;
     writeln!(out, "  order    {}", describe_pattern(file))?;
+
     if file.stalls > 0 {
         let calls = pluralize(file.stalls, "call", "calls");
         writeln!(out, "  held     by a gate for {} s, in {calls}", format_seconds(file.stalled_ns))?;
@@ -239,13 +250,13 @@ fn pluralize(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
-/// A share in percent with one digit behind the point.
+/// A share in percent with one decimal place.
 fn format_percent(part: u64, whole: u64) -> String {
     let tenths = u128::from(part) * 1000 / u128::from(whole.max(1));
     format!("{}.{} %", tenths / 10, tenths % 10)
 }
 
-/// Most files shown: with the two lines above, they fit the smallest common terminal.
+/// Maximum number of files in the table. With the two header lines, they fit the smallest common terminal.
 const FILES_MAX: usize = 20;
 /// Clears everything from the cursor on.
 const CLEAR: &str = "\x1b[J";
@@ -265,6 +276,7 @@ impl FormatWriter for Top {
         if self.lines > 0 {
             write!(out, "\x1b[{}A\r{CLEAR}", self.lines)?;
         }
+
         let table = table(info, summary);
         self.lines = table.lines().count();
         write!(out, "{NO_WRAP}{table}{WRAP}")
@@ -282,6 +294,7 @@ fn table(info: &TraceInfo, summary: &Summary) -> String {
     let touched = files.len();
     files.sort_by_key(|(_, file)| Reverse(file.last_ns));
     files.truncate(FILES_MAX);
+
     let mut text = format!(
         "{} s  {touched} of {} files, {} accesses, {} lost\n\
          {:<32} {:>10} {:>8} {:>9} {:>9} {:>4} {:>10} {:>11}  ORDER\n",
@@ -298,6 +311,7 @@ fn table(info: &TraceInfo, summary: &Summary) -> String {
         "HELD, s",
         "LAST, s",
     );
+
     for (name, file) in files {
         let last = format_seconds(file.last_ns.unwrap_or(0));
         text += &format!(

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 pub(super) struct Thread {
     pub(super) pid: u32,
     pub(super) tid: u32,
-    /// Name of the process, as ps(1) shows it; empty when it had ended already.
+    /// Name of the process, as ps(1) shows it; empty if the process had already exited.
     pub(super) process: String,
     /// Name of the thread itself.
     pub(super) name: String,
 }
 
-/// The threads seen, by thread id. If the kernel reuses an id, it stands for the first thread that had it.
+/// The threads seen, by thread id. If the kernel reuses an id, the entry keeps the first thread.
 pub(super) type Threads = BTreeMap<u32, Thread>;

@@ -1,9 +1,9 @@
 //! Assigns each moment of a start to one row, from the states of threads. The module is pure.
 //!
-//! The first of these that holds for any thread decides: it waits for the model, it waits for the disk, it runs, it could
-//! run. Waits come first, because the other threads of an engine often spin until the waiting one goes on. A thread that is
-//! blocked in the kernel counts for the disk only if no other one can run, because that one may hold a lock. Threads of ossc
-//! itself count as asleep.
+//! The first of these that holds for any thread decides: it waits for the model, it waits for the disk, it runs, it is
+//! runnable. Waits come first, because the other threads of an engine often spin until the waiting one continues. A
+//! thread that is blocked in the kernel counts for the disk only if no other thread can run, because the other thread
+//! may hold a lock. Threads of ossc itself count as asleep.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,11 +16,12 @@ pub(super) const OSSC_PREFIX: &str = "ossc-";
 const MS: u64 = 1_000_000;
 /// An interval lasts 10 ms or this fraction of the time so far, whichever is longer. An hour has 2,100 intervals.
 const INTERVALS: u64 = 256;
-/// Most processes that are listed. Further ones count for the program as a whole.
+/// Maximum number of processes that are listed. Further ones count for the program as a whole.
 const PROCESSES_MAX: usize = 4096;
-/// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries is below it.
+/// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries
+/// takes less.
 const IMPORT_MAX_NS: u64 = 1000 * MS;
-/// A program that listens already is ready when it stays idle for so long.
+/// A program that is already listening counts as ready after it stays idle for this long.
 const IDLE_NS: u64 = 2000 * MS;
 /// Time of work within [`IDLE_NS`] that is allowed, as for timers and health checks.
 const IDLE_WORK_NS: u64 = 40 * MS;
@@ -44,7 +45,7 @@ struct Lane {
 }
 
 impl Lane {
-    /// The row of this moment. `computing` is that of a running thread.
+    /// The row of this moment. `computing` is the row for a running thread.
     fn row(&self, computing: Row) -> Row {
         match self.threads.map(|count| count > 0) {
             [true, ..] => Row::Model,
@@ -64,6 +65,7 @@ impl Lane {
         elapsed
     }
 
+    /// Moves one thread to another state. Threads that exited are not counted.
     fn change(&mut self, from: ThreadState, to: ThreadState) {
         self.threads.get_mut(from as usize).into_iter().for_each(|count| *count = count.saturating_sub(1));
         self.threads.get_mut(to as usize).into_iter().for_each(|count| *count += 1);
@@ -90,7 +92,9 @@ pub(super) struct Timeline {
     threads: HashMap<u32, ThreadState>,
     /// When the first thread was seen.
     begin_ns: Option<u64>,
+    /// When the current interval began.
     cut_ns: u64,
+    /// When the program first accessed weights.
     weights_ns: Option<u64>,
     /// Whether ossc has started and the program has not run since, as when `run` downloads the model first.
     pub(super) awaits_ossc: bool,
@@ -102,7 +106,7 @@ pub(super) struct Timeline {
     python: [Python; 2],
     /// Whether ports tell when the program is ready.
     watches_ports: bool,
-    /// The last of the [`CHOSEN_PORTS`] on which the program has begun to listen, or else its first port.
+    /// The last of the [`CHOSEN_PORTS`] on which the program began to listen, or else its first port.
     port: Option<u64>,
     /// Since when the program is all but idle, and its time of work since then.
     idle: (u64, u64),
@@ -116,12 +120,13 @@ impl Timeline {
         Self { watches_ports, ..Self::default() }
     }
 
-    /// Takes an event that happened at `at_ns`.
+    /// Records an event that happened at `at_ns`.
     pub(super) fn record(&mut self, event: &ThreadEvent, at_ns: u64) {
         if self.begin_ns.is_none() {
             (self.begin_ns, self.cut_ns, self.program.counted_ns) = (Some(at_ns), at_ns, at_ns);
         }
         self.advance(at_ns);
+
         match event.step {
             Step::State(state, name) => self.set_state(event, state, &name),
             Step::Listens(port) if self.watches_ports && !self.is_ossc(event.pid) => {
@@ -151,7 +156,7 @@ impl Timeline {
         }
     }
 
-    /// Ends the start, unless it has ended earlier. Events up to that time are still taken.
+    /// Ends the start, unless it ended earlier. Events up to that time are still recorded.
     pub(super) fn end(&mut self, at_ns: u64, end: End) {
         // Only the end of an interval can lie in the time that is counted already.
         let at_ns = if end == End::Idle { at_ns } else { at_ns.max(self.program.counted_ns) };
@@ -175,12 +180,13 @@ impl Timeline {
         self.indexes.keys().copied().filter(|pid| self.is_ossc(*pid)).collect()
     }
 
-    /// Lets time pass. All events before `now_ns` must have been recorded.
+    /// Advances the clock. All events before `now_ns` must have been recorded.
     pub(super) fn advance(&mut self, now_ns: u64) {
         let Some(begin_ns) = self.begin_ns else { return };
         loop {
             let now_ns = self.end.map_or(now_ns, |(end_ns, _)| end_ns.min(now_ns));
             let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVALS).max(10 * MS);
+
             let row = match self.program.row(self.computing()) {
                 Row::Idle if self.awaits_ossc => Row::Model,
                 row => row,
@@ -189,6 +195,7 @@ impl Timeline {
             if row == self.computing() {
                 self.since_import_ns = self.since_import_ns.map(|ns| ns + elapsed);
             }
+
             if now_ns < next_cut_ns {
                 return;
             }
@@ -211,6 +218,7 @@ impl Timeline {
             lane.count(now_ns, lane.row(computing));
             lane.cut();
         }
+
         let busy_ns = self.program.cut();
         self.idle.1 += busy_ns;
         if busy_ns > (now_ns - self.cut_ns) / 2 || self.idle.1 > IDLE_WORK_NS {
@@ -225,17 +233,20 @@ impl Timeline {
     fn set_state(&mut self, event: &ThreadEvent, mut state: ThreadState, name: &[u8]) {
         let (now_ns, computing) = (self.program.counted_ns, self.computing());
         let name = String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default());
+
         if !self.indexes.contains_key(&event.pid) && self.processes.len() < PROCESSES_MAX {
             self.indexes.insert(event.pid, self.processes.len());
             let process = Process { pid: event.pid, begin_ns: now_ns, ..Process::default() };
             self.processes.push((process, Lane { counted_ns: now_ns, ..Lane::default() }));
         }
+
         // ossc executes /proc/self/exe for its keeper.
         let is_ossc = name.starts_with(OSSC_PREFIX) || name == "exe" && self.is_ossc(event.pid);
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;
         }
         self.awaits_ossc &= state != ThreadState::Running;
+
         let before = if state == ThreadState::Ended {
             self.compilers.remove(&event.tid);
             self.threads.remove(&event.tid)
@@ -244,6 +255,7 @@ impl Timeline {
         };
         let before = before.unwrap_or(ThreadState::Ended);
         self.program.change(before, state);
+
         let Some(index) = self.indexes.get(&event.pid) else { return };
         let (process, lane) = &mut self.processes[*index];
         if process.name != name && !name.is_empty() {
@@ -252,6 +264,7 @@ impl Timeline {
             self.awaits_ossc |= becomes_ossc && self.weights_ns.is_none();
             (process.name, process.is_ossc) = (name.into_owned(), is_ossc);
         }
+
         lane.count(now_ns, lane.row(computing));
         lane.change(before, state);
         if lane.threads == [0; 6] {
@@ -260,7 +273,8 @@ impl Timeline {
         }
     }
 
-    /// Counts the computing since the last module for Python. The thread compiles no more.
+    /// Attributes the computing since the last module to Python's imports or compiling, and ends the thread's
+    /// compiling.
     fn count_python(&mut self, tid: u32) {
         let python = &mut self.python[usize::from(self.weights_ns.is_some())];
         match self.since_import_ns.replace(0).unwrap_or(0) {
@@ -268,6 +282,7 @@ impl Timeline {
             ns @ ..IMPORT_MAX_NS => python.imports_ns += ns,
             _ => {}
         }
+
         self.compilers.remove(&tid);
     }
 
@@ -282,6 +297,7 @@ impl Timeline {
             let times = Times::sum(&lane.intervals, duration_ns);
             Process { duration_ns, times, intervals: lane.intervals, ..process }
         };
+
         let program = close(Process { begin_ns, ..Process::default() }, self.program);
         let listed = self.processes.into_iter().filter(|(it, _)| !it.is_ossc && it.begin_ns < end_ns);
         Some(Start {

@@ -1,7 +1,7 @@
-//! Finds the file and the tensor for which a thread has waited.
+//! Finds the file and the tensor for which a thread waited.
 //!
-//! A wait belongs to the last access of its thread. A thread that waits in open(2), in mmap(2) or in the preloaded library
-//! has yet to make its access, so such a wait belongs to the next one.
+//! A wait belongs to the last access of its thread. A thread that waits in open(2), in mmap(2) or in the preloaded
+//! library has not made its access yet, so such a wait belongs to the next one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -15,9 +15,9 @@ use ossc_base::text::escape_control;
 use ossc_base::{Access, AccessKind, FileId};
 use ossc_bpf::{Step, ThreadState};
 
-/// Most places that are told apart, in some 50 MB. Waits at further ones are not listed.
+/// Maximum number of distinct places, which take about 50 MB. Waits at further places are not listed.
 const PLACES_MAX: usize = 1 << 20;
-/// Most waits that are listed.
+/// Maximum number of waits that are listed.
 const LISTED_MAX: usize = 20;
 
 /// What a thread may wait for.
@@ -50,7 +50,7 @@ pub(super) struct Waits {
 }
 
 impl Waits {
-    /// Takes a step of a thread.
+    /// Records a step of a thread.
     pub(super) fn record(&mut self, tid: u32, step: &Step, at_ns: u64) {
         let thread = self.threads.entry(tid).or_default();
         match step {
@@ -67,7 +67,8 @@ impl Waits {
                 }
             }
             Step::OpensModel(path) => {
-                // The library opens the same path again after its wait. Before another path, the wait was for an untraced file.
+                // The library opens the same path again after its wait. If the path differs, the wait was for an
+                // untraced file.
                 if thread.path != *path {
                     (thread.path, thread.unplaced_ns) = (path.clone(), 0);
                 }
@@ -78,7 +79,7 @@ impl Waits {
         }
     }
 
-    /// Takes an access. Returns how long its thread has waited for the model just before.
+    /// Records an access. Returns how long its thread waited for the model just before.
     pub(super) fn access(&mut self, access: &Access) -> u64 {
         let Some(thread) = self.threads.get_mut(&access.tid) else { return 0 };
         let place = Place::File(access.file, position(access));
@@ -94,14 +95,14 @@ impl Waits {
         }
     }
 
-    /// The path by which a thread has last opened weights.
+    /// The path by which a thread last opened weights.
     pub(super) fn path_of(&self, tid: u32) -> Option<&PathBuf> {
         Some(&self.threads.get(&tid)?.path)
     }
 
     /// The longest waits, the longest first.
     pub(super) fn longest(&self, info: &TraceInfo) -> Vec<Wait> {
-        // A hub's snapshot has links to its blobs.
+        // A hub's snapshot consists of links to its blobs.
         let mut names_of_blobs = HashMap::new();
         for (file, name) in info.files.iter().zip(&info.names) {
             if let Some(blob) = file.path.read_link().unwrap_or_default().file_name() {
