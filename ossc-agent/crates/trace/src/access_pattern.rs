@@ -66,18 +66,23 @@ impl PatternDetector {
         let max_gap = if kind == AccessKind::Fault { MAX_FAULT_GAP } else { 0 };
         let run_start = match self.last {
             Some(last) if is_contiguous(kind, last.range, range, max_gap) => last.run_start,
-            last => {
-                if let Some(last) = last {
-                    let jump = i128::from(range.start()) - i128::from(last.run_start);
-                    if self.jumps.len() < JUMPS_MAX || self.jumps.contains_key(&jump) {
-                        *self.jumps.entry(jump).or_default() += 1;
-                    }
-                }
-                self.runs += 1;
+            _ => {
+                self.begin_run(range.start());
                 range.start()
             }
         };
         self.last = Some(LastAccess { run_start, range });
+    }
+
+    /// Counts a new run at the offset `start`, and the jump that leads to it.
+    fn begin_run(&mut self, start: u64) {
+        if let Some(last) = self.last {
+            let jump = i128::from(start) - i128::from(last.run_start);
+            if self.jumps.len() < JUMPS_MAX || self.jumps.contains_key(&jump) {
+                *self.jumps.entry(jump).or_default() += 1;
+            }
+        }
+        self.runs += 1;
     }
 
     /// Adds the steps of another thread. The next access begins a new run.
@@ -103,16 +108,18 @@ impl PatternDetector {
         }
 
         let jumps = self.runs.saturating_sub(threads);
-        let common = self.jumps.iter().max_by_key(|&(jump, count)| (count, std::cmp::Reverse(jump.abs())));
-        if let Some((&stride, &count)) = common
+        let most_common_jump =
+            self.jumps.iter().max_by_key(|&(jump, count)| (count, std::cmp::Reverse(jump.abs())));
+        if let Some((&stride, &count)) = most_common_jump
             && count >= STRIDE_JUMPS_MIN
             && count.saturating_mul(5) >= jumps.saturating_mul(4)
         {
             return AccessPattern::Strided { stride };
         }
-        let few = MAX_SEQUENTIAL_RUNS.saturating_mul(threads).max(self.bytes / LONG_RUN);
-        let rarely = jumps.saturating_mul(10) <= self.accesses;
-        if jumps == 0 || (rarely && self.runs <= few) {
+
+        let max_runs = MAX_SEQUENTIAL_RUNS.saturating_mul(threads).max(self.bytes / LONG_RUN);
+        let jumps_are_rare = jumps.saturating_mul(10) <= self.accesses;
+        if jumps == 0 || (jumps_are_rare && self.runs <= max_runs) {
             AccessPattern::Sequential
         } else {
             AccessPattern::Random

@@ -23,19 +23,29 @@ pub(super) type Arrivals = BTreeMap<(String, u64), Arrival>;
 impl Arrival {
     /// Marks the parts that this status reports as loaded for the first time.
     pub(super) fn update(&mut self, file: &FileStatus, now_ns: u64) {
-        let counts =
-            file.blocks.split(|letter: char| !letter.is_ascii_digit()).filter_map(|count| count.parse().ok());
-        let mut runs = file.blocks.matches(|letter: char| !letter.is_ascii_digit()).zip(counts);
-        let (mut state, mut end) = ("-", 0_u64);
+        // `blocks` is run-length encoded: each letter is a state, followed by its number of blocks.
+        let is_state = |letter: char| !letter.is_ascii_digit();
+        let counts = file.blocks.split(is_state).filter_map(|count| count.parse().ok());
+        let mut runs = file.blocks.matches(is_state).zip(counts);
+
         self.last_seen_ns = now_ns;
         self.parts_ns.resize(PARTS, None);
+
+        let mut state = "-";
+        let mut run_end = 0_u64;
         for (part, arrived_ns) in (0..).zip(&mut self.parts_ns) {
-            while end <= file.size / PARTS as u64 * part
+            let part_start = file.size / PARTS as u64 * part;
+            while run_end <= part_start
                 && let Some((letter, count)) = runs.next()
             {
-                (state, end) = (letter, end.saturating_add(file.block_size.saturating_mul(count)));
+                state = letter;
+                run_end = run_end.saturating_add(file.block_size.saturating_mul(count));
             }
-            *arrived_ns = arrived_ns.or((!"-hf".contains(state)).then_some(now_ns));
+
+            let is_loaded = !"-hf".contains(state);
+            if is_loaded && arrived_ns.is_none() {
+                *arrived_ns = Some(now_ns);
+            }
         }
     }
 }

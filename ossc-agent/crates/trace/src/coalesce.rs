@@ -78,7 +78,9 @@ impl Coalescer {
                 let done = std::mem::replace(open, line);
                 self.push_finished(done);
             }
-            None => drop(self.open.insert(key, line)),
+            None => {
+                self.open.insert(key, line);
+            }
         }
     }
 
@@ -88,7 +90,10 @@ impl Coalescer {
             self.open.extract_if(|_, line| line.is_expired(now_ns)).map(|(_, line)| line).collect();
         // The order of a hash map must not show in the output.
         closed.sort_by_key(|line| (line.first_ns, line.tid, line.file));
-        closed.into_iter().for_each(|line| self.push_finished(line));
+        for line in closed {
+            self.push_finished(line);
+        }
+
         let oldest = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
         // Lines of the same instant as the oldest open one wait, too.
         let later = self.done.split_off(&(oldest, 0));

@@ -29,12 +29,19 @@ pub(super) struct TracedFile {
 impl TracedFile {
     /// A copy of this file. A relative path is made absolute if the process that opened it is still running.
     pub(super) fn resolved(&self) -> Self {
-        let absolute = || {
-            let through =
-                self.through_process.as_ref().filter(|it| self.path.is_relative() && it.is_file())?;
-            Some(through.parent()?.canonicalize().ok()?.join(through.file_name()?))
-        };
-        Self { path: absolute().unwrap_or_else(|| self.path.clone()), ..self.clone() }
+        let path = self.absolute_path().unwrap_or_else(|| self.path.clone());
+        Self { path, ..self.clone() }
+    }
+
+    /// Resolves a relative path through /proc. `None` if the path is absolute already, or cannot be resolved.
+    fn absolute_path(&self) -> Option<PathBuf> {
+        let proc_path = self.through_process.as_ref()?;
+        if self.path.is_absolute() || !proc_path.is_file() {
+            return None;
+        }
+
+        let folder = proc_path.parent()?.canonicalize().ok()?;
+        Some(folder.join(proc_path.file_name()?))
     }
 
     /// The path, and each path that it ends with, the longest first: `/a/b`, `a/b` and `b`.
@@ -60,7 +67,11 @@ impl TracedFile {
 /// path may be empty or missing. Fails if there are more files than the probes can watch.
 pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<TracedFile>, Error> {
     let mut found = FileTree::with_limit(MAX_WATCHED_FILES);
-    for path in paths.iter().filter(|path| !may_appear || !matches!(path.try_exists(), Ok(false))) {
+    for path in paths {
+        if may_appear && matches!(path.try_exists(), Ok(false)) {
+            continue;
+        }
+
         // The agent's own state directory does not belong to the model.
         found.add(path, |name| name == STATE_DIR).map_err(|(path, source)| Error::Path { path, source })?;
         if !path.is_file() && !path.is_dir() {
@@ -71,20 +82,24 @@ pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<T
             return Err(Error::TooManyFiles { path: path.clone() });
         }
     }
-    let file = |(path, metadata): (PathBuf, Metadata)| TracedFile {
+
+    let to_traced_file = |(path, metadata): (PathBuf, Metadata)| TracedFile {
         path,
         size: metadata.len(),
         through_process: None,
     };
-    let files: Vec<_> = found.files.into_iter().map(file).collect();
+    let files: Vec<_> = found.files.into_iter().map(to_traced_file).collect();
     if files.is_empty() && !may_appear { Err(Error::NoFiles) } else { Ok(files) }
 }
 
 /// Whether a path is at or below one of `paths`, also through links to folders.
 pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
-    let real = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
-    let paths: Vec<_> = paths.iter().map(|path| real(path)).collect();
-    std::path::absolute(path).is_ok_and(|path| path.ancestors().any(|above| paths.contains(&real(above))))
+    let resolve =
+        |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
+    let roots: Vec<_> = paths.iter().map(|path| resolve(path)).collect();
+
+    let Ok(path) = std::path::absolute(path) else { return false };
+    path.ancestors().any(|ancestor| roots.contains(&resolve(ancestor)))
 }
 
 #[cfg(test)]

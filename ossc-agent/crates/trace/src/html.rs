@@ -62,15 +62,18 @@ impl FormatWriter for Html {
 
     fn end(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
         // A name with `</script>` would end the data, so `<` is escaped.
-        let data = data(&mut self.plot, info, summary).to_string().replace('<', "\\u003c");
+        let data = page_data(&mut self.plot, info, summary).to_string().replace('<', "\\u003c");
+
         let page = with_palette(PAGE);
         let (before, after) = page.split_once(DATA).unwrap_or((&page, ""));
-        [before, &data, after].iter().try_for_each(|part| out.write_all(part.as_bytes()))
+        out.write_all(before.as_bytes())?;
+        out.write_all(data.as_bytes())?;
+        out.write_all(after.as_bytes())
     }
 }
 
-fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
-    let thread_indexes: BTreeMap<u32, u64> = info.threads.keys().copied().zip(0..).collect();
+/// Sentences about what the page does not show.
+fn notes(plot: &Plot, summary: &Summary) -> Vec<String> {
     let mut notes: Vec<_> =
         summary.blind_spots.iter().map(|spot| format!("This machine does not show {spot}.")).collect();
     if summary.dropped > 0 {
@@ -80,21 +83,30 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         let ms = (plot.bin_ns() / NS_PER_MS).max(1);
         notes.push(format!("Accesses near each other within {ms} ms are drawn together."));
     }
-    // Eight numbers for each mark: microseconds since the start of the previous mark, microseconds it took, start,
-    // length, index of the thread, index of the kind, accesses, whether it is a sweep. Flat, because it is most of the
-    // page.
+    notes
+}
+
+/// The encoded marks of each file. The lists are flat, because they make up most of the page.
+fn encode_marks(plot: &mut Plot, info: &TraceInfo) -> Vec<Vec<u64>> {
+    let thread_indexes: BTreeMap<u32, u64> = info.threads.keys().copied().zip(0..).collect();
     let mut marks: Vec<Vec<u64>> = vec![Vec::new(); info.files.len()];
-    let mut before = vec![0; info.files.len()];
+    let mut previous_us = vec![0; info.files.len()];
+
     for mark in plot.marks() {
         let file = mark.access.file.index();
-        if let (Some(marks), Some(before)) = (marks.get_mut(file), before.get_mut(file)) {
-            marks.extend(encode_mark(
-                mark,
-                before,
-                thread_indexes.get(&mark.access.tid).copied().unwrap_or(0),
-            ));
+        if let (Some(marks), Some(previous_us)) = (marks.get_mut(file), previous_us.get_mut(file)) {
+            let thread = thread_indexes.get(&mark.access.tid).copied().unwrap_or(0);
+            marks.extend(encode_mark(mark, previous_us, thread));
         }
     }
+    marks
+}
+
+/// The data that the page's script reads.
+fn page_data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
+    let notes = notes(plot, summary);
+    let marks = encode_marks(plot, info);
+
     let files = info.files.iter().zip(&info.names).zip(&summary.files).zip(marks);
     let files: Vec<_> = files
         .map(|(((file, name), counts), marks)| {
@@ -120,6 +132,10 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         .values()
         .map(|thread| json!([thread.pid, thread.tid, thread.process, thread.name]))
         .collect();
+
+    let tensor_count: usize = info.tensors.iter().map(Vec::len).sum();
+    let tensors = if tensor_count <= TENSORS_MAX { Some(&info.tensors) } else { None };
+
     json!({
         "started": info.started,
         "duration_us": summary.duration_ns / NS_PER_US,
@@ -129,20 +145,32 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         "kinds": KINDS.map(super::format_writer::kind_name),
         "threads": threads,
         "files": files,
-        "tensors": (info.tensors.iter().map(Vec::len).sum::<usize>() <= TENSORS_MAX).then_some(&info.tensors),
+        "tensors": tensors,
         "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), start.advice())),
     })
 }
 
-fn encode_mark(mark: &PlotMark, before_us: &mut u64, thread: u64) -> [u64; 8] {
+/// Encodes a mark as eight numbers: microseconds since the start of the previous mark, duration in microseconds,
+/// offset, length, index of the thread, index of the kind, number of accesses, and whether it is a sweep.
+fn encode_mark(mark: &PlotMark, previous_us: &mut u64, thread: u64) -> [u64; 8] {
     let PlotMark { access: line, is_sweep } = mark;
 
     let first_us = line.first_ns / NS_PER_US;
-    let since = first_us.saturating_sub(std::mem::replace(before_us, first_us));
-    let took = (line.last_ns / NS_PER_US).saturating_sub(first_us);
-    let kind = KINDS.iter().zip(0..).find(|(kind, _)| **kind == line.kind).map_or(0, |(_, number)| number);
-    let (start, length) = (line.range.start(), line.range.len());
-    [since, took, start, length, thread, kind, line.count, u64::from(*is_sweep)]
+    let delay_us = first_us.saturating_sub(*previous_us);
+    let duration_us = (line.last_ns / NS_PER_US).saturating_sub(first_us);
+    *previous_us = first_us;
+
+    let kind = KINDS.iter().position(|kind| *kind == line.kind).unwrap_or(0) as u64;
+    [
+        delay_us,
+        duration_us,
+        line.range.start(),
+        line.range.len(),
+        thread,
+        kind,
+        line.count,
+        u64::from(*is_sweep),
+    ]
 }
 
 #[cfg(test)]

@@ -83,7 +83,11 @@ impl FormatWriter for Json {
             monotonic_ns: info.start_ns,
         };
         write(&header, out)?;
-        info.files.iter().enumerate().try_for_each(|(file, traced)| self.file(file, traced, out))
+
+        for (file, traced) in info.files.iter().enumerate() {
+            self.file(file, traced, out)?;
+        }
+        Ok(())
     }
 
     fn file(&mut self, file: usize, traced: &TracedFile, out: &mut dyn Write) -> io::Result<()> {
@@ -110,8 +114,8 @@ impl FormatWriter for Json {
     }
 
     fn end(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
-        for (file, of_file) in summary.files.iter().enumerate() {
-            write(&Record::FileSummary { file, summary: of_file }, out)?;
+        for (file, file_summary) in summary.files.iter().enumerate() {
+            write(&Record::FileSummary { file, summary: file_summary }, out)?;
             for tensor in info.tensors.get(file).into_iter().flatten() {
                 write(&Record::Tensor { file, tensor }, out)?;
             }

@@ -31,35 +31,69 @@ pub(super) struct Perfetto {
     /// When each track of a thread is free again.
     tracks: HashMap<u32, Vec<u64>>,
     /// Bytes read and faulted in by each process.
-    bytes: HashMap<u32, (u64, u64)>,
+    bytes: HashMap<u32, ByteCounts>,
+}
+
+/// The values of a process's counter track.
+#[derive(Debug, Default)]
+struct ByteCounts {
+    read: u64,
+    faulted: u64,
+}
+
+/// The track on which a line is drawn.
+struct Track {
+    id: u64,
+    /// Whether this is the track's first line, so that the track still needs a name.
+    is_new: bool,
 }
 
 impl Perfetto {
     fn write(&mut self, event: &Value, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(if self.has_events { b",\n" } else { b"" })?;
+        if self.has_events {
+            out.write_all(b",\n")?;
+        }
         self.has_events = true;
         serde_json::to_writer(out, event)?;
         Ok(())
     }
 
     /// Writes a slice for each interval of a process, with the name of its longest row.
-    fn rows(&mut self, pid: u32, name: &str, intervals: &[Interval], out: &mut dyn Write) -> io::Result<()> {
+    fn write_rows(
+        &mut self,
+        pid: u32,
+        name: &str,
+        intervals: &[Interval],
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
         let tid = ROWS_TRACK + u64::from(pid);
         self.write(&json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}}), out)?;
         self.write(
             &json!({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": "start"}}),
             out,
         )?;
-        intervals.iter().try_for_each(|Interval { begin_ns, times }| {
+
+        for Interval { begin_ns, times } in intervals {
             let name = Row::ALL.into_iter().max_by_key(|row| times[*row]).map(Row::label);
-            let (ts, dur) = (microseconds(*begin_ns), microseconds(times.total()));
-            let slice = json!({"ph": "X", "name": name, "cat": "start", "pid": pid, "tid": tid, "ts": ts, "dur": dur, "args": times});
-            self.write(&slice, out)
-        })
+            let ts = microseconds(*begin_ns);
+            let dur = microseconds(times.total());
+            let slice = json!({
+                "ph": "X",
+                "name": name,
+                "cat": "start",
+                "pid": pid,
+                "tid": tid,
+                "ts": ts,
+                "dur": dur,
+                "args": times,
+            });
+            self.write(&slice, out)?;
+        }
+        Ok(())
     }
 
     /// Reserves the first track of the line's thread that is free when the line begins, or adds a track.
-    fn track(&mut self, line: &CoalescedAccess) -> (u64, bool) {
+    fn reserve_track(&mut self, line: &CoalescedAccess) -> Track {
         let tracks = self.tracks.entry(line.tid).or_default();
         let free = tracks.iter().position(|&until| until <= line.first_ns);
         let index = free.unwrap_or(tracks.len());
@@ -69,7 +103,8 @@ impl Perfetto {
             Some(track) => *track = until,
             None => tracks.push(until),
         }
-        (u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, free.is_none())
+
+        Track { id: u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, is_new: free.is_none() }
     }
 }
 
@@ -82,7 +117,7 @@ impl FormatWriter for Perfetto {
     fn thread(&mut self, thread: &Thread, out: &mut dyn Write) -> io::Result<()> {
         let Thread { pid, process, .. } = thread;
         if !self.bytes.contains_key(pid) {
-            self.bytes.insert(*pid, (0, 0));
+            self.bytes.insert(*pid, ByteCounts::default());
             let name = json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": process}});
             self.write(&name, out)?;
         }
@@ -90,7 +125,7 @@ impl FormatWriter for Perfetto {
     }
 
     fn access(&mut self, info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {
-        let (track, is_new) = self.track(line);
+        let Track { id: track, is_new } = self.reserve_track(line);
         if is_new {
             let name = info.threads.get(&line.tid).map_or("", |thread| thread.name.as_str());
             let name = format!("{name} {}", line.tid);
@@ -118,7 +153,8 @@ impl FormatWriter for Perfetto {
             },
         });
         self.write(&slice, out)?;
-        let (read, faulted) = self.bytes.entry(line.pid).or_default();
+
+        let ByteCounts { read, faulted } = self.bytes.entry(line.pid).or_default();
         match line.kind {
             AccessKind::Read => *read = read.saturating_add(line.range.len()),
             AccessKind::Fault => *faulted = faulted.saturating_add(line.range.len()),
@@ -133,8 +169,11 @@ impl FormatWriter for Perfetto {
         let mut metadata =
             json!({"dropped": summary.dropped, "accesses_left_out": summary.accesses_left_out});
         if let Some(start) = &summary.start {
-            self.rows(0, &start.headline(), &start.intervals, out)?;
-            start.processes.iter().try_for_each(|it| self.rows(it.pid, &it.name, &it.intervals, out))?;
+            self.write_rows(0, &start.headline(), &start.intervals, out)?;
+            for process in &start.processes {
+                self.write_rows(process.pid, &process.name, &process.intervals, out)?;
+            }
+
             metadata["start"] = json!({
                 "duration_ns": start.duration_ns, "end": start.end, "rows_ns": start.times, "python": start.python,
                 "waits": start.waits, "advice": start.advice(),

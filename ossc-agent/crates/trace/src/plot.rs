@@ -91,7 +91,8 @@ impl Plot {
 
         self.marks.dedup_by(|mark, before| {
             let size = self.sizes.get(mark.access.file.index()).copied().unwrap_or(0);
-            let can_merge = before.can_merge(mark, bin, size.checked_div(self.offset_bins).unwrap_or(size));
+            let max_gap = size.checked_div(self.offset_bins).unwrap_or(size);
+            let can_merge = before.can_merge(mark, bin, max_gap);
             if can_merge {
                 before.merge_with(mark);
             }
@@ -103,19 +104,23 @@ impl Plot {
 impl PlotMark {
     /// Whether `next`, which starts at a higher offset, has the same thread, kind, file and time bin, and is near.
     fn can_merge(&self, next: &Self, bin: u64, max_gap: u64) -> bool {
-        let of =
+        let key =
             |mark: &Self| (mark.access.file, mark.access.tid, mark.access.kind, mark.access.first_ns / bin);
         let in_one_bin = |mark: &Self| mark.access.first_ns / bin == mark.access.last_ns / bin;
-        of(self) == of(next)
+
+        key(self) == key(next)
             && in_one_bin(self)
             && in_one_bin(next)
             && next.access.range.start() <= self.access.range.end().saturating_add(max_gap)
     }
 
     fn merge_with(&mut self, next: &Self) {
-        let (line, next_line) = (&mut self.access, &next.access);
-        let goes_on = line.last_ns <= next_line.first_ns && line.range.end() == next_line.range.start();
-        self.is_sweep &= next.is_sweep && goes_on;
+        let line = &mut self.access;
+        let next_line = &next.access;
+
+        let continues = line.last_ns <= next_line.first_ns && line.range.end() == next_line.range.start();
+        self.is_sweep &= next.is_sweep && continues;
+
         line.first_ns = line.first_ns.min(next_line.first_ns);
         line.last_ns = line.last_ns.max(next_line.last_ns);
         line.range = ByteRange::new(line.range.start(), line.range.end().max(next_line.range.end()));

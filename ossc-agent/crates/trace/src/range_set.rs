@@ -74,7 +74,8 @@ impl RangeSet {
             }
             self.ranges.remove(&other);
             self.total -= other_end - other;
-            (start, end) = (start.min(other), end.max(other_end));
+            start = start.min(other);
+            end = end.max(other_end);
         }
 
         self.ranges.insert(start, end);

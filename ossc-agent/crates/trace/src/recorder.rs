@@ -37,8 +37,8 @@ pub(super) struct Recorder {
     /// The index of the first file with each size and path suffix. A program may open a file by a relative path.
     by_suffix: HashMap<(u64, PathBuf), usize>,
     /// The number of files that the caller already knows, from the start or from a batch.
-    told_files: usize,
-    /// The files that the probes have found to be weights, by the ids that their events have.
+    reported_files: usize,
+    /// The files that the probes identified as weights, keyed by the id in the probes' events.
     weights: HashMap<FileId, FileId>,
     /// Name and size of the in-memory files that only ossc mapped so far. The probes report each of them only once.
     in_memory: HashMap<FileId, (PathBuf, u64)>,
@@ -73,7 +73,7 @@ impl Recorder {
             start_ns: None,
             files: Vec::new(),
             by_suffix: HashMap::new(),
-            told_files: files.len(),
+            reported_files: files.len(),
             weights: HashMap::new(),
             in_memory: HashMap::new(),
             paths: Vec::new(),
@@ -176,27 +176,32 @@ impl Recorder {
 
     /// Traces the weights that a process opened by this path, unless they are outside the traced paths.
     fn add_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) {
-        if let Some(index) =
-            self.index_of_weights(pid, id, opened, size).and_then(|it| u32::try_from(it).ok())
+        if let Some(index) = self.find_or_add_weights(pid, id, opened, size)
+            && let Ok(index) = u32::try_from(index)
         {
             self.weights.insert(id, FileId(index));
         }
     }
 
     /// Returns the index of these weights, and adds them if they are new. `None` if they are outside the traced paths.
-    fn index_of_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) -> Option<usize> {
+    fn find_or_add_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) -> Option<usize> {
         let index = self.weights.get(&id).unwrap_or(&id).index();
-        if self.files.get(index).is_some_and(|(file, _)| file.through_process.is_none() || file.size == size)
+        if let Some((file, _)) = self.files.get(index)
+            && (file.through_process.is_none() || file.size == size)
         {
             return Some(index);
         }
 
         let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
-        let known = self.by_suffix.get(&(size, path.to_owned())).copied();
-        if known.is_some() || !self.paths.is_empty() && path == opened && !files::is_below(path, &self.paths)
-        {
-            return known;
+        if let Some(&known) = self.by_suffix.get(&(size, path.to_owned())) {
+            return Some(known);
         }
+
+        let is_in_memory = path != opened;
+        if !self.paths.is_empty() && !is_in_memory && !files::is_below(path, &self.paths) {
+            return None;
+        }
+
         let base = if path.is_absolute() { "root" } else { "cwd" };
         let through_process = Some(format!("/proc/{pid}/{base}/{}", path.display()).into());
         Some(self.add_file(TracedFile { path: path.into(), size, through_process }))
@@ -210,9 +215,9 @@ impl Recorder {
 
     /// Records a call that was held.
     pub(super) fn record_stall(&mut self, stall: &Stall) {
+        let id = self.weights.get(&stall.file).unwrap_or(&stall.file);
         if self.start_ns.is_some_and(|start_ns| stall.at_ns >= start_ns)
-            && let Some((_, counts)) =
-                self.files.get_mut(self.weights.get(&stall.file).unwrap_or(&stall.file).index())
+            && let Some((_, counts)) = self.files.get_mut(id.index())
         {
             counts.record_stall(stall.duration_ns);
         }
@@ -221,11 +226,15 @@ impl Recorder {
     /// Takes the lines that are finished at this `CLOCK_MONOTONIC` time.
     /// With `u64::MAX`, it takes all.
     pub(super) fn take(&mut self, now_ns: u64) -> Batch {
-        let lines = self.coalescer.take_finished(now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns)));
-        let told = std::mem::replace(&mut self.told_files, self.files.len());
-        // The thread of the probes lacks the capability to look at the folders of other users' processes.
-        let files = self.files[told..].iter().map(|(file, _)| file.resolved()).collect();
-        Batch { files, threads: std::mem::take(&mut self.new_threads), accesses: lines }
+        let elapsed_ns = now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns));
+        let accesses = self.coalescer.take_finished(elapsed_ns);
+
+        // Paths are resolved here, because the probes' thread lacks the capability to inspect the folders of other
+        // users' processes.
+        let first_new = std::mem::replace(&mut self.reported_files, self.files.len());
+        let files = self.files[first_new..].iter().map(|(file, _)| file.resolved()).collect();
+
+        Batch { files, threads: std::mem::take(&mut self.new_threads), accesses }
     }
 
     /// Starts the trace at this `CLOCK_MONOTONIC` time; earlier accesses are ignored.

@@ -26,7 +26,7 @@ use super::{
 };
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
-use ossc_sys::command::{ChildProcess, shell_status};
+use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
@@ -60,13 +60,18 @@ async fn trace<'a>(
     stderr: &'a mut dyn Write,
 ) -> Result<Option<u8>, Error> {
     let files = files::collect_files(&config.paths, config.has_target())?;
-    let failed = |source| {
+    let output_error = |source| {
         let path = config.output.clone().unwrap_or_else(|| "-".into());
         Error::Output { path, source }
     };
-    let mut file = config.output.as_ref().map(File::create).transpose().map_err(failed)?.map(BufWriter::new);
+    let mut file = match &config.output {
+        Some(path) => Some(BufWriter::new(File::create(path).map_err(output_error)?)),
+        None => None,
+    };
+
     let mut recorder = Recorder::new(&files, recorder::resolve_thread);
-    (recorder.paths, recorder.timeline) = (config.paths.clone(), Timeline::new(config.ready.is_none()));
+    recorder.paths.clone_from(&config.paths);
+    recorder.timeline = Timeline::new(config.ready.is_none());
     let recorder = Arc::new(Mutex::new(recorder));
     let probes = start_probes(config, &files, &recorder)?;
 
@@ -75,7 +80,8 @@ async fn trace<'a>(
     lock(&recorder).timeline.awaits_ossc = config.pids.iter().copied().any(is_run_before_program);
 
     // The trace begins only here, because attaching the eBPF programs takes a few hundred milliseconds.
-    let (start_ns, started) = (monotonic_ns(), jiff::Timestamp::now().to_string());
+    let start_ns = monotonic_ns();
+    let started = jiff::Timestamp::now().to_string();
     lock(&recorder).start(start_ns);
 
     let blind_spots = blind_spots(&probes);
@@ -88,26 +94,9 @@ async fn trace<'a>(
             None => &mut *stdout,
         },
     };
-    writer.begin().map_err(failed)?;
-    // The child has the name of this thread until its exec, and must not count as a process of ossc.
-    let own_name = prctl::get_name().unwrap_or_default();
-    prctl::set_name(c"trace").ok();
-    let mut command =
-        ChildProcess::start(&config.command, &[], &[], ossc_sys::command::OnParentDeath::Continue, |pid| {
-            if let Err(error) = probes.add_pid(pid) {
-                tracing::warn!(
-                    event = "command_not_traced",
-                    pid,
-                    error = error_chain(&error),
-                    "cannot trace the command; it runs without being traced"
-                );
-            }
-        })
-        .map_err(|source| {
-            let program = config.command.first().map(|word| word.to_string_lossy().into_owned());
-            Error::Command { program: program.unwrap_or_default(), source }
-        })?;
-    prctl::set_name(&own_name).ok();
+    writer.begin().map_err(output_error)?;
+
+    let mut command = start_command(config, &probes)?;
     let mut arrivals = arrivals::Arrivals::new();
     let follow_load = async {
         // Only these formats include the arrivals.
@@ -139,8 +128,8 @@ async fn trace<'a>(
     let result = result.and_then(|status| writer.write(&lock(&recorder).take(u64::MAX)).map(|()| status));
 
     let mut summary = Summary { duration_ns, dropped, blind_spots, ..lock(&recorder).summary() };
-    (writer.info.tensors, writer.info.arrivals) =
-        (tensors::read(&writer.info.files, &summary.files), arrivals);
+    writer.info.tensors = tensors::read(&writer.info.files, &summary.files);
+    writer.info.arrivals = arrivals;
     let waits = lock(&recorder).waits.longest(&writer.info);
     summary.start =
         std::mem::take(&mut lock(&recorder).timeline).finish().map(|start| Start { waits, ..start });
@@ -150,7 +139,7 @@ async fn trace<'a>(
     let status = match result {
         // The reader of the output closed it.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => exited,
-        other => other.map_err(failed)?,
+        other => other.map_err(output_error)?,
     };
 
     let summary_output = match (&config.output, config.format) {
@@ -169,6 +158,34 @@ async fn trace<'a>(
         (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await.0))),
         (status, _) => Ok(status),
     }
+}
+
+/// Starts the command, if there is one, and makes it a target of the probes.
+fn start_command(config: &Config, probes: &Probes) -> Result<Option<ChildProcess>, Error> {
+    let add_target = |pid| {
+        if let Err(error) = probes.add_pid(pid) {
+            tracing::warn!(
+                event = "command_not_traced",
+                pid,
+                error = error_chain(&error),
+                "cannot trace the command; it runs without being traced"
+            );
+        }
+    };
+    let start_error = |source| {
+        let program = config.command.first().map(|word| word.to_string_lossy().into_owned());
+        Error::Command { program: program.unwrap_or_default(), source }
+    };
+
+    // The child inherits this thread's name until its exec, and must not count as a process of ossc. The name only
+    // affects how time is attributed, so a failure to set it is ignored.
+    let own_name = prctl::get_name().unwrap_or_default();
+    prctl::set_name(c"trace").ok();
+    let command = ChildProcess::start(&config.command, &[], &[], OnParentDeath::Continue, add_target)
+        .map_err(start_error)?;
+    prctl::set_name(&own_name).ok();
+
+    Ok(command)
 }
 
 /// The writer for a format.
@@ -235,12 +252,16 @@ async fn event_loop(
                 }
 
                 // The accesses to named files are traced beyond the start.
-                if has_exited || config.paths.is_empty() && !timeline.is_running_at(u64::MAX) {
+                if has_exited || (config.paths.is_empty() && !timeline.is_running_at(u64::MAX)) {
                     return Ok(None);
                 }
             }
             _ = redraw.tick(), if config.top => {
-                let summary = Summary { duration_ns: elapsed_ns(), dropped: probes.dropped(), ..lock(recorder).summary() };
+                let summary = Summary {
+                    duration_ns: elapsed_ns(),
+                    dropped: probes.dropped(),
+                    ..lock(recorder).summary()
+                };
                 writer.format_writer.redraw(&writer.info, &summary, writer.out)?;
                 writer.out.flush()?;
             }
@@ -287,13 +308,19 @@ fn start_probes(
 
     // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
     let handles = files.iter().filter_map(|file| file.open_path().ok());
-    let (reads, faults) = (config.reads, config.faults);
     // Files that are found later may be behind a gate, or on a tmpfs.
     let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
-    let probes = Probes::start(
-        &ossc_bpf::Config { targets, late_cgroups: 0, reads, faults, mappings: true, stalls, starts },
-        sink,
-    )?;
+    let probe_config = ossc_bpf::Config {
+        targets,
+        late_cgroups: 0,
+        reads: config.reads,
+        faults: config.faults,
+        mappings: true,
+        stalls,
+        starts,
+    };
+    let probes = Probes::start(&probe_config, sink)?;
+
     if probes.summary().attached.is_empty() {
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });

@@ -169,7 +169,11 @@ impl Start {
     /// The first sentence: how long the start took, and how its end is known.
     pub(super) fn headline(&self) -> String {
         let time = seconds(self.duration_ns);
-        let port = self.port.filter(|port| *port > 0).map_or("a port".into(), |port| format!("port {port}"));
+        let port = match self.port {
+            Some(port) if port > 0 => format!("port {port}"),
+            _ => "a port".into(),
+        };
+
         match self.end {
             End::Listens => format!("Ready after {time}: it listens on {port}."),
             End::Idle => format!("Ready after {time}: it listens on {port}, and has been idle since."),

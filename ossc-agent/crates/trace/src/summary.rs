@@ -13,6 +13,8 @@ use ossc_base::{Access, AccessKind};
 
 /// Maximum length of [`FileSummary::positions`].
 const POSITIONS_MAX: usize = 1024;
+/// An access that ends within these first bytes of a file is not attributed to a tensor.
+const HEADER_PAGES_BYTES: u64 = 64 << 10;
 
 /// Counts the accesses of one file.
 #[derive(Debug, Clone, Default)]
@@ -75,7 +77,9 @@ impl FileCounts {
 
     /// Counts an access whose range lies in the file.
     pub(super) fn record(&mut self, access: &Access) {
-        let (counts, bytes) = (&mut self.counts, access.range.len());
+        let counts = &mut self.counts;
+        let bytes = access.range.len();
+
         match access.kind {
             AccessKind::Open => counts.opens += 1,
             AccessKind::Map => counts.maps += 1,
@@ -96,7 +100,11 @@ impl FileCounts {
             AccessKind::Read | AccessKind::Fault => {
                 self.touched.insert(access.range);
                 counts.positions.truncate(POSITIONS_MAX - 1);
-                counts.positions.extend(position(access).filter(|_| bytes > 0));
+                if bytes > 0
+                    && let Some(offset) = position(access)
+                {
+                    counts.positions.push(offset);
+                }
                 self.steps.entry(access.tid).or_default().record(access.kind, access.range);
                 self.all_threads.record(access.kind, access.range);
             }
@@ -117,17 +125,20 @@ impl FileCounts {
 
     pub(super) fn summary(&self) -> FileSummary {
         let mut steps = PatternDetector::default();
-        self.steps.values().for_each(|thread| steps.merge(thread));
-        let each = steps.pattern(self.steps.len() as u64);
+        for thread in self.steps.values() {
+            steps.merge(thread);
+        }
+        let per_thread = steps.pattern(self.steps.len() as u64);
         let together = self.all_threads.pattern(1);
 
         // Threads that take the next piece from a common queue are random each and sequential together.
-        let across_threads = each == AccessPattern::Random && together != AccessPattern::Random;
+        let across_threads = per_thread == AccessPattern::Random && together != AccessPattern::Random;
+
         FileSummary {
             touched: self.touched.total().min(self.counts.size),
             touched_grain: self.touched.granularity(),
             mapped: self.mapped.total().min(self.counts.size),
-            order: if across_threads { together } else { each },
+            order: if across_threads { together } else { per_thread },
             across_threads,
             runs: if across_threads { self.all_threads.runs() } else { steps.runs() },
             processes: self.pids.len(),
@@ -140,8 +151,11 @@ impl FileCounts {
 /// The offset that identifies the tensor of a read or a fault. It is the middle of the range, because the ends may be
 /// rounded into other tensors. For the same reason, the first pages of a file count as its header, and yield `None`.
 pub(super) fn position(access: &Access) -> Option<u64> {
-    (matches!(access.kind, AccessKind::Read | AccessKind::Fault) && access.range.end() > 64 << 10)
-        .then(|| access.range.start().midpoint(access.range.end()))
+    let is_data_access = matches!(access.kind, AccessKind::Read | AccessKind::Fault);
+    if !is_data_access || access.range.end() <= HEADER_PAGES_BYTES {
+        return None;
+    }
+    Some(access.range.start().midpoint(access.range.end()))
 }
 
 /// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).

@@ -19,27 +19,45 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<Tensor>> {
     let wanted = |(file, summary): (&TracedFile, &FileSummary)| (summary.touched > 0).then(|| file.clone());
     let files: Vec<_> = files.iter().zip(summaries).map(wanted).collect();
-    let ((sender, receiver), deadline) = (mpsc::channel(), Instant::now() + TIMEOUT);
+
+    let (sender, receiver) = mpsc::channel();
+    let deadline = Instant::now() + TIMEOUT;
     let read_all = move || {
-        files.iter().try_for_each(|file| sender.send(file.as_ref().and_then(of_file).unwrap_or_default()))
+        files.iter().try_for_each(|file| sender.send(file.as_ref().and_then(read_header).unwrap_or_default()))
     };
     // If the thread cannot start, the channel closes and the list stays empty.
     std::thread::Builder::new().name("ossc-headers".into()).spawn(read_all).ok();
-    std::iter::from_fn(|| receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
-        .collect()
+
+    let mut tensors = Vec::new();
+    while let Ok(next) = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        tensors.push(next);
+    }
+    tensors
 }
 
-fn of_file(file: &TracedFile) -> Option<Vec<Tensor>> {
-    let is_same =
-        |path: &&std::path::PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() == file.size);
-    // A relative path of another process may lead to another model from here.
-    let own = Some(&file.path).filter(|path| path.is_absolute() || file.through_process.is_none());
-    let opened = File::open(file.through_process.iter().chain(own).find(is_same)?).ok()?;
-    let (mut prefix, mut more) = (Vec::new(), 64 << 10);
+/// Opens a traced file by the first of its paths that still leads to a file of the same size.
+fn open(file: &TracedFile) -> Option<File> {
+    // Another process's relative path may lead to a different model from this working directory.
+    let can_use_path = file.path.is_absolute() || file.through_process.is_none();
+    let direct_path = if can_use_path { Some(&file.path) } else { None };
+
+    let mut candidates = file.through_process.iter().chain(direct_path);
+    let path =
+        candidates.find(|path| path.metadata().is_ok_and(|it| it.is_file() && it.len() == file.size))?;
+    File::open(path).ok()
+}
+
+/// Reads the tensors that a file's header lists.
+fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
+    let opened = open(file)?;
+
+    let mut prefix = Vec::new();
+    let mut more = 64 << 10;
     while (&opened).take(more).read_to_end(&mut prefix).ok()? > 0 {
         match header_and_tensors(&file.path.to_string_lossy(), &prefix) {
             Err(HeaderError::NeedMore(length)) => more = length,
-            parsed => return Some(parsed.ok()?.1),
+            Err(_) => return None,
+            Ok((_, tensors)) => return Some(tensors),
         }
     }
     None

@@ -78,9 +78,28 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
             return write_limitations(summary, out);
         }
     }
-    let has_accesses = |file: &&FileSummary| file.first_ns.is_some();
-    let sum = |of: fn(&FileSummary) -> u64| summary.files.iter().map(of).fold(0, u64::saturating_add);
-    let (touched, size) = (sum(|file| file.touched), sum(|file| file.size));
+
+    write_totals(summary, out)?;
+    for (id, file) in (0..).map(FileId).zip(&summary.files) {
+        if was_accessed(file) {
+            write_file(info.name(id), file, out)?;
+            write_tensors(info, id, file, out)?;
+        }
+    }
+    write_untouched_files(info, summary, out)?;
+    write_limitations(summary, out)
+}
+
+fn was_accessed(file: &FileSummary) -> bool {
+    file.first_ns.is_some()
+}
+
+/// Writes the sums over all files.
+fn write_totals(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+    let sum = |field: fn(&FileSummary) -> u64| summary.files.iter().map(field).fold(0, u64::saturating_add);
+
+    let touched = sum(|file| file.touched);
+    let size = sum(|file| file.size);
     writeln!(
         out,
         "\nIn {} s, {} and {} made {} to {} of {}: {} of {} ({}) touched.",
@@ -88,13 +107,15 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
         pluralize(summary.threads as u64, "thread", "threads"),
         pluralize(summary.processes as u64, "process", "processes"),
         pluralize(summary.accesses, "access", "accesses"),
-        summary.files.iter().filter(has_accesses).count(),
+        summary.files.iter().filter(|file| was_accessed(file)).count(),
         pluralize(summary.files.len() as u64, "file", "files"),
         ByteSize(touched),
         ByteSize(size),
         format_percent(touched, size),
     )?;
-    let (stalls, stalled_ns) = (sum(|file| file.stalls), sum(|file| file.stalled_ns));
+
+    let stalls = sum(|file| file.stalls);
+    let stalled_ns = sum(|file| file.stalled_ns);
     if stalls > 0 {
         writeln!(
             out,
@@ -103,32 +124,51 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
             pluralize(stalls, "call", "calls")
         )?;
     }
-    for (id, file) in (0..).map(FileId).zip(&summary.files).filter(|(_, file)| has_accesses(file)) {
-        write_file(info.name(id), file, out)?;
-        let mut names: Vec<_> =
-            file.positions.iter().filter_map(|at| tensors::name_at(info, id, *at)).collect();
-        names.dedup();
-        match &names[..] {
-            [] => {}
-            [first, second, _, .., last] => writeln!(out, "  tensors  {first}, {second}, ..., {last}")?,
-            few => writeln!(out, "  tensors  {}", few.join(", "))?,
-        }
-    }
-    let untouched: Vec<_> =
-        info.names.iter().zip(&summary.files).filter(|(_, file)| !has_accesses(file)).collect();
-    if !untouched.is_empty() {
-        writeln!(out, "\n{} without any access:", pluralize(untouched.len() as u64, "file", "files"))?;
-        untouched.iter().try_for_each(|(name, file)| writeln!(out, "  {name}  {}", ByteSize(file.size)))?;
-    }
-    write_limitations(summary, out)
+    Ok(())
 }
 
+/// Writes the names of the first and the last tensors that were accessed in a file.
+fn write_tensors(info: &TraceInfo, id: FileId, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
+    let mut names: Vec<_> =
+        file.positions.iter().filter_map(|offset| tensors::name_at(info, id, *offset)).collect();
+    names.dedup();
+
+    match &names[..] {
+        [] => Ok(()),
+        [first, second, _, .., last] => writeln!(out, "  tensors  {first}, {second}, ..., {last}"),
+        few => writeln!(out, "  tensors  {}", few.join(", ")),
+    }
+}
+
+fn write_untouched_files(info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+    let untouched: Vec<_> =
+        info.names.iter().zip(&summary.files).filter(|(_, file)| !was_accessed(file)).collect();
+    if untouched.is_empty() {
+        return Ok(());
+    }
+
+    writeln!(out, "\n{} without any access:", pluralize(untouched.len() as u64, "file", "files"))?;
+    for (name, file) in untouched {
+        writeln!(out, "  {name}  {}", ByteSize(file.size))?;
+    }
+    Ok(())
+}
+
+/// Writes where the time of a start went, and what would shorten it.
 fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "\n{}", start.headline())?;
     for (row, label, ns) in start.lines() {
         let indent = if row.is_some() { "" } else { "  of that, " };
         writeln!(out, "{:>10} {:>8}  {indent}{label}", seconds(ns), format_percent(ns, start.duration_ns))?;
     }
+
+    write_processes(start, out)?;
+    write_waits(start, out)?;
+    write_advice(start, out)
+}
+
+/// Writes a table of the processes that were busy longest, in the order in which they began.
+fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     let mut processes: Vec<_> =
         start.processes.iter().filter(|it| it.duration_ns >= start.duration_ns / 100).collect();
     processes.sort_by_key(|process| {
@@ -147,22 +187,33 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
         }
         writeln!(out)?;
     }
+    Ok(())
+}
+
+fn write_waits(start: &Start, out: &mut dyn Write) -> io::Result<()> {
+    // The title is written only before the first wait.
     let mut title = "\nLongest waits\n";
     for wait in start.waits.iter().take(LISTED_MAX).filter(|wait| wait.waited_ns >= 5 * NS_PER_MS) {
-        let (what, tensor) = (wait.row.label().trim_start_matches("waiting "), wait.tensor.as_deref());
-        let line =
-            format!("{:>10}  {what:<13}  {}  {}", seconds(wait.waited_ns), wait.name, tensor.unwrap_or(""));
-        writeln!(out, "{}{}", std::mem::take(&mut title), line.trim_end())?;
+        let what = wait.row.label().trim_start_matches("waiting ");
+        let tensor = wait.tensor.as_deref().unwrap_or("");
+        let line = format!("{:>10}  {what:<13}  {}  {}", seconds(wait.waited_ns), wait.name, tensor);
+        writeln!(out, "{}{}", title, line.trim_end())?;
+        title = "";
     }
-    title = "\nAdvice\n";
+    Ok(())
+}
+
+fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
+    // The title is written only before the first piece of advice.
+    let mut title = "\nAdvice\n";
     for advice in start.advice() {
-        writeln!(out, "{}{:>10}  {}", std::mem::take(&mut title), seconds(advice.concerns_ns), advice.text)?;
+        writeln!(out, "{}{:>10}  {}", title, seconds(advice.concerns_ns), advice.text)?;
+        title = "";
     }
     Ok(())
 }
 
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
-    let FileSummary { first_ns, last_ns, .. } = file;
     writeln!(out, "\n{name}  {}", ByteSize(file.size))?;
 
     let about = if file.touched_grain > 1 { "at most " } else { "" };
@@ -201,7 +252,9 @@ fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result
         let calls = pluralize(file.stalls, "call", "calls");
         writeln!(out, "  held     by a gate for {} s, in {calls}", format_seconds(file.stalled_ns))?;
     }
-    let (first, last) = (first_ns.unwrap_or(0), last_ns.unwrap_or(0));
+
+    let first = file.first_ns.unwrap_or(0);
+    let last = file.last_ns.unwrap_or(0);
     writeln!(out, "  when     from {} s to {} s", format_seconds(first), format_seconds(last))
 }
 
@@ -236,7 +289,9 @@ fn write_limitations(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
     }
     if !summary.blind_spots.is_empty() {
         writeln!(out, "\nThis machine does not show:")?;
-        summary.blind_spots.iter().try_for_each(|spot| writeln!(out, "  {spot}"))?;
+        for spot in &summary.blind_spots {
+            writeln!(out, "  {spot}")?;
+        }
     }
     Ok(())
 }
@@ -290,7 +345,7 @@ impl FormatWriter for Top {
 
 fn table(info: &TraceInfo, summary: &Summary) -> String {
     let mut files: Vec<(&String, &FileSummary)> = info.names.iter().zip(&summary.files).collect();
-    files.retain(|(_, file)| file.first_ns.is_some());
+    files.retain(|(_, file)| was_accessed(file));
     let touched = files.len();
     files.sort_by_key(|(_, file)| Reverse(file.last_ns));
     files.truncate(FILES_MAX);

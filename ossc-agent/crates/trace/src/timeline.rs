@@ -47,13 +47,20 @@ struct Lane {
 impl Lane {
     /// The row of this moment. `computing` is the row for a running thread.
     fn row(&self, computing: Row) -> Row {
-        match self.threads.map(|count| count > 0) {
-            [true, ..] => Row::Model,
-            [_, true, ..] => Row::Disk,
-            [_, _, _, true, ..] => computing,
-            [_, _, true, ..] => Row::Processor,
-            [.., true, _] => Row::Disk,
-            _ => Row::Idle,
+        let any = |state: ThreadState| self.threads[state as usize] > 0;
+
+        if any(ThreadState::Model) {
+            Row::Model
+        } else if any(ThreadState::Disk) {
+            Row::Disk
+        } else if any(ThreadState::Running) {
+            computing
+        } else if any(ThreadState::Runnable) {
+            Row::Processor
+        } else if any(ThreadState::Blocked) {
+            Row::Disk
+        } else {
+            Row::Idle
         }
     }
 
@@ -67,8 +74,12 @@ impl Lane {
 
     /// Moves one thread to another state. Threads that exited are not counted.
     fn change(&mut self, from: ThreadState, to: ThreadState) {
-        self.threads.get_mut(from as usize).into_iter().for_each(|count| *count = count.saturating_sub(1));
-        self.threads.get_mut(to as usize).into_iter().for_each(|count| *count += 1);
+        if let Some(count) = self.threads.get_mut(from as usize) {
+            *count = count.saturating_sub(1);
+        }
+        if let Some(count) = self.threads.get_mut(to as usize) {
+            *count += 1;
+        }
     }
 
     /// Ends the current interval, and keeps it unless it was idle. Returns its time that was not idle.
@@ -79,6 +90,20 @@ impl Lane {
             self.intervals.push(Interval { begin_ns: self.counted_ns - times.total(), times });
         }
         busy_ns
+    }
+}
+
+/// A period in which the program is almost idle.
+#[derive(Debug, Default)]
+struct IdlePeriod {
+    since_ns: u64,
+    /// How long the program worked within the period.
+    work_ns: u64,
+}
+
+impl IdlePeriod {
+    fn since(since_ns: u64) -> Self {
+        Self { since_ns, work_ns: 0 }
     }
 }
 
@@ -108,8 +133,7 @@ pub(super) struct Timeline {
     watches_ports: bool,
     /// The last of the [`CHOSEN_PORTS`] on which the program began to listen, or else its first port.
     port: Option<u64>,
-    /// Since when the program is all but idle, and its time of work since then.
-    idle: (u64, u64),
+    idle: IdlePeriod,
     /// The last end of an interval at which the main thread of a process was awake.
     main_awake_ns: u64,
     end: Option<(u64, End)>,
@@ -123,36 +147,48 @@ impl Timeline {
     /// Records an event that happened at `at_ns`.
     pub(super) fn record(&mut self, event: &ThreadEvent, at_ns: u64) {
         if self.begin_ns.is_none() {
-            (self.begin_ns, self.cut_ns, self.program.counted_ns) = (Some(at_ns), at_ns, at_ns);
+            self.begin_ns = Some(at_ns);
+            self.cut_ns = at_ns;
+            self.program.counted_ns = at_ns;
         }
         self.advance(at_ns);
 
         match event.step {
             Step::State(state, name) => self.set_state(event, state, &name),
             Step::Listens(port) if self.watches_ports && !self.is_ossc(event.pid) => {
-                self.cut();
-                self.idle = (self.cut_ns, 0);
-                let is_chosen = CHOSEN_PORTS.contains(&port);
-                if self.port.is_none() || is_chosen && self.is_running_at(at_ns) {
-                    self.port = Some(port);
-                }
-                if is_chosen && self.weights_ns.is_some() {
-                    self.end(at_ns, End::Listens);
-                }
+                self.record_listen(port, at_ns);
             }
             Step::OpensBytecode => self.count_python(event.tid),
-            Step::LacksBytecode => drop(self.compilers.insert(event.tid)),
+            Step::LacksBytecode => {
+                self.compilers.insert(event.tid);
+            }
             Step::OtherCall if self.compilers.contains(&event.tid) => self.count_python(event.tid),
             _ => {}
         }
     }
 
-    /// The program accesses weights.
+    /// Records that the program listens on a port, which may end the start.
+    fn record_listen(&mut self, port: u64, at_ns: u64) {
+        self.cut();
+        self.idle = IdlePeriod::since(self.cut_ns);
+
+        let is_chosen = CHOSEN_PORTS.contains(&port);
+        if self.port.is_none() || (is_chosen && self.is_running_at(at_ns)) {
+            self.port = Some(port);
+        }
+        if is_chosen && self.weights_ns.is_some() {
+            self.end(at_ns, End::Listens);
+        }
+    }
+
+    /// Records that the program accesses weights.
     pub(super) fn access_weights(&mut self, at_ns: u64) {
         if self.weights_ns.is_none() && self.is_running_at(at_ns) {
             self.advance(at_ns);
             self.cut();
-            (self.weights_ns, self.since_import_ns, self.idle) = (Some(self.cut_ns), None, (self.cut_ns, 0));
+            self.weights_ns = Some(self.cut_ns);
+            self.since_import_ns = None;
+            self.idle = IdlePeriod::since(self.cut_ns);
         }
     }
 
@@ -209,7 +245,9 @@ impl Timeline {
 
     /// Ends the current interval of all lanes.
     fn cut(&mut self) {
-        let (now_ns, computing) = (self.program.counted_ns, self.computing());
+        let now_ns = self.program.counted_ns;
+        let computing = self.computing();
+
         for (pid, index) in &self.indexes {
             if self.threads.get(pid).is_some_and(|state| *state != ThreadState::Asleep) {
                 self.main_awake_ns = now_ns;
@@ -220,18 +258,29 @@ impl Timeline {
         }
 
         let busy_ns = self.program.cut();
-        self.idle.1 += busy_ns;
-        if busy_ns > (now_ns - self.cut_ns) / 2 || self.idle.1 > IDLE_WORK_NS {
-            let may_spin = now_ns - self.main_awake_ns <= SPIN_NS;
-            self.idle = (if may_spin { self.main_awake_ns.max(self.idle.0) } else { now_ns }, 0);
-        } else if self.port.and(self.weights_ns).is_some() && now_ns - self.idle.0 >= IDLE_NS {
-            self.end(self.idle.0, End::Idle);
-        }
+        self.update_idle_period(now_ns, busy_ns);
         self.cut_ns = now_ns;
     }
 
+    /// Restarts the idle period if the program was busy in the interval that ends at `now_ns`. Otherwise ends the start
+    /// if the program listens, accessed weights, and stayed idle for long enough.
+    fn update_idle_period(&mut self, now_ns: u64, busy_ns: u64) {
+        self.idle.work_ns += busy_ns;
+
+        let was_mostly_busy = busy_ns > (now_ns - self.cut_ns) / 2;
+        if was_mostly_busy || self.idle.work_ns > IDLE_WORK_NS {
+            let may_spin = now_ns - self.main_awake_ns <= SPIN_NS;
+            let since_ns = if may_spin { self.main_awake_ns.max(self.idle.since_ns) } else { now_ns };
+            self.idle = IdlePeriod::since(since_ns);
+        } else if self.port.is_some() && self.weights_ns.is_some() && now_ns - self.idle.since_ns >= IDLE_NS {
+            self.end(self.idle.since_ns, End::Idle);
+        }
+    }
+
+    /// Records the new state of a thread. `name` is the name of its process, which ends at the first zero byte.
     fn set_state(&mut self, event: &ThreadEvent, mut state: ThreadState, name: &[u8]) {
-        let (now_ns, computing) = (self.program.counted_ns, self.computing());
+        let now_ns = self.program.counted_ns;
+        let computing = self.computing();
         let name = String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default());
 
         if !self.indexes.contains_key(&event.pid) && self.processes.len() < PROCESSES_MAX {
@@ -241,7 +290,7 @@ impl Timeline {
         }
 
         // ossc executes /proc/self/exe for its keeper.
-        let is_ossc = name.starts_with(OSSC_PREFIX) || name == "exe" && self.is_ossc(event.pid);
+        let is_ossc = name.starts_with(OSSC_PREFIX) || (name == "exe" && self.is_ossc(event.pid));
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;
         }
@@ -262,7 +311,8 @@ impl Timeline {
             // An agent that was there before, such as the service, delays no program.
             let becomes_ossc = is_ossc && !process.is_ossc && !process.name.is_empty();
             self.awaits_ossc |= becomes_ossc && self.weights_ns.is_none();
-            (process.name, process.is_ossc) = (name.into_owned(), is_ossc);
+            process.name = name.into_owned();
+            process.is_ossc = is_ossc;
         }
 
         lane.count(now_ns, lane.row(computing));
@@ -277,10 +327,11 @@ impl Timeline {
     /// compiling.
     fn count_python(&mut self, tid: u32) {
         let python = &mut self.python[usize::from(self.weights_ns.is_some())];
-        match self.since_import_ns.replace(0).unwrap_or(0) {
-            ns if !self.compilers.is_empty() => python.compiling_ns += ns,
-            ns @ ..IMPORT_MAX_NS => python.imports_ns += ns,
-            _ => {}
+        let computed_ns = self.since_import_ns.replace(0).unwrap_or(0);
+        if !self.compilers.is_empty() {
+            python.compiling_ns += computed_ns;
+        } else if computed_ns < IMPORT_MAX_NS {
+            python.imports_ns += computed_ns;
         }
 
         self.compilers.remove(&tid);
@@ -290,7 +341,9 @@ impl Timeline {
     pub(super) fn finish(mut self) -> Option<Start> {
         self.advance(self.end?.0);
         self.cut();
-        let (begin_ns, (end_ns, end)) = (self.begin_ns?, self.end?);
+
+        let begin_ns = self.begin_ns?;
+        let (end_ns, end) = self.end?;
         let close = |process: Process, mut lane: Lane| {
             lane.intervals.retain(|interval| interval.begin_ns < end_ns);
             let duration_ns = lane.counted_ns.min(end_ns).saturating_sub(process.begin_ns);

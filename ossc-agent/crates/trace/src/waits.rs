@@ -54,7 +54,9 @@ impl Waits {
     pub(super) fn record(&mut self, tid: u32, step: &Step, at_ns: u64) {
         let thread = self.threads.entry(tid).or_default();
         match step {
-            Step::State(ThreadState::Ended, _) => drop(self.threads.remove(&tid)),
+            Step::State(ThreadState::Ended, _) => {
+                self.threads.remove(&tid);
+            }
             Step::State(ThreadState::Model, _) => thread.waiting = Some((Row::Model, at_ns)),
             Step::State(ThreadState::Disk, _) => thread.waiting = Some((Row::Disk, at_ns)),
             Step::State(..) => {
@@ -70,10 +72,15 @@ impl Waits {
                 // The library opens the same path again after its wait. If the path differs, the wait was for an
                 // untraced file.
                 if thread.path != *path {
-                    (thread.path, thread.unplaced_ns) = (path.clone(), 0);
+                    thread.path.clone_from(path);
+                    thread.unplaced_ns = 0;
                 }
-                let blob = path.file_stem().filter(|_| path.extension().is_some_and(|end| end == "lock"));
-                thread.place = blob.map(|blob| Place::Lock(blob.into()));
+
+                let is_hub_lock = path.extension().is_some_and(|extension| extension == "lock");
+                thread.place = match path.file_stem() {
+                    Some(blob) if is_hub_lock => Some(Place::Lock(blob.into())),
+                    _ => None,
+                };
             }
             _ => thread.place = None,
         }
@@ -83,7 +90,8 @@ impl Waits {
     pub(super) fn access(&mut self, access: &Access) -> u64 {
         let Some(thread) = self.threads.get_mut(&access.tid) else { return 0 };
         let place = Place::File(access.file, position(access));
-        thread.place = (access.kind != AccessKind::Unmap).then(|| place.clone());
+        thread.place = if access.kind == AccessKind::Unmap { None } else { Some(place.clone()) };
+
         let waited_ns = std::mem::take(&mut thread.unplaced_ns);
         self.add(Row::Model, place, waited_ns);
         waited_ns
@@ -124,8 +132,9 @@ impl Waits {
             };
             *sums.entry((*row, name, tensor)).or_default() += waited_ns;
         }
-        let wait = |((row, name, tensor), waited_ns)| Wait { row, name, tensor, waited_ns };
-        let mut waits: Vec<_> = sums.into_iter().map(wait).collect();
+
+        let to_wait = |((row, name, tensor), waited_ns)| Wait { row, name, tensor, waited_ns };
+        let mut waits: Vec<_> = sums.into_iter().map(to_wait).collect();
         waits.sort_by_key(|wait| Reverse(wait.waited_ns));
         waits.truncate(LISTED_MAX);
         waits
