@@ -21,10 +21,10 @@ use ossc_sys::pages::huge_page_size;
 
 /// The largest range that a fault maps (`fault_around_bytes`, mm/memory.c; 64 KiB unless changed in debugfs).
 const FAULT_AROUND: u64 = 64 << 10;
-/// Threads whose last fault is remembered. Faults of other threads may be reported twice.
+/// Maximum number of threads whose last fault is remembered. Faults of other threads may be reported twice.
 const THREADS_MAX: usize = 1 << 16;
 
-/// The state of all processes that have mapped watched files.
+/// The state of all processes that map watched files.
 #[derive(Debug)]
 pub(super) struct AddressResolver {
     mappings: MappingTable,
@@ -63,6 +63,7 @@ impl AddressResolver {
             |file, range, kind| sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
         let round_up = |bytes: u64| bytes.checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
         let pages = |start: u64, length| ByteRange::new(start, round_up(start.saturating_add(length)));
+
         match record.kind {
             KIND_OPEN => report(file, range, AccessKind::Open),
             KIND_READ => report(file, range, AccessKind::Read),
@@ -103,22 +104,25 @@ impl AddressResolver {
 
     /// The access behind a page fault, if faults of its file are resolved by address.
     fn resolve_fault(&mut self, fault: &Record) -> Option<(FileId, ByteRange)> {
-        // The record has the processor's error code in place of a length.
+        // The record carries the CPU's error code in place of a length.
         let error = fault.length;
         let mapping = self.mappings.lookup(fault.tgid, fault.address)?;
         if !self.by_address.contains(&mapping.file) || is_of_present_page(error) {
             return None;
         }
+
         let memory = if is_write(error) {
             ByteRange::at(fault.address / self.page_size * self.page_size, self.page_size)
         } else {
             self.fault_around(fault.address, mapping.memory)
         };
+
         // The page of a write starts before the mapping only if the mapping is not aligned, which no kernel allows.
         let mapping_start = mapping.memory.start();
         let in_file = |address: u64| mapping.offset.saturating_add(address.saturating_sub(mapping_start));
         let range = ByteRange::new(in_file(memory.start()), in_file(memory.end()));
         let file = mapping.file;
+
         if self.last_fault.len() >= THREADS_MAX {
             self.last_fault.clear();
         }
@@ -126,9 +130,9 @@ impl AddressResolver {
         Some((file, range))
     }
 
-    /// The range that the kernel maps when a page is read. It starts with the aligned window around the page, or with the
-    /// mapping if that starts later. It is as long as the window, but ends at the end of the page table or of the mapping.
-    /// (Page tables are larger than the window and aligned to it.)
+    /// The range that the kernel maps when a page is read. It starts with the aligned window around the page, or with
+    /// the mapping if that starts later. It is as long as the window, but ends at the end of the page table or of the
+    /// mapping. (Page tables are larger than the window and aligned to it.)
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
         let start = (address / FAULT_AROUND * FAULT_AROUND).max(mapping.start());
         let table = huge_page_size(self.page_size);

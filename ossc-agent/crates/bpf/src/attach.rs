@@ -22,7 +22,6 @@ pub(super) struct AttachedProbes {
     links: Vec<Link>,
     /// Whether the offsets in kernel structures are known, which all programs need; else the reason.
     layout: Result<(), String>,
-    /// Result of each attempt.
     /// The attached probes, and the features that this machine lacks.
     pub(super) summary: ProbeSummary,
     tried: HashSet<AttachPoint>,
@@ -77,8 +76,8 @@ const PROCESS_PROBES: [Probe; 2] = [
     raw("sched_process_exit", "process_exit", PROCESSES),
 ];
 
-/// The end of a call is attached before its beginning. Otherwise, a call that began in between would be taken for the next one
-/// of its thread.
+/// The exit of a call is attached before its entry. Otherwise, a call that began in between would be mistaken for the
+/// next call of its thread.
 const ACCESS_PROBES: [Probe; 4] = [
     call("sys_exit_openat", "open_exit", OPENS),
     call("sys_exit_openat2", "open_exit", OPENS),
@@ -147,7 +146,7 @@ const fn call(name: &'static str, program: &'static str, consequence: &'static s
 }
 
 impl AttachedProbes {
-    /// Attaches the probes that every trace needs, as far as this machine has them.
+    /// Attaches the probes that every trace needs, as far as this machine supports them.
     pub(super) fn new(
         programs: Ebpf,
         config: &Config,
@@ -157,6 +156,7 @@ impl AttachedProbes {
         let tried = HashSet::new();
         let links = Vec::new();
         let mut attached = Self { programs, links, layout, summary, tried, has_cache_faults: false };
+
         if matches!(config.targets, Targets::Selected { .. }) {
             attached.attach(&PROCESS_PROBES);
         }
@@ -164,16 +164,19 @@ impl AttachedProbes {
         if cfg!(target_arch = "x86_64") {
             attached.attach(&OLD_PROBES);
         }
+
         if !attached.attach(&CACHE_READ_PROBES) || config.reads == ReadProbeMode::Always || config.stalls {
             attached.attach_call_probes();
         } else {
             attached.attach(&DIRECT_PROBES);
         }
+
         attached.has_cache_faults =
             config.faults == FaultProbeMode::Auto && attached.attach(&CACHE_FAULT_PROBES);
         if config.mappings {
             attached.attach_memory_probes();
         }
+
         if config.starts {
             // The programs watch weights by themselves, on any file system.
             attached.attach_address_probes();
@@ -217,8 +220,8 @@ impl AttachedProbes {
         self.attach(&MEMORY_PROBES);
     }
 
-    /// Number of calls of the programs that the kernel has left out. It does so if another task has been interrupted in
-    /// the same program on the same processor (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
+    /// Number of calls of the programs that the kernel skipped. It does so if another task was interrupted in the same
+    /// program on the same CPU (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
     pub(super) fn skipped(&self) -> u64 {
         let skipped = |program: &Program| {
             let info = ossc_sys::procfs::fd_info(program.fd().ok()?).ok()?;
@@ -262,8 +265,8 @@ impl AttachedProbes {
 }
 
 impl Drop for AttachedProbes {
-    /// Detaches all programs at once. For each, the kernel waits some 50 ms until no processor runs it (RCU); one after
-    /// another, they would delay the end of the agent by most of a second.
+    /// Detaches all programs in parallel. For each, the kernel waits about 50 ms until no CPU runs it (RCU). In
+    /// sequence, they would delay the agent's exit by most of a second.
     fn drop(&mut self) {
         thread::scope(|scope| {
             for link in self.links.drain(..) {

@@ -16,7 +16,7 @@ use regex::Regex;
 const VMLINUX: &str = "/sys/kernel/btf/vmlinux";
 /// BTF of btrfs, if that is a module (CONFIG_DEBUG_INFO_BTF_MODULES, Linux 5.11).
 const BTRFS_MODULE: &str = "/sys/kernel/btf/btrfs";
-/// Its structures that lead to the subvolume of an inode.
+/// The btrfs structures that lead to the subvolume of an inode.
 const BTRFS_STRUCTURES: [&str; 3] = ["btrfs_inode", "btrfs_root", "btrfs_root_item"];
 
 /// Bits of a byte: BTF counts member offsets in bits.
@@ -102,6 +102,7 @@ pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
         btf = Btf::from_split_file(BTRFS_MODULE, &btf)
             .map_err(|error| format!("cannot read {BTRFS_MODULE}: {error}"))?;
     }
+
     let types = KernelTypes::search(btf, &BTRFS_STRUCTURES)?;
     Ok(Offsets {
         btrfs_inode: types.offset("btrfs_inode", "vfs_inode")?,
@@ -129,12 +130,13 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
     };
+
     Ok(Offsets {
         task_pid: at("task_struct", "pid")?,
         task_tgid: at("task_struct", "tgid")?,
         task_signal: at("task_struct", "signal")?,
         task_files: at("task_struct", "files")?,
-        // Linux 5.14 has renamed it.
+        // Linux 5.14 renamed this member.
         task_state: at("task_struct", "__state").or_else(|_| at("task_struct", "state"))?,
         task_iowait_bit: types.bits("task_struct", "in_iowait")?,
         task_name: at("task_struct", "comm")?,
@@ -165,7 +167,8 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         inode_ino: at("inode", "i_ino")?,
         inode_sb: at("inode", "i_sb")?,
         super_block_dev: at("super_block", "s_dev")?,
-        // Without these offsets some accesses are not reported (see `attach` and docs/reference/trace.md), but all others are.
+        // Without these offsets, some accesses are not reported (see `attach` and docs/reference/trace.md), but all
+        // others are.
         inode_marks: optional("inode", "i_fsnotify_mask"),
         request_position: optional("kiocb", "ki_pos"),
         buffers_count: optional("iov_iter", "count"),
@@ -237,6 +240,7 @@ impl KernelTypes {
     }
 }
 
+/// The offset of `member` in a struct or union, in bits. Anonymous members are searched recursively.
 fn bit_offset(btf: &Btf, within: &Type, member: &str) -> Option<u32> {
     let (Type::Struct(structure) | Type::Union(structure)) = within else { return None };
     structure.members.iter().find_map(|candidate| {

@@ -50,9 +50,10 @@ pub struct Config {
     pub faults: FaultProbeMode,
     /// Whether changes of mappings are reported (munmap, mremap).
     pub mappings: bool,
-    /// Whether the time is measured that calls wait for a fanotify permission.
+    /// Whether to measure how long calls wait for a fanotify permission.
     pub stalls: bool,
-    /// Whether [`ThreadEvent`](super::ThreadEvent)s are reported, and the weights that targets open are watched. Needs `mappings`.
+    /// Whether [`ThreadEvent`](super::ThreadEvent)s are reported, and the weights that targets open are watched. Needs
+    /// `mappings`.
     pub starts: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Thread that reads the ring buffers of the eBPF programs. Records go to the sink, and log lines of the programs go to
-//! the `log` facade. The thread sleeps in poll(2). When the consumer is dropped, it reads what is left and ends.
+//! the `log` facade. The thread sleeps in poll(2). When the consumer is dropped, it drains the buffers and exits.
 //!
-//! The programs wake the thread for the first record after a pause, not for each one. Once awake, it checks again by
-//! itself until the buffers are empty.
+//! The programs wake the thread for the first record after a pause, not for each one. Once awake, it keeps polling
+//! until the buffers are empty.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -26,7 +26,7 @@ pub(super) type Logger = EbpfLogger<&'static dyn log::Log>;
 /// Poll timeout while records keep coming, in milliseconds. It is twice the programs' pause between wake-ups, so that a
 /// record without a wake-up has arrived by then.
 const BUSY_TIMEOUT_MS: u16 = 2 * WAKE_INTERVAL_MS;
-/// Poll timeout otherwise, in milliseconds. The thread waits so long only if a processor is held up between the
+/// Poll timeout otherwise, in milliseconds. The thread waits this long only if a CPU is delayed between the
 /// decision not to wake the thread and the delivery of the record.
 const IDLE_TIMEOUT_MS: u16 = 1000;
 
@@ -47,10 +47,12 @@ impl Consumer {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         let stop = Arc::new(EventFd::from_flags(flags)?);
         let stopped = Arc::clone(&stop);
+
         let run = move || {
             let (mut running, mut timeout_ms) = (true, IDLE_TIMEOUT_MS);
             while running {
                 running = wait(&records, logger.as_ref(), &stopped, timeout_ms);
+
                 timeout_ms = IDLE_TIMEOUT_MS;
                 while let Some(entry) = records.next() {
                     timeout_ms = BUSY_TIMEOUT_MS;
@@ -62,11 +64,13 @@ impl Consumer {
                         );
                     }
                 }
+
                 if let Some(logger) = &mut logger {
                     logger.flush();
                 }
             }
         };
+
         let thread = privileges::spawn("ossc-bpf", privileges::PROBES, run)?;
         Ok(Self { stop, thread: Some(thread) })
     }
@@ -91,7 +95,7 @@ impl Drop for Consumer {
     }
 }
 
-/// Sleeps until there is something to read. Returns whether the thread continues after it has read that.
+/// Sleeps until there is something to read. Returns `false` if the thread must exit after reading it.
 fn wait(records: &RingBuf<MapData>, logger: Option<&Logger>, stop: &EventFd, timeout_ms: u16) -> bool {
     let sources = [Some(stop.as_fd()), Some(records.as_fd()), logger.map(AsFd::as_fd)];
     match ossc_sys::wait::readable(sources, Some(Duration::from_millis(timeout_ms.into()))) {

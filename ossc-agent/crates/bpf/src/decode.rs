@@ -13,6 +13,7 @@ pub(super) fn handle_entry(
 ) -> Option<()> {
     let (record, path) = entry.split_at_checked(size_of::<Record>())?;
     let record = decode_record(record)?;
+
     let Some(event) = thread_event::decode(&record, path) else { return resolver.handle(&record, sink) };
     if let Step::FoundWeights(file, _) = event.step {
         resolver.resolve_by_address(file);

@@ -1,5 +1,7 @@
-//! Errors of the eBPF probes. A feature that the kernel merely lacks is not an error: [`ProbeSummary`](super::ProbeSummary)
-//! lists it, and the agent works without it.
+//! Errors of the eBPF probes.
+//!
+//! A feature that the kernel merely lacks is not an error: [`ProbeSummary`](super::ProbeSummary) lists it, and the
+//! agent works without it.
 
 use std::io;
 use std::path::PathBuf;

@@ -12,7 +12,7 @@ pub enum ProbeEvent {
     Stall(Stall),
     /// A file with a fanotify permission mark was searched for holes.
     Holes(HoleSearch),
-    /// A thread has done something that explains a start.
+    /// A thread did something that explains a start.
     Thread(ThreadEvent),
 }
 
@@ -37,6 +37,6 @@ pub struct Stall {
     pub tid: u32,
     /// Start of the call, `CLOCK_MONOTONIC` in nanoseconds.
     pub at_ns: u64,
-    /// Nanoseconds.
+    /// How long the call was held, in nanoseconds.
     pub duration_ns: u64,
 }

@@ -22,12 +22,15 @@ pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     let about = fstat(file)?;
     let of_stat = device_number(libc::major(about.st_dev), libc::minor(about.st_dev));
     let file_system = fstatfs(file)?.filesystem_type();
-    // These show the number of their super block. Reading the mount table would take longer than loading a small file.
+
+    // These file systems report the number of their super block. Reading the mount table would take longer than loading
+    // a small file.
     if [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system)
         && let Some(device) = of_stat
     {
         return Ok(Inode::new(device, about.st_ino));
     }
+
     let mount = procfs::mount_id_in_table(file)?
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mnt_id"))?;
     // The mount is unknown if an earlier agent opened the file in its own mount namespace: systemd's sandbox creates

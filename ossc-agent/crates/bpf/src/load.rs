@@ -44,6 +44,7 @@ pub(super) fn load(
     let filled = u32::try_from(given).ok().filter(|&n| n <= CGROUPS_MAX).ok_or_else(too_many)?;
     check_pid_namespace(summary);
     raise_memlock_limit();
+
     let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
     if gate.is_none() {
         let why =
@@ -55,6 +56,7 @@ pub(super) fn load(
         );
     }
     let (gate_function, gate_function_bytes) = gate.unwrap_or_default();
+
     let settings = Settings {
         starts: config.starts.into(),
         gate_function,
@@ -68,6 +70,7 @@ pub(super) fn load(
         offsets: offsets.copied().unwrap_or_default(),
     };
     let mut programs = load_object(settings).map_err(Error::Load)?;
+
     // The slots of late cgroups come first.
     for (slot, path) in (0..).skip(config.late_cgroups).zip(cgroups) {
         set_cgroup(&mut programs, slot, path)?;
@@ -86,7 +89,8 @@ pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<
     slots.set(slot, folder, 0).map_err(|source| Error::Cgroup { path: path.to_owned(), source })
 }
 
-/// The lower half of the address of a function of the kernel, and its length. Symbols are sorted by address (proc_kallsyms(5)).
+/// The lower half of a kernel function's address, and the function's length in bytes. Symbols are sorted by address
+/// (proc_kallsyms(5)).
 fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
     let from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
@@ -106,8 +110,9 @@ pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
 fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The programs log at level debug only.
     let level = if LevelFilter::current() >= LevelFilter::DEBUG { &LOG_DEBUG } else { &LOG_NOTHING };
-    // `btf` reads the offsets that the programs need. `EbpfLoader::new` would parse all types of the kernel, in 0.1 s and 20 MB.
-    // aya 0.15 does not, but needs Rust 1.98.
+
+    // `btf` reads the offsets that the programs need. `EbpfLoader::new` would parse all types of the kernel, in 0.1 s
+    // and 20 MB. aya 0.15 does not, but needs Rust 1.98.
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)
@@ -135,7 +140,7 @@ pub(super) fn init_logger(programs: &mut Ebpf, summary: &mut ProbeSummary) -> Op
         .ok()
 }
 
-/// Raises the limit of locked memory, which programs inherit that start later. Before Linux 5.11, maps count as locked
+/// Raises the limit of locked memory, which later child processes inherit. Before Linux 5.11, maps count as locked
 /// memory. If the limit cannot be raised, it either suffices, or loading fails with its own error.
 pub fn raise_memlock_limit() {
     if let Err(error) = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY) {

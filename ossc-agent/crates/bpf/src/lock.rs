@@ -1,12 +1,13 @@
 //! Locks incomplete files in the kernel. The eBPF programs fail their readers when no process holds them any more. They
 //! are pinned in /sys/fs/bpf, and work when agent, keeper and container are gone.
 //!
-//! `agent` makes a lock for its model directory before the first incomplete file is visible, adds each of these files, and
-//! removes the lock with the last one. The fanotify group holds readers as long as any process has a descriptor of it;
-//! the programs see when the last one closes. `ossc-ebpf/src/lock.rs` says what readers get then.
+//! `agent` creates a lock for its model directory before the first incomplete file is visible, adds each of these
+//! files, and removes the lock with the last one. The fanotify group holds readers as long as any process keeps a
+//! descriptor of it open; the programs see when the last one closes. `ossc-ebpf/src/lock.rs` says how readers fail
+//! then.
 //!
-//! An agent that finds a lock calls `ossc_sys::kernel_lock::exempt` before it opens a file, and replaces the lock when its
-//! own fanotify group holds the readers. Locks share their programs (`shared`), and `leftovers` removes those that
+//! An agent that finds a lock calls `ossc_sys::kernel_lock::exempt` before it opens a file, and replaces the lock when
+//! its own fanotify group holds the readers. Locks share their programs (`shared`), and `leftovers` removes those that
 //! no agent will replace.
 
 mod error;
@@ -40,7 +41,7 @@ pub struct KernelLock {
 }
 
 impl KernelLock {
-    /// Makes a lock that has no files yet. It refuses them from the moment in which `group` ends.
+    /// Creates a lock without files. The files that are added later are refused as soon as `group` is closed.
     ///
     /// # Errors
     /// The kernel refuses it, or there is no place for it.
@@ -48,8 +49,11 @@ impl KernelLock {
         if !kernel_lock::has_file_system().is_ok_and(|is_mounted| is_mounted) {
             return Err(LockError::NoFileSystem);
         }
+
         let directory = File::open(model_dir).map_err(LockError::ModelDir)?;
         let variant = Variant::new(held, &directory)?;
+
+        // Creates the lock's directory, fills it with `add_programs`, and activates the lock.
         let start = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
             let id = random().map_err(LockError::Id)?;
             let lock = Self { pinned: PinnedLock::create(model_dir, id).map_err(LockError::Create)?, held };
@@ -62,6 +66,7 @@ impl KernelLock {
             }
             started.map(|()| lock)
         };
+
         // Of agents that start together, one attaches programs, and the others find them.
         let share = || {
             let exclusion = kernel_lock::exclude_others();
@@ -72,12 +77,14 @@ impl KernelLock {
         if let (Some(lock), _) = share() {
             return Ok(lock);
         }
+
         let attach = |hooks| {
             let programs = programs::load(variant, hooks)?;
             let (lock, _exclusion) = share();
             lock.map_or_else(|| start(&|lock| programs.attach(lock)), Ok)
         };
-        // Without the module, its programs are attached as well, but do not answer.
+
+        // Without the security module, its programs still attach, but do not answer. Then fall back to the other hooks.
         match Hooks::may_have_module().then(|| attach(Hooks::SecurityModule)) {
             Some(Ok(lock)) => Ok(lock),
             _ => attach(Hooks::ModifyReturn),
@@ -90,18 +97,19 @@ impl KernelLock {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }
 
-    /// Refuses the file's readers once no process holds them. Any descriptor suffices but one that was opened with `O_PATH`.
+    /// Refuses the file's readers once no process holds them. Any descriptor suffices, except one that was opened with
+    /// `O_PATH`.
     ///
     /// # Errors
-    /// The lock has no room, or somebody has removed it.
+    /// The lock is full, or was removed.
     pub fn add(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
         let request = if self.held == HeldCalls::Accesses { LOCK_ADD } else { LOCK_ADD_CLOSED };
         self.request(file, request)
     }
 
     /// Like [`Self::add`], for a file that other processes may open: its mappings fail with EAGAIN, and reads that the
-    /// fanotify group does not hold with EIO. `false` if the file cannot be locked in this way, because the group would also
-    /// hold reads of this descriptor, which is the agent's own.
+    /// fanotify group does not hold fail with EIO. Returns `false` if the file cannot be locked in this way, because
+    /// the group would also hold reads of this descriptor, which is the agent's own.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -113,8 +121,8 @@ impl KernelLock {
         Ok(can_add)
     }
 
-    /// Tells the lock how it recognises descriptors whose reads the fanotify group holds, by one of them and by one whose
-    /// reads it does not hold. Needed once before [`Self::add_read_only`].
+    /// Teaches the lock to recognise descriptors whose reads the fanotify group holds. `held` is such a descriptor, and
+    /// `silent` is not. Call this once before [`Self::add_read_only`].
     ///
     /// # Errors
     /// It cannot tell the two apart.
@@ -132,7 +140,8 @@ impl KernelLock {
         self.request(file, LOCK_WAS_MAPPED).is_ok()
     }
 
-    /// Like [`Self::add`], for a file that other processes may have open and may read as long as somebody holds its readers.
+    /// Like [`Self::add`], for a file that other processes may have open, and may read as long as some process holds
+    /// its readers.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -143,7 +152,7 @@ impl KernelLock {
     /// Unlocks a complete file.
     ///
     /// # Errors
-    /// Somebody has removed the lock.
+    /// The lock was removed.
     pub fn release(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
         self.request(file, LOCK_REMOVE)
     }

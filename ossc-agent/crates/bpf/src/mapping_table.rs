@@ -55,16 +55,19 @@ impl MappingTable {
     pub(super) fn unmap(&mut self, process: u32, memory: ByteRange) -> Vec<Mapping> {
         let Some(mappings) = self.processes.get_mut(&process) else { return Vec::new() };
         let parts = overlapping(mappings, memory);
+
         for part in &parts {
             let Some((_, whole)) = mappings.range(..=part.memory.start()).next_back() else { continue };
             let whole = *whole;
             mappings.remove(&whole.memory.start());
+
             let before = ByteRange::new(whole.memory.start(), part.memory.start());
             let behind = ByteRange::new(part.memory.end(), whole.memory.end());
             for left in [before, behind].into_iter().filter(|left| !left.is_empty()) {
                 mappings.insert(left.start(), whole.intersection(left));
             }
         }
+
         if mappings.is_empty() {
             self.processes.remove(&process);
         }
@@ -80,12 +83,14 @@ impl MappingTable {
         } else {
             self.unmap(process, from)
         };
+
         // The last mapping is the one that grows.
         if let Some(last) = parts.last_mut()
             && last.memory.end() == from.end()
         {
             last.memory = ByteRange::new(last.memory.start(), from.start().saturating_add(to.len()));
         }
+
         parts.retain(|part| part.memory.start() - from.start() < to.len());
         for part in &mut parts {
             let start = to.start() + (part.memory.start() - from.start());
@@ -102,7 +107,7 @@ impl MappingTable {
         }
     }
 
-    /// Removes a process that has ended, or that has started another program.
+    /// Removes a process that exited, or that executed another program.
     pub(super) fn remove_process(&mut self, process: u32) {
         self.processes.remove(&process);
     }
@@ -126,7 +131,7 @@ fn overlapping(mappings: &BTreeMap<u64, Mapping>, memory: ByteRange) -> Vec<Mapp
     parts
 }
 
-/// The mappings that a process has of these files; empty if the process has ended.
+/// Reads a process's mappings of these files. The list is empty if the process exited.
 pub(super) fn read_maps(process: u32, files: &HashMap<Inode, FileId>) -> Vec<Mapping> {
     let mappings = file_mappings(process).unwrap_or_default();
     mappings.into_iter().filter_map(|mapping| to_watched(mapping, files)).collect()

@@ -19,10 +19,10 @@ use ossc_common::{Inode, LOSSES, WATCHED_MAX};
 use ossc_sys::pages::page_size;
 use ossc_sys::procfs;
 
-/// Most files that the probes can watch, including the weights that they find themselves.
+/// Maximum number of files that the probes can watch, including the weights that they find themselves.
 pub const MAX_WATCHED_FILES: usize = WATCHED_MAX as usize;
 
-/// The attached programs. When this is dropped, they are detached, and the sink has got every record.
+/// The attached programs. When this is dropped, they are detached, and the sink receives the remaining records.
 pub struct Probes {
     /// Dropped before the consumer, so that no new records arrive while the consumer reads the last ones.
     attached: Mutex<AttachedProbes>,
@@ -36,8 +36,8 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Loads and attaches the programs. `sink` gets all events on the probes' own thread, in the order in which they
-    /// happened. It must not block, because records wait in the ring buffer meanwhile.
+    /// Loads and attaches the programs. `sink` receives all events on the probes' own thread, in the order in which
+    /// they happened. It must not block, because records wait in the ring buffer meanwhile.
     ///
     /// # Errors
     /// The kernel refuses BPF altogether ([`Error::is_unsupported`]), or a target does not exist.
@@ -45,15 +45,18 @@ impl Probes {
         if Lockdown::read() == Lockdown::Confidentiality {
             return Err(Error::LockedDown);
         }
+
         let mut summary = ProbeSummary::default();
         let offsets = btf::layout().map(|layout| layout.offsets);
         let mut programs = load::load(config, offsets.as_ref().ok(), &mut summary)?;
         let logger = load::init_logger(&mut programs, &mut summary);
+
         let records = load::take_map(&mut programs, "RECORDS")?;
         let losses = load::take_map(&mut programs, "LOST")?;
         let mut targets = TargetMap(load::take_map(&mut programs, "TARGETS")?);
         let mapped = MappedRangeMap(load::take_map(&mut programs, "MAPPED")?);
         let watched = load::take_map(&mut programs, "WATCHED")?;
+
         // From here on the programs follow new child processes. The existing ones are found in /proc below.
         let attached = AttachedProbes::new(programs, config, offsets.map(drop), summary);
         if let Targets::Selected { pids, .. } = &config.targets {
@@ -61,6 +64,7 @@ impl Probes {
                 targets.add(pid)?;
             }
         }
+
         let resolver = Arc::new(Mutex::new(AddressResolver::new(page_size() as u64)));
         let consumer =
             Consumer::start(records, logger, Arc::clone(&resolver), sink).map_err(Error::Consumer)?;
@@ -87,6 +91,7 @@ impl Probes {
         if !inode::is_read_through_page_cache(file.as_fd()).map_err(unknown)? {
             lock(&self.attached).attach_call_probes();
         }
+
         let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unknown)?;
         let mut attached = lock(&self.attached);
         // Also if mappings are tracked: the page cache does not report accesses to huge pages.
@@ -95,6 +100,7 @@ impl Probes {
             lock(&self.resolver).resolve_by_address(id);
         }
         drop(attached);
+
         lock(&self.watched).insert(inode, id.0, 0).map_err(|source| Error::Watch { file: id, source })
     }
 
@@ -130,11 +136,12 @@ impl Probes {
         if !lock(&self.attached).has_memory_probes() {
             return;
         }
+
         let to_file = |(inode, id)| (inode, FileId(id));
         let watched = lock(&self.watched).iter().filter_map(Result::ok).map(to_file).collect();
         for process in processes.into_iter().filter(|process| *process != std::process::id()) {
             for mapping in mapping_table::read_maps(process, &watched) {
-                // The programs first: the changes that they report from then on apply to this mapping.
+                // Tell the programs first: the changes that they report from then on apply to this mapping.
                 lock(&self.mapped).extend(process, mapping.memory);
                 lock(&self.resolver).add_mapping(process, mapping);
             }
@@ -151,7 +158,7 @@ impl Probes {
         Ok(())
     }
 
-    /// Makes the processes in a cgroup and below it targets, in place of the cgroup that had this slot before. `slot` is
+    /// Makes the processes in a cgroup and below it targets, in place of the cgroup that occupied this slot. `slot` is
     /// below [`Config::late_cgroups`].
     ///
     /// # Errors

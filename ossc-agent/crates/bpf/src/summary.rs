@@ -41,6 +41,7 @@ impl ProbeSummary {
         if self.missing.iter().any(|known| known.feature == feature) {
             return;
         }
+
         tracing::warn!(
             event = "probe_feature_missing",
             what = %feature,

@@ -27,8 +27,10 @@ impl TargetMap {
         if !procfs::is_initial_pid_namespace() {
             return Err(Error::PidNamespace { pid });
         }
+
         let failed = |source| Error::Process { pid, source };
         let process = procfs::process_id_of(pid).map_err(failed)?;
+
         let mut added = BTreeSet::new();
         let mut found = BTreeSet::from([process]);
         while !found.is_empty() {
@@ -38,6 +40,7 @@ impl TargetMap {
             added.append(&mut found);
             found = descendants(&parents().map_err(failed)?, &added);
         }
+
         tracing::debug!(
             event = "targets_added",
             pid,
@@ -65,6 +68,7 @@ impl MappedRangeMap {
         if let Ok(span) = self.0.get(&process, 0) {
             (begin, end) = (begin.min(span.begin), end.max(span.end));
         }
+
         if let Err(error) = self.0.insert(process, Span { begin, end }, 0) {
             tracing::warn!(
                 event = "mapped_range_add_failed",
@@ -76,7 +80,7 @@ impl MappedRangeMap {
     }
 }
 
-/// Each process with its parent. Processes that start or end meanwhile may be missing.
+/// Each process with its parent. Processes that start or exit meanwhile may be missing.
 fn parents() -> io::Result<Vec<(u32, u32)>> {
     let processes = procfs::process_ids()?.into_iter();
     Ok(processes.filter_map(|pid| Some((pid, procfs::parent_pid(pid).ok()?))).collect())
@@ -102,6 +106,7 @@ fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
 pub(super) fn collect_cgroup_processes(cgroup: &Path, found: &mut BTreeSet<u32>) {
     let processes = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     found.extend(processes.lines().filter_map(|line| line.parse::<u32>().ok()));
+
     let below = fs::read_dir(cgroup).into_iter().flatten().filter_map(Result::ok);
     for entry in below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
         collect_cgroup_processes(&entry.path(), found);

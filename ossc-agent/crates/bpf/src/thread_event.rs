@@ -1,4 +1,6 @@
-//! Events that explain a start, and their decoding. The probes report them with [`Config::starts`](super::Config::starts).
+//! Events that explain a start, and their decoding.
+//!
+//! The probes report them if [`Config::starts`](super::Config::starts) is set.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -7,7 +9,7 @@ use std::path::PathBuf;
 use ossc_base::FileId;
 use ossc_common::{self as common, Record};
 
-/// What a thread of a target has done.
+/// What a thread of a target did.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThreadEvent {
     /// Process id.
@@ -16,14 +18,14 @@ pub struct ThreadEvent {
     pub tid: u32,
     /// `CLOCK_MONOTONIC` in nanoseconds.
     pub at_ns: u64,
-    /// What has happened.
+    /// What happened.
     pub step: Step,
 }
 
 /// The kinds of [`ThreadEvent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// The thread has a new state. Its process has this name, which ends at the first zero.
+    /// The thread enters a new state. The array is the name of its process, which ends at the first zero byte.
     State(ThreadState, [u8; 16]),
     /// The thread opens the source of a Python module.
     OpensSource,
@@ -48,7 +50,7 @@ pub enum ThreadState {
     Model,
     /// It waits for I/O.
     Disk,
-    /// It could run, but has no processor.
+    /// It is runnable, but waits for a CPU.
     Runnable,
     /// It runs.
     Running,
@@ -56,13 +58,14 @@ pub enum ThreadState {
     Blocked,
     /// It sleeps for any other reason.
     Asleep,
-    /// It has ended.
+    /// It exited.
     Ended,
 }
 
-/// The event of a record and of the bytes behind it. `None` for records of other kinds.
+/// Decodes a record, and the path that follows it. `None` for records of other kinds.
 pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
     use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
+
     let step = match (record.kind, u32::try_from(record.address).ok()?) {
         (common::KIND_STATE, state) => {
             let name = [record.offset, record.length].map(u64::to_ne_bytes);

@@ -14,7 +14,7 @@ pub enum LockError {
         "no bpf file system is mounted at /sys/fs/bpf; run `mount -t bpf bpf /sys/fs/bpf`, or give the container the node's"
     )]
     NoFileSystem,
-    /// The kernel does not describe itself.
+    /// The kernel's BTF is missing or incomplete.
     #[error("the kernel has no type information for eBPF programs (CONFIG_DEBUG_INFO_BTF): {0}")]
     NoBtf(String),
     /// The lock would also refuse files of other subvolumes.
@@ -23,18 +23,18 @@ pub enum LockError {
          CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system: {0}"
     )]
     NoSubvolumes(String),
-    /// ENOTSUPP.
+    /// The kernel cannot attach programs to its functions (`ENOTSUPP`).
     #[error(
         "the kernel cannot run eBPF programs at its functions (error 524); on 64-bit Arm, that takes Linux 6.4 or newer, \
          with CONFIG_DYNAMIC_FTRACE_WITH_DIRECT_CALLS"
     )]
     NoTrampolines,
-    /// Lockdown.
+    /// Kernel lockdown forbids the programs to read kernel memory.
     #[error(
         "the kernel is locked down for confidentiality, which forbids eBPF programs to read its memory (kernel_lockdown(7))"
     )]
     LockedDown,
-    /// No eBPF at all.
+    /// The kernel refuses eBPF altogether.
     #[error("the kernel refuses eBPF maps; they need CAP_BPF and CAP_PERFMON, or root")]
     Maps(#[source] EbpfError),
     /// The compiled eBPF object and this agent do not match.
@@ -59,13 +59,13 @@ pub enum LockError {
     /// The locks of the machine cannot be examined.
     #[error("cannot examine the locks in /sys/fs/bpf")]
     List(#[source] io::Error),
-    /// There is no random number.
+    /// No random id for the lock can be generated.
     #[error("cannot read /dev/urandom")]
     Id(#[source] io::Error),
     /// The model directory cannot be examined.
     #[error("cannot look for the locks of the model directory")]
     ModelDir(#[source] io::Error),
-    /// The lock has no place.
+    /// The lock's directory cannot be created.
     #[error(
         "cannot create a directory in /sys/fs/bpf; make it writable, and run a container without AppArmor's default profile"
     )]
@@ -84,7 +84,7 @@ pub enum LockError {
     /// Reads of some descriptors would send no permission event.
     #[error("the kernel does not show which descriptors send events")]
     Indistinguishable,
-    /// The lock stays.
+    /// The lock cannot be removed.
     #[error("cannot remove the lock {}; run `ossc-agent hide` as root with a writable /sys/fs/bpf, or reads of its files may fail", path.display())]
     Remove {
         /// Where.

@@ -1,9 +1,9 @@
 //! Removes the locks that killed agents left, once they protect nothing. No agent replaces the lock of a removed model
 //! directory, and each read(2) of the machine pays for it. Used by every agent, `hide` and `doctor`.
 //!
-//! A path proves nothing: the directory may be renamed, or exist for other containers only. So a lock goes if the programs
-//! have seen the end of all its files. It also goes if a search of the machine does not find its directory, as after an
-//! unmount, and for the locks of releases whose programs do not follow files.
+//! A path proves nothing: the directory may be renamed, or exist for other containers only. So a lock is removed if the
+//! programs saw the deletion of all its files. It is also removed if a search of the machine does not find its
+//! directory. That covers an unmount, and the locks of releases whose programs do not track files.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,7 +15,7 @@ use ossc_sys::kernel_lock::{self, DirectoryId, PinnedLock};
 
 use super::{LockError, shared};
 
-/// How long a command searches the machine.
+/// Timeout for a command's search of the machine.
 const SEARCH_LIMIT: Duration = Duration::from_secs(300);
 
 /// The locks of this machine that have no fanotify group.
@@ -42,11 +42,13 @@ impl Leftovers {
     /// The bpf file system cannot be read, or is read-only.
     pub fn remove_empty() -> Result<Self, LockError> {
         disable_unpinned()?;
+
         let mut leftovers = Self::default();
         if unguarded()?.is_empty() {
             return Ok(leftovers);
         }
-        // A lock that an agent is making has neither a group nor files.
+
+        // A lock that an agent is still creating has neither a group nor files.
         let exclusion = kernel_lock::exclude_others();
         for lock in unguarded()? {
             if exclusion.is_some() && shared::has_files(&lock).is_ok_and(|has_files| !has_files) {
@@ -65,8 +67,8 @@ impl Leftovers {
         self.kept.iter().any(|lock| model_dir(lock).is_none())
     }
 
-    /// Removes the locks whose model directories are nowhere on this machine. Each model directory has an entry `marker`. A
-    /// lock stays if the search takes longer than `limit`, or if this process cannot see the whole machine.
+    /// Removes the locks whose model directories are nowhere on this machine. Each model directory contains an entry
+    /// `marker`. A lock stays if the search takes longer than `limit`, or if this process cannot see the whole machine.
     ///
     /// # Errors
     /// The bpf file system is read-only.
@@ -80,6 +82,7 @@ impl Leftovers {
             };
             model_dir(lock).is_none() && lock.model_dir().is_gone(marker, deadline).unwrap_or_else(undecided)
         };
+
         for lock in self.kept.extract_if(.., |lock| is_gone(lock)) {
             remove(&lock)?;
             self.removed.push(lock.path().to_owned());
@@ -108,7 +111,8 @@ fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
     Ok(locks)
 }
 
-/// Disables the locks whose directories were removed by hand. They would work as long as other locks keep their programs.
+/// Disables the locks whose directories were removed by hand. They would keep working as long as other locks keep
+/// their programs attached.
 fn disable_unpinned() -> Result<(), LockError> {
     let mut seen = HashSet::new();
     for lock in kernel_lock::all().map_err(LockError::List)?.into_iter().filter(PinnedLock::is_own) {
@@ -119,7 +123,7 @@ fn disable_unpinned() -> Result<(), LockError> {
         let pinned: HashSet<_> =
             kernel_lock::all().map_err(LockError::List)?.iter().map(PinnedLock::id).collect();
         for id in ids.iter().filter(|id| !pinned.contains(id)) {
-            // Fails if its agent has removed it meanwhile.
+            // This fails if the lock's agent removed the entry meanwhile.
             known.remove(id).ok();
         }
     }

@@ -1,5 +1,7 @@
-//! Loads and attaches the programs of the lock. Their maps are created with aya. For most of the programs aya has no type,
-//! so they are relocated with aya-obj and loaded with `ossc_sys::bpf`.
+//! Loads and attaches the programs of the lock.
+//!
+//! Their maps are created with aya. aya does not support the types of most of the programs, so they are relocated with
+//! aya-obj and loaded with `ossc_sys::bpf`.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -44,13 +46,14 @@ const PROGRAMS: [Program; 7] = [
     Program { name: "lock_request", at: At::Check("file_ioctl") },
     Program { name: "lock_seek", at: At::Before(btf::SYS_LSEEK) },
 ];
-/// Where single reads and mappings wait.
+/// Additional programs for a group that holds each read and each mapping.
 const WAITING_PROGRAMS: [Program; 3] = [
     Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_get_pages") },
     Program { name: "lock_direct", at: At::Tracepoint(c"iomap_dio_rw_begin") },
     Program { name: "lock_mapping", at: At::Before("mmap_region") },
 ];
-/// Where the group also holds reads, but not mappings. They end reads that waited when the group ended.
+/// Additional programs for a group that also holds reads, but not mappings. They fail the reads that were waiting
+/// when the group closed.
 const READING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_reading", at: At::Before("generic_file_read_iter") },
     Program { name: "lock_reading", at: At::Before("shmem_file_read_iter") },
@@ -62,11 +65,12 @@ const SPLICING_PROGRAMS: [Program; 2] = [
 ];
 /// The active security modules.
 const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
-/// Copies of a program without which a reader would see zeros. A kernel that preempts skips a program while another thread
-/// is preempted within it on the same processor (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c), so it takes a thread in
-/// each copy to skip all. A function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
+/// Number of copies of a program without which a reader would see zeros. A preemptive kernel skips a program while
+/// another thread is preempted within it on the same CPU (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c), so it
+/// takes a thread in each copy to skip all. A function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`,
+/// include/linux/bpf.h).
 const COPIES: usize = 4;
-/// Copies of the others, which end the few readers that were past the checks.
+/// Number of copies of the other programs, which stop the few readers that were past the checks.
 const FEW_COPIES: usize = 2;
 /// `ENOTSUPP` (include/linux/errno.h), for which the C library has no text.
 const NOT_SUPPORTED: i32 = 524;
@@ -81,7 +85,7 @@ pub(super) enum Hooks {
 }
 
 impl Hooks {
-    /// Whether the security module is worth a trial. Containers have no securityfs, which would tell.
+    /// Whether the security module is worth trying. Containers lack securityfs, which lists the active modules.
     pub(super) fn may_have_module() -> bool {
         fs::read_to_string(SECURITY_MODULES)
             .map_or(true, |names| names.trim().split(',').any(|name| name == "bpf"))
@@ -108,6 +112,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
     if Lockdown::read() == Lockdown::Confidentiality {
         return Err(LockError::LockedDown);
     }
+
     let layout = btf::layout().map_err(LockError::NoBtf)?;
     let offsets = if variant.is_btrfs {
         btf::with_btrfs(layout.offsets).map_err(LockError::NoSubvolumes)?
@@ -130,6 +135,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
     if needed.contains(&0) {
         return Err(LockError::NoBtf("a member of a structure is missing".to_owned()));
     }
+
     let created = load::load_for_lock(offsets).map_err(LockError::Maps)?;
     let object = relocate(&created).map_err(LockError::Object)?;
     let waiting: Vec<&Program> = match variant.held {
@@ -158,11 +164,13 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
         let compiled = object.programs.get(program.name).ok_or_else(missing)?;
         let function = object.functions.get(&compiled.function_key()).ok_or_else(missing)?;
         let instructions: Vec<_> = function.instructions.iter().map(encode).collect();
+
         let refused = |LoadError { log, source }| {
             tracing::debug!(event = "program_rejected", %log, "the kernel rejects an eBPF program");
             let log = if log.is_empty() { log } else { verifier_error(&log).to_owned() };
             refusal(program.name, log, source)
         };
+
         let copies = match at {
             AttachPoint::SecurityModule(_) => 1,
             AttachPoint::ModifyReturn(_) => COPIES,
@@ -186,6 +194,7 @@ impl LoadedPrograms {
             let path = lock.entry(&format!("{number}-{}", program.name));
             bpf::pin(link.as_fd(), &path).map_err(|source| LockError::Pin { path, source })?;
         }
+
         for name in shared::MAPS {
             let map = self.object.map(name).and_then(data);
             let map = map.ok_or_else(|| LockError::Object(format!("it has no map {name}")))?;
@@ -210,6 +219,7 @@ fn relocate(maps: &Ebpf) -> Result<Object, String> {
     let fds = definitions.iter().filter_map(|(name, map)| {
         Some((name.as_str(), data(maps.map(name)?)?.fd().as_fd().as_raw_fd(), map))
     });
+
     let code: HashSet<_> = object.functions.keys().map(|(section, _)| *section).collect();
     object
         .relocate_maps(fds, &code)

@@ -1,8 +1,8 @@
 //! Lets many locks share one set of programs. A kernel function has room for 38 programs, and each of them costs every
 //! process of the machine time.
 //!
-//! The directory of each lock has hard links to the same pinned programs and maps, so the kernel counts their users, and
-//! detaches the programs with the last lock. Symbolic links in the directory serve as notes.
+//! The directory of each lock contains hard links to the same pinned programs and maps, so the kernel counts their
+//! users, and detaches the programs with the last lock. Symbolic links in the directory serve as notes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -61,6 +61,7 @@ pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
         Ok(state.get(&LOCK_COUNT, 0)? < LOCKS_MAX.into()
             && state.get(&LOCK_FILE_COUNT, 0)? < (LOCKED_FILES_MAX / 2).into())
     };
+
     let name = PathBuf::from(variant.name());
     kernel_lock::all().unwrap_or_default().into_iter().filter(move |lock| {
         lock.is_own()
@@ -77,6 +78,7 @@ pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockErro
         let path = lock.entry(name);
         fs::hard_link(other.entry(name), &path).map_err(|source| LockError::Pin { path, source })?;
     }
+
     // A lock stops answering before its first name is removed, so the list was complete.
     if answers(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
 }
@@ -85,12 +87,14 @@ pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockErro
 pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) -> Result<(), LockError> {
     write_note(lock, VARIANT, variant.name())?;
     write_note(lock, MODEL_DIR, std::path::absolute(model_dir).map_err(LockError::ModelDir)?)?;
+
     let mut state = state(lock)?;
     let count = state.get(&LOCK_COUNT, 0)?;
     if count == 0 && variant.held != HeldCalls::Accesses {
         state.set(LOCK_REFUSES, REFUSE_CLOSED | REFUSE_UNHELD, 0)?;
     }
     state.set(LOCK_COUNT, count + 1, 0)?;
+
     Ok(locks(lock)?.insert(lock.id(), Lock::default(), 0)?)
 }
 
@@ -118,6 +122,7 @@ fn pinned(lock: &PinnedLock, name: &str) -> Result<Map, MapError> {
     Map::from_map_data(MapData::from_pin(lock.entry(name))?)
 }
 
+/// Whether the programs still answer the requests of this lock.
 fn answers(lock: &PinnedLock) -> bool {
     lock.is_abandoned().is_ok_and(|answer| answer.is_some())
 }
