@@ -38,8 +38,12 @@ pub(super) struct AddressResolver {
 
 impl AddressResolver {
     pub(super) fn new(page_size: u64) -> Self {
-        let (by_address, last_fault) = (HashSet::new(), HashMap::new());
-        Self { mappings: MappingTable::default(), page_size, by_address, last_fault }
+        Self {
+            mappings: MappingTable::default(),
+            page_size,
+            by_address: HashSet::new(),
+            last_fault: HashMap::new(),
+        }
     }
 
     /// From now on, faults of this file are resolved by address.
@@ -58,7 +62,9 @@ impl AddressResolver {
     /// an open.
     pub(super) fn handle(&mut self, record: &Record, sink: &mut impl FnMut(ProbeEvent)) -> Option<()> {
         let Record { at_ns, offset, length, address, tgid: pid, tid, .. } = *record;
-        let (file, range) = (FileId(record.file), ByteRange::at(offset, length));
+        let file = FileId(record.file);
+        let range = ByteRange::at(offset, length);
+
         let mut report =
             |file, range, kind| sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
         let round_up = |bytes: u64| bytes.checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
@@ -88,8 +94,9 @@ impl AddressResolver {
                 }
             }
             KIND_REMAP => {
-                for part in self.mappings.remap(pid, pages(offset, record.old_length), pages(address, length))
-                {
+                let from = pages(offset, record.old_length);
+                let to = pages(address, length);
+                for part in self.mappings.remap(pid, from, to) {
                     report(part.file, part.file_range(), AccessKind::Remap);
                 }
             }
@@ -107,7 +114,7 @@ impl AddressResolver {
         // The record carries the CPU's error code in place of a length.
         let error = fault.length;
         let mapping = self.mappings.lookup(fault.tgid, fault.address)?;
-        if !self.by_address.contains(&mapping.file) || is_of_present_page(error) {
+        if !self.by_address.contains(&mapping.file) || is_protection_fault(error) {
             return None;
         }
 
@@ -135,24 +142,26 @@ impl AddressResolver {
     /// mapping. (Page tables are larger than the window and aligned to it.)
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
         let start = (address / FAULT_AROUND * FAULT_AROUND).max(mapping.start());
-        let table = huge_page_size(self.page_size);
-        let table = (start / table + 1).saturating_mul(table);
-        ByteRange::new(start, start.saturating_add(FAULT_AROUND).min(table).min(mapping.end()))
+        let table_span = huge_page_size(self.page_size);
+        let table_end = (start / table_span + 1).saturating_mul(table_span);
+        ByteRange::new(start, start.saturating_add(FAULT_AROUND).min(table_end).min(mapping.end()))
     }
 
     /// Whether this access is the last fault of its thread that was resolved by address, and covers no more of the
     /// file.
     fn is_duplicate(&mut self, tid: u32, file: FileId, range: ByteRange) -> bool {
-        self.by_address.contains(&file)
-            && self.last_fault.remove(&tid).is_some_and(|(of, reported)| {
-                of == file && reported.start() <= range.start() && range.end() <= reported.end()
-            })
+        if !self.by_address.contains(&file) {
+            return false;
+        }
+
+        let Some((last_file, reported)) = self.last_fault.remove(&tid) else { return false };
+        last_file == file && reported.start() <= range.start() && range.end() <= reported.end()
     }
 }
 
 /// Whether the page was mapped without the permission for this access (`X86_PF_PROT`, asm/trap_pf.h). Then it is not
 /// the first access.
-fn is_of_present_page(error: u64) -> bool {
+fn is_protection_fault(error: u64) -> bool {
     error & 1 != 0
 }
 

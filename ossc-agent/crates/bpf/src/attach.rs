@@ -40,6 +40,15 @@ struct Probe {
     consequence: &'static str,
 }
 
+/// Why a probe is not attached.
+struct AttachFailure {
+    /// The name of the probe itself, or of a kernel feature that it needs.
+    feature: String,
+    reason: String,
+    /// What the agent cannot observe without the feature.
+    consequence: &'static str,
+}
+
 /// Kinds of attach points.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachPoint {
@@ -51,91 +60,98 @@ enum AttachPoint {
 
 const NO_TRACEFS: &str = "tracefs is not mounted; run `mount -t tracefs tracefs /sys/kernel/tracing`";
 
-const EVERYTHING: &str = "everything that the probes observe";
-const CALLS: &str = "which system calls open, map and read the model files";
-const OPENS: &str = "when the model files are opened";
-const MAPS: &str = "when the model files are mapped";
-const READS: &str = "which bytes of the model files are read with this call";
-const CACHE_READS: &str = "which bytes of the model files are read other than with read calls";
-const DIRECT_READS: &str = "which bytes of the model files are read with O_DIRECT";
-const FAULTS: &str = "which bytes of the model files are accessed through mappings";
-const AROUND: &str = "how many pages of the model files a page fault maps";
-const MEMORY: &str = "when mappings of the model files are changed or removed";
-const HOLES: &str = "which programs search the model files for holes";
-const PROCESSES: &str = "which child processes the targets start, and when they end";
-const STATES: &str = "where the time of a start goes";
-const PATHS: &str = "which weights are opened, and the time of Python's imports";
-const LIBRARY: &str = "the time waiting for the model in the library, which counts as idle";
-const HUB_LOCKS: &str = "the time waiting for the model at a hub's lock, which counts as idle";
-const PORTS: &str = "when a program listens, and so is ready";
+// What the agent misses if a probe cannot be attached.
+const MISSES_EVERYTHING: &str = "everything that the probes observe";
+const MISSES_CALLS: &str = "which system calls open, map and read the model files";
+const MISSES_OPENS: &str = "when the model files are opened";
+const MISSES_MAPS: &str = "when the model files are mapped";
+const MISSES_READS: &str = "which bytes of the model files are read with this call";
+const MISSES_CACHE_READS: &str = "which bytes of the model files are read other than with read calls";
+const MISSES_DIRECT_READS: &str = "which bytes of the model files are read with O_DIRECT";
+const MISSES_FAULTS: &str = "which bytes of the model files are accessed through mappings";
+const MISSES_FAULT_RANGES: &str = "how many pages of the model files a page fault maps";
+const MISSES_MAPPING_CHANGES: &str = "when mappings of the model files are changed or removed";
+const MISSES_HOLE_SEARCHES: &str = "which programs search the model files for holes";
+const MISSES_CHILDREN: &str = "which child processes the targets start, and when they end";
+const MISSES_THREAD_STATES: &str = "where the time of a start goes";
+const MISSES_OPENED_PATHS: &str = "which weights are opened, and the time of Python's imports";
+const MISSES_LIBRARY_WAITS: &str = "the time waiting for the model in the library, which counts as idle";
+const MISSES_HUB_LOCK_WAITS: &str = "the time waiting for the model at a hub's lock, which counts as idle";
+const MISSES_PORTS: &str = "when a program listens, and so is ready";
 
 /// Child processes of the targets; not needed if all processes are targets. Attached first, because a child that starts
 /// earlier would not be traced.
 const PROCESS_PROBES: [Probe; 2] = [
-    raw("sched_process_fork", "process_fork", PROCESSES),
-    raw("sched_process_exit", "process_exit", PROCESSES),
+    raw("sched_process_fork", "process_fork", MISSES_CHILDREN),
+    raw("sched_process_exit", "process_exit", MISSES_CHILDREN),
 ];
 
 /// The exit of a call is attached before its entry. Otherwise, a call that began in between would be mistaken for the
 /// next call of its thread.
 const ACCESS_PROBES: [Probe; 4] = [
-    call("sys_exit_openat", "open_exit", OPENS),
-    call("sys_exit_openat2", "open_exit", OPENS),
-    call("sys_exit_mmap", "mapping_exit", MAPS),
-    call("sys_enter_mmap", "mmap_enter", MAPS),
+    call("sys_exit_openat", "open_exit", MISSES_OPENS),
+    call("sys_exit_openat2", "open_exit", MISSES_OPENS),
+    call("sys_exit_mmap", "mapping_exit", MISSES_MAPS),
+    call("sys_enter_mmap", "mmap_enter", MISSES_MAPS),
 ];
 
 /// Every read that goes through the page cache; in Linux 6.12 and newer.
-const CACHE_READ_PROBES: [Probe; 1] = [raw("mm_filemap_get_pages", "get_pages", CACHE_READS)];
+const CACHE_READ_PROBES: [Probe; 1] = [raw("mm_filemap_get_pages", "get_pages", MISSES_CACHE_READS)];
 /// Reads that bypass the page cache; in Linux 6.6 and newer.
-const DIRECT_PROBES: [Probe; 1] = [raw("iomap_dio_rw_begin", "direct", DIRECT_READS)];
+const DIRECT_PROBES: [Probe; 1] = [raw("iomap_dio_rw_begin", "direct", MISSES_DIRECT_READS)];
 /// Page faults with the range that they map; in Linux 6.12 and newer.
-const CACHE_FAULT_PROBES: [Probe; 2] =
-    [raw("mm_filemap_fault", "fault", AROUND), raw("mm_filemap_map_pages", "map_pages", AROUND)];
+const CACHE_FAULT_PROBES: [Probe; 2] = [
+    raw("mm_filemap_fault", "fault", MISSES_FAULT_RANGES),
+    raw("mm_filemap_map_pages", "map_pages", MISSES_FAULT_RANGES),
+];
 
 /// Changes of the memory into which files are mapped, in the same order.
 const MEMORY_PROBES: [Probe; 4] = [
-    call("sys_enter_munmap", "munmap_enter", MEMORY),
-    call("sys_exit_mremap", "mapping_exit", MEMORY),
-    call("sys_enter_mremap", "mremap_enter", MEMORY),
-    raw("sched_process_exec", "process_exec", MEMORY),
+    call("sys_enter_munmap", "munmap_enter", MISSES_MAPPING_CHANGES),
+    call("sys_exit_mremap", "mapping_exit", MISSES_MAPPING_CHANGES),
+    call("sys_enter_mremap", "mremap_enter", MISSES_MAPPING_CHANGES),
+    raw("sched_process_exec", "process_exec", MISSES_MAPPING_CHANGES),
 ];
 
 /// Page faults by address. Kernels for arm64 have no such tracepoints.
-const ADDRESS_PROBES: [Probe; 2] =
-    [raw("page_fault_user", "page_fault", FAULTS), raw("page_fault_kernel", "page_fault", FAULTS)];
-
-const CALL_PROBES: [Probe; 5] = [
-    call("sys_enter_read", "read_enter", READS),
-    call("sys_enter_pread64", "pread_enter", READS),
-    call("sys_enter_readv", "readv_enter", READS),
-    call("sys_enter_preadv", "preadv_enter", READS),
-    call("sys_enter_preadv2", "preadv_enter", READS),
+const ADDRESS_PROBES: [Probe; 2] = [
+    raw("page_fault_user", "page_fault", MISSES_FAULTS),
+    raw("page_fault_kernel", "page_fault", MISSES_FAULTS),
 ];
 
-const HOLE_PROBES: [Probe; 2] =
-    [call("sys_enter_lseek", "lseek_enter", HOLES), call("sys_enter_ioctl", "ioctl_enter", HOLES)];
+const CALL_PROBES: [Probe; 5] = [
+    call("sys_enter_read", "read_enter", MISSES_READS),
+    call("sys_enter_pread64", "pread_enter", MISSES_READS),
+    call("sys_enter_readv", "readv_enter", MISSES_READS),
+    call("sys_enter_preadv", "preadv_enter", MISSES_READS),
+    call("sys_enter_preadv2", "preadv_enter", MISSES_READS),
+];
+
+const HOLE_PROBES: [Probe; 2] = [
+    call("sys_enter_lseek", "lseek_enter", MISSES_HOLE_SEARCHES),
+    call("sys_enter_ioctl", "ioctl_enter", MISSES_HOLE_SEARCHES),
+];
 
 /// arm64 never had open(2).
-const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", OPENS)];
+const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
 /// What explains a start. The probes that end a state come before those that begin it.
 const START_PROBES: [Probe; 9] = [
-    raw("sched_wakeup", "thread_wakeup", STATES),
-    raw("sched_switch", "thread_switch", STATES),
-    raw("sched_wakeup_new", "thread_new", STATES),
-    call("sys_exit_ppoll", "ppoll_exit", LIBRARY),
-    call("sys_enter_ppoll", "ppoll_enter", LIBRARY),
-    call("sys_exit_flock", "flock_exit", HUB_LOCKS),
-    raw("inet_sock_set_state", "socket_state", PORTS),
-    call("sys_enter_openat", "openat_enter", PATHS),
+    raw("sched_wakeup", "thread_wakeup", MISSES_THREAD_STATES),
+    raw("sched_switch", "thread_switch", MISSES_THREAD_STATES),
+    raw("sched_wakeup_new", "thread_new", MISSES_THREAD_STATES),
+    call("sys_exit_ppoll", "ppoll_exit", MISSES_LIBRARY_WAITS),
+    call("sys_enter_ppoll", "ppoll_enter", MISSES_LIBRARY_WAITS),
+    call("sys_exit_flock", "flock_exit", MISSES_HUB_LOCK_WAITS),
+    raw("inet_sock_set_state", "socket_state", MISSES_PORTS),
+    call("sys_enter_openat", "openat_enter", MISSES_OPENED_PATHS),
     call(
         if cfg!(target_arch = "x86_64") { "sys_enter_mkdir" } else { "sys_enter_mkdirat" },
         "mkdir_enter",
-        PATHS,
+        MISSES_OPENED_PATHS,
     ),
 ];
-const OLD_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", PATHS)];
+const OLD_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", MISSES_OPENED_PATHS)];
 
 const fn raw(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Raw(name), consequence }
@@ -234,33 +250,60 @@ impl AttachedProbes {
     ///
     /// Each place is tried only once.
     fn attach(&mut self, probes: &[Probe]) -> bool {
-        let mut has_all = true;
-        for Probe { program, at, consequence } in probes.iter().filter(|probe| self.tried.insert(probe.at)) {
-            let attached = match (&self.layout, at) {
-                (Err(why), _) => Err(("BTF".to_owned(), why.clone(), EVERYTHING)),
-                (_, AttachPoint::Syscall(_)) if !has_tracefs() => {
-                    Err(("tracefs".to_owned(), NO_TRACEFS.to_owned(), CALLS))
-                }
-                _ => {
-                    attach_one(&mut self.programs, program, *at).map_err(|why| (at.name(), why, *consequence))
-                }
-            };
-            has_all &= attached.is_ok();
-            match attached {
+        let mut all_attached = true;
+        for probe in probes {
+            if !self.tried.insert(probe.at) {
+                continue;
+            }
+
+            match self.try_attach(probe) {
                 Ok(link) => {
                     self.links.push(link);
-                    self.summary.attached.push(at.name());
+                    self.summary.attached.push(probe.at.name());
                 }
-                Err((feature, why, feature_consequence)) => {
-                    if feature != at.name() {
-                        let probe = MissingFeature { feature: at.name(), reason: why.clone(), consequence };
-                        self.summary.untried.push(probe);
-                    }
-                    self.summary.add_missing(feature, why, feature_consequence);
+                Err(failure) => {
+                    all_attached = false;
+                    self.record_failure(probe, failure);
                 }
             }
         }
-        has_all
+        all_attached
+    }
+
+    /// Attaches a probe, unless the kernel lacks a feature that it needs.
+    fn try_attach(&mut self, probe: &Probe) -> Result<Link, AttachFailure> {
+        if let Err(reason) = &self.layout {
+            return Err(AttachFailure {
+                feature: "BTF".to_owned(),
+                reason: reason.clone(),
+                consequence: MISSES_EVERYTHING,
+            });
+        }
+        if matches!(probe.at, AttachPoint::Syscall(_)) && !has_tracefs() {
+            return Err(AttachFailure {
+                feature: "tracefs".to_owned(),
+                reason: NO_TRACEFS.to_owned(),
+                consequence: MISSES_CALLS,
+            });
+        }
+
+        attach_one(&mut self.programs, probe.program, probe.at).map_err(|reason| AttachFailure {
+            feature: probe.at.name(),
+            reason,
+            consequence: probe.consequence,
+        })
+    }
+
+    /// Lists the missing feature in the summary. If that is not the probe itself, the probe is listed as untried.
+    fn record_failure(&mut self, probe: &Probe, failure: AttachFailure) {
+        if failure.feature != probe.at.name() {
+            self.summary.untried.push(MissingFeature {
+                feature: probe.at.name(),
+                reason: failure.reason.clone(),
+                consequence: probe.consequence,
+            });
+        }
+        self.summary.add_missing(failure.feature, failure.reason, failure.consequence);
     }
 }
 

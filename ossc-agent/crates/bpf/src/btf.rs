@@ -208,9 +208,10 @@ impl KernelTypes {
     fn search(btf: Btf, names: &[&str]) -> Result<Self, String> {
         let unreadable = |error: &dyn std::fmt::Display| format!("cannot search {VMLINUX}: {error}");
         let names = names.join("|");
-        let names = Regex::new(&format!("^(?:{names})$")).map_err(|error| unreadable(&error))?;
+        let pattern = Regex::new(&format!("^(?:{names})$")).map_err(|error| unreadable(&error))?;
+
         let mut found: HashMap<_, Vec<_>> = HashMap::new();
-        for id in btf.resolve_ids_by_regex(&names).map_err(|error| unreadable(&error))? {
+        for id in btf.resolve_ids_by_regex(&pattern).map_err(|error| unreadable(&error))? {
             let kind = btf.resolve_type_by_id(id).map_err(|error| unreadable(&error))?;
             let name = kind.as_btf_type().and_then(|named| btf.resolve_name(named).ok()).unwrap_or_default();
             found.entry(name).or_default().push((id, kind));

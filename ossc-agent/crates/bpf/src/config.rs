@@ -61,7 +61,14 @@ impl Config {
     /// The settings that suffice to learn which bytes are accessed, and in which order.
     #[must_use]
     pub fn new(targets: Targets) -> Self {
-        let (reads, faults) = (ReadProbeMode::default(), FaultProbeMode::default());
-        Self { targets, late_cgroups: 0, reads, faults, mappings: false, stalls: false, starts: false }
+        Self {
+            targets,
+            late_cgroups: 0,
+            reads: ReadProbeMode::default(),
+            faults: FaultProbeMode::default(),
+            mappings: false,
+            stalls: false,
+            starts: false,
+        }
     }
 }

@@ -49,7 +49,8 @@ impl Consumer {
         let stopped = Arc::clone(&stop);
 
         let run = move || {
-            let (mut running, mut timeout_ms) = (true, IDLE_TIMEOUT_MS);
+            let mut running = true;
+            let mut timeout_ms = IDLE_TIMEOUT_MS;
             while running {
                 running = wait(&records, logger.as_ref(), &stopped, timeout_ms);
 
@@ -86,7 +87,10 @@ impl Drop for Consumer {
             );
             return;
         }
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
             tracing::error!(
                 event = "probe_thread_panicked",
                 "the thread that reads eBPF records panicked; later accesses were not reported"

@@ -26,18 +26,19 @@ pub(super) fn decode_record(bytes: &[u8]) -> Option<Record> {
     if bytes.len() != size_of::<Record>() {
         return None;
     }
-    let long = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_ne_bytes);
-    let short = |at: usize| bytes[at..].first_chunk().copied().map(u32::from_ne_bytes);
+
+    let u64_at = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_ne_bytes);
+    let u32_at = |at: usize| bytes[at..].first_chunk().copied().map(u32::from_ne_bytes);
     Some(Record {
-        at_ns: long(0)?,
-        offset: long(8)?,
-        length: long(16)?,
-        address: long(24)?,
-        file: short(32)?,
-        kind: short(36)?,
-        tgid: short(40)?,
-        tid: short(44)?,
-        old_length: long(48)?,
+        at_ns: u64_at(0)?,
+        offset: u64_at(8)?,
+        length: u64_at(16)?,
+        address: u64_at(24)?,
+        file: u32_at(32)?,
+        kind: u32_at(36)?,
+        tgid: u32_at(40)?,
+        tid: u32_at(44)?,
+        old_length: u64_at(48)?,
     })
 }
 

@@ -19,27 +19,27 @@ const MINOR_BITS: u32 = 20;
 
 /// The inode behind a descriptor.
 pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
-    let about = fstat(file)?;
-    let of_stat = device_number(libc::major(about.st_dev), libc::minor(about.st_dev));
+    let stat = fstat(file)?;
+    let stat_device = device_number(libc::major(stat.st_dev), libc::minor(stat.st_dev));
     let file_system = fstatfs(file)?.filesystem_type();
 
     // These file systems report the number of their super block. Reading the mount table would take longer than loading
     // a small file.
     if [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system)
-        && let Some(device) = of_stat
+        && let Some(device) = stat_device
     {
-        return Ok(Inode::new(device, about.st_ino));
+        return Ok(Inode::new(device, stat.st_ino));
     }
 
     let mount = procfs::mount_id_in_table(file)?
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mnt_id"))?;
     // The mount is unknown if an earlier agent opened the file in its own mount namespace: systemd's sandbox creates
     // one for each start.
+    let fallback = if file_system == BTRFS_SUPER_MAGIC { None } else { stat_device };
     let device = device_of(&procfs::own_mount_table()?, mount)
-        .or(of_stat.filter(|_| file_system != BTRFS_SUPER_MAGIC));
-    let device =
-        device.ok_or_else(|| io::Error::other(format!("mount {mount} is not in /proc/self/mountinfo")))?;
-    Ok(Inode::new(device, about.st_ino))
+        .or(fallback)
+        .ok_or_else(|| io::Error::other(format!("mount {mount} is not in /proc/self/mountinfo")))?;
+    Ok(Inode::new(device, stat.st_ino))
 }
 
 /// Whether reads of the file go through the generic page-cache functions that the probes trace. tmpfs has its own

@@ -40,8 +40,11 @@ pub(super) fn load(
         Targets::Selected { cgroups, .. } => (0, &cgroups[..]),
     };
     let given = cgroups.len() + config.late_cgroups;
-    let too_many = || Error::TooManyCgroups { given, max: CGROUPS_MAX };
-    let filled = u32::try_from(given).ok().filter(|&n| n <= CGROUPS_MAX).ok_or_else(too_many)?;
+    let cgroup_count = match u32::try_from(given) {
+        Ok(count) if count <= CGROUPS_MAX => count,
+        _ => return Err(Error::TooManyCgroups { given, max: CGROUPS_MAX }),
+    };
+
     check_pid_namespace(summary);
     raise_memlock_limit();
 
@@ -63,7 +66,7 @@ pub(super) fn load(
         gate_function_bytes,
         own_tgid: process::id(),
         all_processes,
-        cgroups: filled,
+        cgroups: cgroup_count,
         page_shift: page_size().ilog2(),
         stalls: config.stalls.into(),
         // Zeros if they are unknown: `attach` leaves out the programs that would use them.
@@ -95,8 +98,11 @@ fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
     let from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
     let mut addresses = from_function.map(|line| u32::from_str_radix(line.get(8..16)?, 16).ok());
-    let (begin, end) = (addresses.next()??, addresses.next()??);
-    Some((begin, end.checked_sub(begin).filter(|bytes| *bytes > 0)?))
+
+    let begin = addresses.next()??;
+    let end = addresses.next()??;
+    let bytes = end.checked_sub(begin).filter(|bytes| *bytes > 0)?;
+    Some((begin, bytes))
 }
 
 /// Creates the maps for the programs of the lock of incomplete files. Of the settings, these use only the offsets.
@@ -133,11 +139,13 @@ where
 
 /// Reader for the log lines of the programs.
 pub(super) fn init_logger(programs: &mut Ebpf, summary: &mut ProbeSummary) -> Option<Logger> {
-    EbpfLogger::init(programs)
-        .map_err(|error| {
-            summary.add_missing("log of the programs", error_chain(&error), "debug lines of the programs")
-        })
-        .ok()
+    match EbpfLogger::init(programs) {
+        Ok(logger) => Some(logger),
+        Err(error) => {
+            summary.add_missing("log of the programs", error_chain(&error), "debug lines of the programs");
+            None
+        }
+    }
 }
 
 /// Raises the limit of locked memory, which later child processes inherit. Before Linux 5.11, maps count as locked

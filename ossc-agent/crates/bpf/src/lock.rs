@@ -61,10 +61,13 @@ impl KernelLock {
                 .and_then(|()| shared::register(&lock.pinned, variant, model_dir))
                 .and_then(|()| lock.request(directory.as_fd(), LOCK_EXEMPT))
                 .and_then(|()| lock.request(group, LOCK_GUARD));
-            if started.is_err() {
+
+            if let Err(error) = started {
+                // The first error is the one to report.
                 lock.remove().ok();
+                return Err(error);
             }
-            started.map(|()| lock)
+            Ok(lock)
         };
 
         // Of agents that start together, one attaches programs, and the others find them.
@@ -81,14 +84,19 @@ impl KernelLock {
         let attach = |hooks| {
             let programs = programs::load(variant, hooks)?;
             let (lock, _exclusion) = share();
-            lock.map_or_else(|| start(&|lock| programs.attach(lock)), Ok)
+            match lock {
+                Some(lock) => Ok(lock),
+                None => start(&|lock| programs.attach(lock)),
+            }
         };
 
         // Without the security module, its programs still attach, but do not answer. Then fall back to the other hooks.
-        match Hooks::may_have_module().then(|| attach(Hooks::SecurityModule)) {
-            Some(Ok(lock)) => Ok(lock),
-            _ => attach(Hooks::ModifyReturn),
+        if Hooks::may_have_module()
+            && let Ok(lock) = attach(Hooks::SecurityModule)
+        {
+            return Ok(lock);
         }
+        attach(Hooks::ModifyReturn)
     }
 
     /// How the programs take part in the checks of the kernel: `lsm` or `modify_return`.
@@ -171,7 +179,12 @@ impl KernelLock {
     /// As for [`Self::remove`].
     pub fn remove_others(model_dir: &Path, own: Option<&Self>) -> Result<(), LockError> {
         let locks = kernel_lock::find(model_dir).map_err(LockError::ModelDir)?;
-        locks.iter().filter(|lock| own.is_none_or(|own| **lock != own.pinned)).try_for_each(remove)
+        for lock in &locks {
+            if own.is_none_or(|own| *lock != own.pinned) {
+                remove(lock)?;
+            }
+        }
+        Ok(())
     }
 
     fn request(&self, file: BorrowedFd<'_>, request: u32) -> Result<(), LockError> {

@@ -63,8 +63,10 @@ impl MappingTable {
 
             let before = ByteRange::new(whole.memory.start(), part.memory.start());
             let behind = ByteRange::new(part.memory.end(), whole.memory.end());
-            for left in [before, behind].into_iter().filter(|left| !left.is_empty()) {
-                mappings.insert(left.start(), whole.intersection(left));
+            for remainder in [before, behind] {
+                if !remainder.is_empty() {
+                    mappings.insert(remainder.start(), whole.intersection(remainder));
+                }
             }
         }
 

@@ -26,7 +26,8 @@ pub struct MissingFeature {
 impl ProbeSummary {
     /// Logs that the probes are attached. Called when they watch all files.
     pub fn log(&self) {
-        let (probes, missing) = (self.attached.len(), self.missing.len());
+        let probes = self.attached.len();
+        let missing = self.missing.len();
         tracing::info!(event = "probes_attached", probes, missing, "eBPF probes attached");
     }
 

@@ -64,9 +64,11 @@ impl MappedRangeMap {
     /// Adds a range of memory in which the process has mapped a watched file. If the map is full, faults there are not
     /// reported.
     pub(super) fn extend(&mut self, process: u32, memory: ByteRange) {
-        let (mut begin, mut end) = (memory.start(), memory.end());
+        let mut begin = memory.start();
+        let mut end = memory.end();
         if let Ok(span) = self.0.get(&process, 0) {
-            (begin, end) = (begin.min(span.begin), end.max(span.end));
+            begin = begin.min(span.begin);
+            end = end.max(span.end);
         }
 
         if let Err(error) = self.0.insert(process, Span { begin, end }, 0) {

@@ -33,7 +33,8 @@ impl Leftovers {
     /// As for these two.
     pub fn remove_unneeded(marker: &str) -> Result<Self, LockError> {
         let mut leftovers = Self::remove_empty()?;
-        leftovers.remove_orphans(marker, SEARCH_LIMIT).map(|()| leftovers)
+        leftovers.remove_orphans(marker, SEARCH_LIMIT)?;
+        Ok(leftovers)
     }
 
     /// Removes the locks whose files are all gone. Searches no file system.
@@ -117,8 +118,12 @@ fn disable_unpinned() -> Result<(), LockError> {
     let mut seen = HashSet::new();
     for lock in kernel_lock::all().map_err(LockError::List)?.into_iter().filter(PinnedLock::is_own) {
         let is_new = fs::metadata(lock.entry(shared::LOCKS)).is_ok_and(|map| seen.insert(map.ino()));
-        let Some(mut known) = is_new.then(|| shared::locks(&lock).ok()).flatten() else { continue };
-        // In this order, because a lock has its directory before its programs know it.
+        if !is_new {
+            continue;
+        }
+        let Ok(mut known) = shared::locks(&lock) else { continue };
+
+        // Read the map before the directories, because a lock's directory is created before its entry in the map.
         let ids = known.keys().collect::<Result<Vec<_>, _>>()?;
         let pinned: HashSet<_> =
             kernel_lock::all().map_err(LockError::List)?.iter().map(PinnedLock::id).collect();

@@ -13,6 +13,7 @@ use aya::Ebpf;
 use aya::maps::{Map, MapData};
 use aya_obj::Object;
 use aya_obj::generated::bpf_insn;
+use ossc_common::Offsets;
 use ossc_sys::bpf::{self, AttachPoint, LoadError};
 use ossc_sys::kernel_lock::PinnedLock;
 
@@ -119,47 +120,16 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
     } else {
         layout.offsets
     };
-    let needed = [
-        offsets.task_leader,
-        offsets.task_started,
-        offsets.task_blocked,
-        offsets.task_handlers,
-        offsets.sigbus_handler,
-        // The first argument may be at offset 0.
-        offsets.third_argument,
-        offsets.file_private,
-        offsets.inode_generation,
-        offsets.inode_links,
-        offsets.super_block_magic,
-    ];
-    if needed.contains(&0) {
+    if !has_needed_offsets(&offsets) {
         return Err(LockError::NoBtf("a member of a structure is missing".to_owned()));
     }
 
     let created = load::load_for_lock(offsets).map_err(LockError::Maps)?;
     let object = relocate(&created).map_err(LockError::Object)?;
-    let waiting: Vec<&Program> = match variant.held {
-        HeldCalls::Opens => Vec::new(),
-        HeldCalls::OpensAndReads => {
-            let exists = |program: &&Program| matches!(program.at, At::Before(function) if layout.functions.contains_key(function));
-            READING_PROGRAMS.iter().chain(SPLICING_PROGRAMS.iter().filter(exists)).collect()
-        }
-        HeldCalls::Accesses => WAITING_PROGRAMS.iter().collect(),
-    };
+
     let mut programs = Vec::new();
-    for program in PROGRAMS.iter().chain(waiting) {
-        let function = |name: &str| {
-            let missing = || LockError::NoBtf(format!("this kernel has no function {name}"));
-            layout.functions.get(name).copied().ok_or_else(missing)
-        };
-        let at = match program.at {
-            At::Check(name) if hooks == Hooks::SecurityModule => {
-                AttachPoint::SecurityModule(function(&format!("bpf_lsm_{name}"))?)
-            }
-            At::Check(name) => AttachPoint::ModifyReturn(function(&format!("security_{name}"))?),
-            At::Before(name) => AttachPoint::FunctionEntry(function(name)?),
-            At::Tracepoint(name) => AttachPoint::RawTracepoint(name),
-        };
+    for program in PROGRAMS.iter().chain(additional_programs(variant.held, layout)) {
+        let at = program.attach_point(hooks, layout)?;
         let missing = || LockError::Object(format!("it has no program {}", program.name));
         let compiled = object.programs.get(program.name).ok_or_else(missing)?;
         let function = object.functions.get(&compiled.function_key()).ok_or_else(missing)?;
@@ -183,6 +153,58 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
         }
     }
     Ok(LoadedPrograms { object: created, hooks, programs })
+}
+
+/// Whether the kernel's BTF provided the offsets that only the lock needs. A missing offset is 0.
+fn has_needed_offsets(offsets: &Offsets) -> bool {
+    let needed = [
+        offsets.task_leader,
+        offsets.task_started,
+        offsets.task_blocked,
+        offsets.task_handlers,
+        offsets.sigbus_handler,
+        // The first argument may be at offset 0.
+        offsets.third_argument,
+        offsets.file_private,
+        offsets.inode_generation,
+        offsets.inode_links,
+        offsets.super_block_magic,
+    ];
+    !needed.contains(&0)
+}
+
+/// The programs that are needed besides [`PROGRAMS`] if the gate holds these calls.
+fn additional_programs(held: HeldCalls, layout: &btf::Layout) -> Vec<&'static Program> {
+    match held {
+        HeldCalls::Opens => Vec::new(),
+        HeldCalls::OpensAndReads => {
+            let exists = |program: &&Program| match program.at {
+                At::Before(function) => layout.functions.contains_key(function),
+                _ => false,
+            };
+            READING_PROGRAMS.iter().chain(SPLICING_PROGRAMS.iter().filter(exists)).collect()
+        }
+        HeldCalls::Accesses => WAITING_PROGRAMS.iter().collect(),
+    }
+}
+
+impl Program {
+    /// Where this program is attached in the running kernel.
+    fn attach_point(&self, hooks: Hooks, layout: &btf::Layout) -> Result<AttachPoint, LockError> {
+        let function = |name: &str| {
+            let missing = || LockError::NoBtf(format!("this kernel has no function {name}"));
+            layout.functions.get(name).copied().ok_or_else(missing)
+        };
+
+        Ok(match self.at {
+            At::Check(name) if hooks == Hooks::SecurityModule => {
+                AttachPoint::SecurityModule(function(&format!("bpf_lsm_{name}"))?)
+            }
+            At::Check(name) => AttachPoint::ModifyReturn(function(&format!("security_{name}"))?),
+            At::Before(name) => AttachPoint::FunctionEntry(function(name)?),
+            At::Tracepoint(name) => AttachPoint::RawTracepoint(name),
+        })
+    }
 }
 
 impl LoadedPrograms {
