@@ -13,7 +13,8 @@ pub struct HubCache {
     pub folder: PathBuf,
     /// Branch, tag or commit.
     pub revision: String,
-    /// Whether the folder has the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before 1.38.
+    /// Whether the folder holds the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before
+    /// 1.38.
     pub is_flat: bool,
     /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
     pub has_user_umask: bool,
@@ -21,7 +22,7 @@ pub struct HubCache {
     pub has_own_client: bool,
     /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
     pub has_no_symlinks: bool,
-    /// The user who has started this process through sudo.
+    /// The user who started this process through sudo.
     pub caller: Option<ossc_modeldir::Owner>,
 }
 
@@ -35,12 +36,13 @@ impl HubCache {
         self.folder.join(Self::MODEL_DIR)
     }
 
-    /// The cache whose model has this folder.
+    /// Describes the cache in which the model is stored in this folder.
     #[must_use]
     pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
         let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
         let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
         let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
+
         Self {
             hub,
             folder,
@@ -54,10 +56,10 @@ impl HubCache {
     }
 }
 
-/// Digits of a commit.
+/// Number of hexadecimal digits in a commit hash.
 const COMMIT_LEN: usize = 40;
 
-/// Whether a revision is a commit, of which nothing can change.
+/// Whether a revision is a commit, which is immutable.
 #[must_use]
 pub fn is_commit(revision: &str) -> bool {
     revision.len() == COMMIT_LEN && revision.bytes().all(|byte| byte.is_ascii_hexdigit())

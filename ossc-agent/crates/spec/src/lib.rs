@@ -1,7 +1,7 @@
 //! Describes a load: its sources, its destination, and who waits for it.
 //!
-//! These are plain values without I/O. `config` makes them from flags, variables and a file, and `load` and `hub-cache`
-//! read them, so neither of these knows a command line.
+//! These are plain values without I/O. `config` builds them from flags, environment variables and a file. `load` and
+//! `hub-cache` read them, and so know nothing about the command line.
 
 mod hub_cache;
 mod load_spec;

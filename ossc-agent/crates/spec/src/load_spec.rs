@@ -8,7 +8,7 @@ use crate::program_memory::ProgramMemory;
 use crate::wait_mode::{HubClient, WaitMode};
 use crate::weights::Weights;
 
-/// All that a load is told. With only `sources` and `files` set, it describes a plain download into a directory.
+/// The complete input of a load. With only `sources` and `files` set, it describes a plain download into a directory.
 #[derive(Debug, Clone, Default)]
 pub struct LoadSpec {
     /// Location and settings of each source of the model, by `SourceId`. There is at least one.
@@ -32,9 +32,10 @@ pub struct LoadSpec {
     pub state_dir: PathBuf,
     /// Start from the files on disk without requests to the store.
     pub offline: bool,
-    /// The version that programs have been given (`ossc_base::version_of`), by `run` or by the CSI driver. The load lays out no other.
+    /// The version that `run` or the CSI driver gave to programs (`ossc_base::version_of`). The load lays out no other
+    /// version.
     pub version: Option<String>,
-    /// Set if the CSI driver has chosen the objects. The load does not check then that they are a whole model.
+    /// Set if the CSI driver chose the objects. The load then skips the check that they form a whole model.
     pub volume: Option<VolumeLayout>,
     /// Model directories with other versions from the same source, whose equal files are copied.
     pub other_copies: Vec<PathBuf>,
@@ -45,14 +46,14 @@ pub struct LoadSpec {
     pub keep_edited: bool,
     /// Replace a loaded model without evidence that the source has a whole one.
     pub force_update: bool,
-    /// Keep the model in memory: an agent on a tmpfs, which it mounts at the model directory if there is none, and a download for
-    /// the preloaded library in anonymous files.
+    /// Keep the model in memory. An agent uses a tmpfs, which it mounts at the model directory if there is none. A
+    /// download for the preloaded library uses anonymous files.
     pub in_memory: bool,
     /// Load into the model directory, even if memory would be faster or the disk is too small.
     pub on_disk: bool,
     /// When the model directory gets a copy of anonymous files.
     pub copy_rule: CopyRule,
-    /// Time without use after which an anonymous file is evicted that the disk has no room for.
+    /// Idle time after which an anonymous file is evicted, if the disk has no room for it.
     pub idle_timeout: Option<Duration>,
     /// Directory on a disk for a copy of a model in memory; None = no copy.
     pub copy_dir: Option<PathBuf>,
@@ -61,7 +62,7 @@ pub struct LoadSpec {
     pub client_timeout: Option<Duration>,
     /// Before the load ends, wait until the disk has stored all complete files.
     pub sync_at_exit: bool,
-    /// The user who has called sudo, and gets the files.
+    /// The user who called sudo, and who will own the files.
     pub caller: Option<ossc_modeldir::Owner>,
 }
 
@@ -80,18 +81,19 @@ pub enum CopyRule {
 /// The layout of the copy behind volumes of the CSI driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeLayout {
-    /// Folder of the model directory that has the files, so that volumes do not show `.ossc`; None = the directory itself.
+    /// Folder of the model directory that contains the files, so that volumes do not show `.ossc`; None = the directory
+    /// itself.
     pub folder: Option<String>,
 }
 
 impl LoadSpec {
-    /// Whether `run` has given the version a model directory of its own, which may share files with that of an earlier version.
+    /// Whether `run` gave the version its own model directory, which may share files with an earlier version's.
     #[must_use]
     pub fn has_own_version_dir(&self) -> bool {
         self.version.is_some() && self.volume.is_none()
     }
 
-    /// URL of the first source, for the fields of logs and reports that have only one.
+    /// URL of the first source, for the fields of logs and reports that hold only one.
     #[must_use]
     pub fn url(&self) -> String {
         self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
@@ -108,13 +110,13 @@ impl LoadSpec {
         self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
     }
 
-    /// The folder that gets the model: its folder in the cache of a hub, or the model directory.
+    /// The folder that receives the model: its folder in the cache of a hub, or the model directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.hub_cache.as_ref().map_or(&self.files.model_dir, |cache| &cache.folder)
     }
 
-    /// The beginning that the keys of all objects have.
+    /// The longest common prefix of the keys of all objects.
     #[must_use]
     pub fn key_prefix(&self) -> &str {
         let all = self.sources.first().map_or("", |source| source.prefix.as_str());

@@ -14,14 +14,14 @@ pub enum MemoryUse {
     AllFree,
 }
 
-/// All that the place of a model in memory takes from its program.
+/// The facts about a program that determine where in memory its model is placed.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramMemory {
     /// How much memory the program may take.
     pub usage: MemoryUse,
     /// The program reads the URL in its command by itself if the load cannot start.
     pub can_stream: bool,
-    /// Bytes that the program's job has been granted. A container does not see the cgroup that enforces them.
+    /// Memory limit of the program's job, in bytes. A container does not see the cgroup that enforces it.
     pub job_limit: Option<u64>,
     /// The NUMA nodes that numactl(8) names in the command, such as `0-1,3`.
     pub numa_nodes: Option<String>,

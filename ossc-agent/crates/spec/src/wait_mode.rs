@@ -13,18 +13,18 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The client by which the program of `run` finds a model in the cache of a hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HubClient {
-    /// The program reads a model directory, or `run` has not started it. It cannot do without the load.
+    /// The program reads a model directory, or `run` did not start it. It cannot do without the load.
     None,
-    /// It may read the cache without asking the hub, so it needs a whole snapshot.
+    /// The client may read the cache without asking the hub, so it needs a whole snapshot.
     Offline,
-    /// It asks the hub, and fetches the files that the cache lacks.
+    /// The client asks the hub, and fetches the files that the cache lacks.
     Online,
     /// huggingface_hub, which also waits at the lock of a blob, and links the blobs that it finds.
     Locking,
 }
 
 impl HubClient {
-    /// Whether it fetches the files that a load does not deliver.
+    /// Whether the client fetches the files that a load does not deliver.
     #[must_use]
     pub fn is_online(self) -> bool {
         matches!(self, Self::Online | Self::Locking)
@@ -34,7 +34,7 @@ impl HubClient {
 /// Who waits for a load, and how.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WaitMode {
-    /// The user of `download`, for its end.
+    /// The user of `download`, until the command exits.
     #[default]
     User,
     /// Any program, in the kernel, behind an agent without a subcommand.
@@ -62,9 +62,9 @@ pub struct Policy {
     pub is_sparse: bool,
     /// How long the listing may delay a program that can start without the load.
     pub listing_timeout: Option<Duration>,
-    /// A download waits for the end of another one in its directory. Otherwise that is an error.
+    /// A download waits for another download in its directory to finish, instead of failing.
     pub awaits_other_download: bool,
-    /// Programs run before the load has ended.
+    /// Programs run before the load is complete.
     pub has_running_program: bool,
     /// The program starts on the complete files of its directory while their source is down.
     pub accepts_earlier_version: bool,

@@ -19,7 +19,8 @@ pub enum Weights {
         /// Whether the engine loads the `mmproj` file of the repository.
         has_projector: bool,
     },
-    /// Every file, but one GGUF model: a script that tries the cache takes what it finds there for the repository.
+    /// Every file, but only one GGUF model: a script that tries the cache assumes that it contains the whole
+    /// repository.
     AllFormats,
     /// Every file of the repository.
     All,
