@@ -119,10 +119,10 @@ impl LoadSpec {
     /// The longest common prefix of the keys of all objects.
     #[must_use]
     pub fn key_prefix(&self) -> &str {
-        let all = self.sources.first().map_or("", |source| source.prefix.as_str());
-        let mut starts = (0..=all.len()).rev().filter_map(|length| all.get(..length));
-        starts
-            .find(|start| self.sources.iter().all(|source| source.prefix.starts_with(start)))
-            .unwrap_or_default()
+        let first = self.sources.first().map_or("", |source| source.prefix.as_str());
+        let is_common = |prefix: &&str| self.sources.iter().all(|source| source.prefix.starts_with(prefix));
+
+        let mut longest_first = (0..=first.len()).rev().filter_map(|length| first.get(..length));
+        longest_first.find(is_common).unwrap_or_default()
     }
 }

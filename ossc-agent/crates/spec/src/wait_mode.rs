@@ -79,7 +79,7 @@ impl WaitMode {
                 client,
                 holds_locks: false,
                 is_sparse: false,
-                listing_timeout: (client != HubClient::None).then_some(LISTING_TIMEOUT),
+                listing_timeout: if client == HubClient::None { None } else { Some(LISTING_TIMEOUT) },
                 awaits_other_download: false,
                 has_running_program: true,
                 accepts_earlier_version: client == HubClient::None,
