@@ -9,11 +9,11 @@ use nix::unistd::geteuid;
 use ossc_base::{Json, text};
 use ossc_sys::small_file;
 
-/// Largest configuration file; a larger one is something else.
+/// Size limit of the configuration file; a larger file is something else.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Write permission of others (inode(7)).
 const WORLD_WRITABLE: u32 = 0o002;
-/// Placeholders of `packaging/examples/config.json`, which packages have installed as the default file.
+/// Placeholders of `packaging/examples/config.json`, which packages installed as the default file.
 const EXAMPLE_SOURCE: &str = "oss://BUCKET/PREFIX/";
 const EXAMPLE_ENDPOINT: &str = "https://oss-REGION-internal.aliyuncs.com";
 const EXAMPLE_MODEL_DIR: &str = "/srv/model";
@@ -27,6 +27,7 @@ pub(super) fn read(path: &Path) -> Result<Json, Error> {
     let fail = |source| Error::Read { path: path.to_owned(), source };
     let file = std::fs::File::open(path).map_err(fail)?;
     let metadata = file.metadata().map_err(fail)?;
+
     let untrusted = |problem| Err(Error::Untrusted { path: path.to_owned(), problem });
     if metadata.uid() != 0 && metadata.uid() != geteuid().as_raw() {
         return untrusted("it belongs to another user");
@@ -34,11 +35,13 @@ pub(super) fn read(path: &Path) -> Result<Json, Error> {
     if metadata.mode() & WORLD_WRITABLE != 0 {
         return untrusted("every user can write to it");
     }
+
     let size = metadata.len();
     if size > MAX_FILE_BYTES {
         return Err(Error::TooLarge { path: path.to_owned(), size });
     }
     let bytes = small_file::read_open(&file, MAX_FILE_BYTES).map_err(fail)?;
+
     let invalid = |problem| Error::Invalid { path: path.to_owned(), problem };
     parse(&text::decode(&bytes).map_err(|error| invalid(error.to_string()))?).map_err(invalid)
 }
@@ -60,6 +63,7 @@ pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
         };
         entries.extract_if(.., is_placeholder).count() > 0
     };
+
     remove("endpoint", EXAMPLE_ENDPOINT);
     if remove("ossPath", EXAMPLE_SOURCE) && is_for_hub {
         remove("modelDir", EXAMPLE_MODEL_DIR);
@@ -79,6 +83,7 @@ pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
     let Json::Object(entries) = (if section.is_empty() { object } else { value_of(object, section)? }) else {
         return None;
     };
+
     let at = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
     Some(entries.swap_remove(at).1)
 }

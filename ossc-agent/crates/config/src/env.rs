@@ -83,14 +83,14 @@ impl Environment {
         self.get("HOME").map(PathBuf::from).or_else(of_user)
     }
 
-    /// The user for whom sudo has started this process.
+    /// The user for whom sudo started this process.
     #[must_use]
     pub fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {
         let id = |name| self.get(name)?.parse().ok();
         Some(ossc_modeldir::Owner { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }
 
-    /// Whether sudo has started this process, which removes most variables.
+    /// Whether sudo started this process. sudo removes most environment variables.
     pub(super) fn is_from_sudo(&self) -> bool {
         self.get_raw("SUDO_COMMAND").is_some()
     }
@@ -105,13 +105,14 @@ impl Variables for Environment {
         Self::get(self, name)
     }
 
-    /// Takes `~`, `file://` and quotes, and refuses values that cannot be a path. One that is not UTF-8 stays as it is.
+    /// Accepts `~`, `file://` and quotes, and refuses values that cannot be a path. A non-UTF-8 path is left unchanged.
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
         let Some(text) = given.to_str() else { return Ok(given.to_owned()) };
         let refuse = |problem: &str| {
             let wanted = format!("{problem}; write a path such as /models/qwen");
             Err(SettingError::InvalidValue { name, value: escape_control(text), wanted })
         };
+
         let text = unquote(text);
         let text = text.strip_prefix("file://").unwrap_or(text);
         if text == "~" || text.starts_with("~/") {
@@ -136,14 +137,15 @@ impl Variables for Environment {
     }
 }
 
-/// The value without a comment behind it. Neither `EnvironmentFile=` of systemd nor `--env-file` of docker knows such
-/// comments. Only a `#` between blanks begins one, because a path may contain ` #1`.
+/// Strips a trailing comment, which neither systemd's `EnvironmentFile=` nor docker's `--env-file` removes. Only a `#`
+/// between blanks begins a comment, because a path may contain ` #1`.
 fn strip_comment(value: &str) -> &str {
     let is_comment = |(before, after): (&str, &str)| {
         let is_quoted = ['"', '\''].iter().any(|quote| before.matches(*quote).count() % 2 == 1);
         let is_blank = |c: Option<char>| c.is_none_or(char::is_whitespace);
         !is_quoted && is_blank(before.chars().next_back()) && is_blank(after.chars().next())
     };
+
     let mut parts =
         value.match_indices('#').filter_map(|(at, _)| Some((value.get(..at)?, value.get(at + 1..)?)));
     parts.find(|parts| is_comment(*parts)).map_or(value, |(before, _)| before)

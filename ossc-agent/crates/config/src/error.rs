@@ -30,13 +30,13 @@ pub enum Error {
     /// No setting names a model, and the PROGRAM names none that can be loaded.
     #[error("no model to load: {reason}; {advice}")]
     NoModel { reason: String, advice: &'static str },
-    /// The name of a model of a hub, without the hub.
+    /// A model name lacks the scheme of its hub.
     #[error(
         "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}` or \
          `ossc-agent run --from hf://{name} PROGRAM`, or ms://{name} for ModelScope; a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
     )]
     NoScheme { name: String },
-    /// A setting is missing, and sudo has removed the variables.
+    /// A setting is missing, and sudo removed the environment variables.
     #[error(
         "{0}. If it is set in your shell: sudo removes variables; keep them with `sudo -E ossc-agent`, or with `sudo \
          --preserve-env=NAME,... ossc-agent`"

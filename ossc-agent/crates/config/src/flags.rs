@@ -15,8 +15,8 @@ use ossc_base::text::{normalize_key, unquote};
 use ossc_base::{ByteSize, Nic};
 use ossc_origin::KINDS;
 
-/// Variables, and the keys of the JSON file that they replace. Of several for one key, the last one counts. Those of a kind of
-/// source come before these.
+/// Environment variables, and the keys of the JSON file that they override. If several map to one key, the last one
+/// wins. The variables of a kind of source precede these.
 pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSS_PATH", "from"),
     ("OSSC_FROM", "from"),
@@ -365,6 +365,7 @@ static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(
 /// Adds the variables of a flag to its help text, before the default.
 fn describe(flag: clap::Arg) -> clap::Arg {
     let Some(variables) = VARIABLES_OF_FLAGS.get(&normalize_key(flag.get_id().as_str())) else { return flag };
+
     let mut help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let at = help.find(" [default: ").unwrap_or(help.len());
     help.insert_str(at, &format!(" [env: {}]", variables.join(", ")));
@@ -396,7 +397,8 @@ const SHOWN: [&str; 21] = [
     "log_level",
 ];
 
-/// The flags of a load for commands such as `verify` and `download`. The help text shows only those for access to the store.
+/// The flags of a load for commands such as `verify` and `download`. The help text shows only those for access to the
+/// store.
 #[derive(Debug)]
 pub struct AccessFlags(pub Flags);
 
@@ -423,11 +425,13 @@ impl clap::FromArgMatches for AccessFlags {
     }
 }
 
-/// The arguments without the quotes around values that files of arguments keep, up to `--`: behind it is another program's command line.
+/// Strips the quotes that argument files leave around values. Stops at `--`, where another program's command line
+/// begins.
 pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut is_own = true;
     let mut follows_flag = false;
     let mut arguments = Vec::new();
+
     for argument in given {
         is_own &= argument != "--";
         let cleaned = match argument.to_str().filter(|_| is_own) {

@@ -19,11 +19,12 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
         let home = home_dir(env, starts_engine);
         Some((cache.folder)(&repository, env, home.as_deref())?.join(HubCache::MODEL_DIR))
     };
+
     // With sudo, a load with a PROGRAM uses another cache than one without.
     model_dir(true).filter(|path| path.is_dir()).or_else(|| model_dir(false))
 }
 
-/// The cache in which the clients of the model's hub would have it.
+/// The cache in which the hub's clients would store the model.
 pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environment) -> Option<HubCache> {
     let source = spec.sources.first()?;
     let (clients, home) = (source.kind.hub?, home_dir(env, !command.is_empty()));
@@ -32,8 +33,9 @@ pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environmen
     Some(HubCache::new(clients.hub, folder, revision))
 }
 
-/// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-/// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program, and its weights if a rule chooses them.
+/// Places the model in the cache of its hub's clients. `own_env` may keep the agent offline.
+///
+/// Returns the program's client, and its weights if a rule chooses them.
 pub(super) fn use_cache(
     spec: &mut LoadSpec,
     command: &[OsString],
@@ -45,13 +47,14 @@ pub(super) fn use_cache(
     let (Some(found), Some(source)) = (find_cache(spec, command, env), spec.sources.first_mut()) else {
         return (HubClient::None, None);
     };
+
     let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
     let has_own_client = program.has_own_client;
     let weights = Some(program.weights.clone());
     let is_offline = script::sets_any(command, offline_variables)
         || !subcommand.is_run() && script::sets_any(command, &[script::LOCAL_FILES_ONLY]);
     let (client, weights) = if is_offline {
-        // It gets the files of a download, unless it names a GGUF model.
+        // The program receives the files of a download, unless it names a GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
     } else if subcommand.is_run() && program.weights == Weights::Unknown && script::tries_cache(command) {
         (HubClient::Offline, Some(Weights::AllFormats))
@@ -60,6 +63,7 @@ pub(super) fn use_cache(
     } else {
         (HubClient::Online, weights)
     };
+
     let has_no_symlinks = found.hub == Hub::HuggingFace
         && !has_own_client
         && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
@@ -72,6 +76,7 @@ pub(super) fn use_cache(
     if part.is_empty() {
         return (client, weights);
     }
+
     for pattern in source.include.iter_mut().chain(&mut source.exclude) {
         *pattern = format!("{part}/{pattern}");
     }
@@ -81,7 +86,7 @@ pub(super) fn use_cache(
     (client, weights)
 }
 
-/// Home directory of the user who runs the engine. That is root if `sudo ossc-agent` starts it, else who called sudo.
+/// Home directory of the user who runs the engine. That is root if `sudo ossc-agent` starts it, else sudo's caller.
 pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf> {
     let caller = env.get("SUDO_UID").filter(|_| !starts_engine).and_then(|uid| uid.parse().ok());
     let caller = caller.and_then(|uid| User::from_uid(Uid::from_raw(uid)).ok().flatten());

@@ -1,7 +1,8 @@
 //! Finds the models that a PROGRAM names, and the weights that it reads.
 //!
-//! So `ossc-agent run vllm serve ORG/NAME` needs no `--from`. Takes only what needs no guess: the known argument of a known
-//! engine, with the name of a model of a hub, or the URL of a store. Otherwise it gives the reason. `merge` calls it.
+//! As a result, `ossc-agent run vllm serve ORG/NAME` needs no `--from`. This module never guesses: it accepts only the
+//! known argument of a known engine, with the name of a hub's model or the URL of a store. Otherwise it returns the
+//! reason. `merge` calls it.
 
 mod arguments;
 mod engines;
@@ -38,7 +39,7 @@ pub(super) struct Program {
     pub(super) has_own_client: bool,
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
-    /// Set if the command has the URL of a source that the settings name. The load stays as they describe it.
+    /// Set if the command contains the URL of a source that the settings name. The load stays as they describe it.
     pub(super) source_copy: Option<LocalCopy>,
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
@@ -81,7 +82,7 @@ struct Start<'a> {
     env: Environment,
 }
 
-/// How the PROGRAM reads any model of a hub, and those that it names, the main model first.
+/// Returns how the PROGRAM reads models of a hub, and the models that it names, the main model first.
 pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let words = command_line::words(&flags.command);
     let start = Start::find(&words, flags.subcommand.is_run(), env);
@@ -89,6 +90,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     let nodes = Nodes::of(&words, start.as_ref(), env);
     let gpus = if flags.subcommand.is_run() { ossc_sys::gpus::count_discrete() } else { 0 };
     let memory = memory::of(&words, start.as_ref(), env, gpus);
+
     let Some(start) = start else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
         // A whole command in quotes may have a secret.
@@ -103,6 +105,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
         return (program, Err(NoModel { reason, ..NoModel::default() }));
     };
+
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
     // The folders that an engine names elsewhere are not those of this machine and this user.
     let env = match start.foreign_wrapper() {
@@ -166,6 +169,7 @@ impl<'a> Start<'a> {
                 self.arguments.set_default(option, value);
             }
         }
+
         for &(name, variable) in self.engine.variables {
             // vLLM also takes `--hf-token true`, for the stored token.
             if let Some((_, value)) =
@@ -200,6 +204,7 @@ impl<'a> Start<'a> {
         // Where the subcommand is optional, a name without an organization may be another one.
         let positional =
             positional.filter(|name| name.contains('/') || !self.engine.subcommands.contains(&""));
+
         match (positional, self.setting(self.engine.model)) {
             (Some(_), _) if has_option => Err("names two models"),
             (Some(name), _) => Ok((name, name.to_owned())),
@@ -219,6 +224,7 @@ impl<'a> Start<'a> {
         let Self { program, engine, .. } = self;
         let no_name = |reason| NoModel { reason: format!("{program} {reason}"), ..NoModel::default() };
         let (named, argument) = self.named().map_err(no_name)?;
+
         let main = match ossc_origin::parse_url(named) {
             Some((kind, _))
                 if kind.hub.is_none() && named.contains("://") && !engine.served_urls.is_empty() =>
@@ -265,6 +271,7 @@ impl<'a> Start<'a> {
                 false,
             ));
         }
+
         if let Some(reason) = self.other_place() {
             return Err(fail(reason, true));
         }
@@ -275,16 +282,18 @@ impl<'a> Start<'a> {
                 true,
             ));
         }
+
         let scheme = if is_modelscope { "ms" } else { "hf" };
         let revision = self.setting(revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
         if source_url::parse(&url).is_err() {
             return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
         }
+
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
     }
 
-    /// Whether the engine takes a model's name for one of ModelScope.
+    /// Whether the engine looks up model names on ModelScope.
     fn uses_modelscope(&self) -> bool {
         let (variable, values) = self.engine.modelscope;
         self.env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()))
@@ -316,6 +325,7 @@ impl<'a> Start<'a> {
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
         }
+
         // The folder of a URL is private to this user and this machine, whatever cache the engine has.
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
@@ -342,6 +352,7 @@ impl<'a> Start<'a> {
         if arguments.value("--load-format") == Some("dummy") {
             return Some("--load-format dummy reads no weights".to_owned());
         }
+
         let (setting, _) = self.setting(engine.other_places)?;
         Some(format!("with {setting}, {program} does not read the cache of the hub"))
     }

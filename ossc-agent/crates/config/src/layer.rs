@@ -33,7 +33,7 @@ pub(crate) trait Layer {
     fn given(&self, name: &str) -> Vec<String>;
 }
 
-/// A single setting, which a place gives as a whole or not at all.
+/// A single setting, which a layer provides as a whole or not at all.
 pub(crate) trait Value {
     fn is_given(&self) -> bool;
 }

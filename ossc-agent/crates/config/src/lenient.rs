@@ -21,7 +21,7 @@ pub(super) fn from_json<'de, T: Deserialize<'de>>(json: &'de Json) -> Result<(T,
     Ok((value, unknown.into_inner()))
 }
 
-/// Deserializes a value that a function makes of a text.
+/// Deserializes a string, and converts it with `parse`.
 fn parse_with<'de, T, D: Deserializer<'de>>(
     deserializer: D,
     parse: impl FnOnce(&str) -> Result<T, String>,
@@ -38,6 +38,7 @@ fn parse_with<'de, T, D: Deserializer<'de>>(
             (self.0)(text).map_err(E::custom)
         }
     }
+
     deserializer.deserialize_str(Text(parse))
 }
 
@@ -93,6 +94,7 @@ fn list<'de, D: Deserializer<'de>>(
         List(Vec<String>),
         Text(String),
     }
+
     Ok(match Texts::deserialize(deserializer)? {
         Texts::List(list) => list,
         Texts::Text(text) => split(&text),
@@ -115,7 +117,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
         JsonDeserializer { json, name: self.child_name(key), unknown: self.unknown }
     }
 
-    /// Puts the setting's name and value in front of an error.
+    /// Prefixes an error with the setting's name and value.
     fn named<T>(&self, outcome: Result<T, Error>) -> Result<T, Error> {
         outcome.map_err(|error| {
             let value = match self.json {
@@ -134,6 +136,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
             Json::String(text) => unquote(text).to_owned(),
             _ => return Err(Error::custom("a number is needed")),
         };
+
         // Spreadsheets and some languages write whole numbers like this.
         let text = text.strip_suffix(".0").unwrap_or(&text);
         match (text.parse(), text.parse(), text.parse::<f64>()) {
@@ -239,6 +242,7 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
         let Json::Object(entries) = self.json else {
             return self.named(Err(Error::custom("an object in braces is needed")));
         };
+
         let mut known = Vec::with_capacity(entries.len());
         for (key, value) in entries {
             match fields.iter().find(|field| is_same_key(&self.name, field, key)) {
@@ -247,6 +251,7 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
                 None => self.unknown.borrow_mut().push(self.child_name(key)),
             }
         }
+
         visitor.visit_map(MapDeserializer::new(known.into_iter()))
     }
 

@@ -1,7 +1,7 @@
 //! Merges flags, environment variables and the configuration file into one set of settings.
 //!
-//! A variable replaces the key of the file, and a flag replaces both. What is replaced, or belongs to something that is
-//! off, need not be valid.
+//! An environment variable overrides the file, and a flag overrides both. A value that is overridden, or that belongs
+//! to a disabled feature, does not need to be valid.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -30,16 +30,16 @@ const STORE_KEYS: [&str; 10] = [
     "ecsRole",
 ];
 
-/// The settings of all three places.
+/// The merged settings of flags, environment and file.
 #[derive(Default)]
 pub(super) struct Merged {
     /// The settings of the load, with those for the store of the first source.
     pub(super) settings: Flags,
     /// The same for each further source, with those for its store.
     pub(super) further: Vec<Flags>,
-    /// Keys of the file that no setting has.
+    /// Keys of the file that match no setting.
     pub(super) unknown: Vec<String>,
-    /// Number of the models of which these settings have one.
+    /// Total number of models. These settings describe one of them.
     pub(super) model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub(super) named_by: Option<String>,
@@ -54,7 +54,7 @@ struct FileSources {
     from: Vec<String>,
 }
 
-/// Merges the settings of all three places. `path` is that of the file.
+/// Merges flags, environment and file. `path` is the file's path, for error messages.
 pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -> Result<Merged, Error> {
     let mut file = if let Json::Null = file { Json::Object(Vec::new()) } else { file };
     let mut urls = given_urls(flags, env);
@@ -117,12 +117,14 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
             merged.further.push(settings);
         }
     }
+
     Ok(merged)
 }
 
 /// Whether this is a download of another model than the one that the default file gives to the node's service.
 ///
-/// It must leave that service its port: the service cannot start without it, and its monitors would get the wrong model's status.
+/// Such a download must leave the status port to the service: the service cannot start without it, and its monitors
+/// would see the wrong model's status.
 fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bool {
     let is_download = match flags.subcommand {
         Subcommand::Service => false,
@@ -139,7 +141,7 @@ fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bo
     }
 }
 
-/// The model with the index of the flags. The `--config` file of an engine may have changed since its models were counted.
+/// The model at `flags.model_index`. An engine's `--config` file may have changed since its models were counted.
 fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
         reason: "the command names fewer models than at its start".to_owned(),
@@ -147,7 +149,7 @@ fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     })
 }
 
-/// What would give a PROGRAM without a model one.
+/// Advice for a PROGRAM that names no model.
 fn advice_for(command: &[OsString]) -> &'static str {
     let has =
         |option: &str| command.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
@@ -180,9 +182,9 @@ struct Layers<'a> {
 }
 
 impl Layers<'_> {
-    /// The settings for one source, and the keys of the file that no setting has.
+    /// Returns the settings for one source, and the keys of the file that match no setting.
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
-        // Settings that do not name their store are for that of the first source.
+        // Settings that do not name their store apply to the store of the first source.
         let is_in_first = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
         let mut all = self.file.clone();
         let is_in_file = match &self.of_file {
@@ -204,10 +206,11 @@ impl Layers<'_> {
             .collect();
         for (_, key, text) in &variables {
             let value = Json::String((*text).to_owned().into());
-            // As a list of one, so that a comma in a comment does not divide it.
+            // Wrap the text in a list, so that a comma in a comment does not split it.
             let has_comments = *key == "peers.seeds" && text.contains('#');
             set(&mut all, key, if has_comments { Json::Array(vec![value]) } else { value });
         }
+
         let flags = if is_in_first { self.flags.clone() } else { without_store(self.flags) };
         for name in flags.given("") {
             take(&mut all, name.trim_start_matches("no_"));
@@ -215,6 +218,7 @@ impl Layers<'_> {
         if flags.peers.peers_listen.is_none() && !super::peers::has_key(self.flags, self.env) {
             forget_unused_peers(&mut all);
         }
+
         let (given, unknown) = lenient::from_json::<Flags>(&all).map_err(|problem| {
             let mut is_used =
                 |key, text| take(&mut all, key).is_some_and(|value| value.as_str() == Some(text));
@@ -226,6 +230,7 @@ impl Layers<'_> {
             let problem = problem.to_string();
             of_variable.unwrap_or_else(|| Error::Invalid { path: self.path.to_owned(), problem })
         })?;
+
         let region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(given);
         if is_further && source.location.endpoint.is_some() {
@@ -281,11 +286,12 @@ fn forget_unused_peers(all: &mut Json) {
     }
 }
 
-/// The error of a variable whose value is not one for this key.
+/// Checks one environment variable in isolation. Returns the error if its value is invalid for this key.
 fn check_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
     let mut alone = Json::Object(Vec::new());
     set(&mut alone, key, Json::String(text.to_owned().into()));
     let problem = lenient::from_json::<Flags>(&alone).err()?.to_string();
+
     let value = escape_control(text);
     let wanted = problem.strip_prefix(&format!("{key} = '{value}': ")).unwrap_or(&problem).to_owned();
     Some(Error::invalid_value(variable, value, wanted))

@@ -14,12 +14,14 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
     paths.extend(config.log.path.iter_mut().map(|path| ("log path", path)));
     paths.extend(config.audit_path.iter_mut().map(|path| ("audit path", path)));
     paths.extend(config.agent.targets.cgroups.iter_mut().map(|path| ("--cgroup", path)));
+
     for source in &mut config.load.sources {
         paths.extend(source.ca_file.iter_mut().map(|path| ("CA file", path)));
         if let CredentialSource::Oidc(role) = &mut source.credentials {
             paths.push(("OIDC token file", &mut role.token_file));
         }
     }
+
     if let Some(peers) = &mut config.load.peers {
         if let Some(files) = &mut peers.manifest {
             paths.push(("peers manifest", &mut files.manifest));
@@ -35,6 +37,7 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
             Security::Insecure | Security::Key(_) => {}
         }
     }
+
     for (name, path) in paths {
         *path = env.path(name, path)?;
     }

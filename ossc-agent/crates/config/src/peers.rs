@@ -1,5 +1,6 @@
-//! Resolves the settings for sharing blocks: flags, environment and JSON into `peer::Config`. Sharing is off unless
-//! `--peers-listen` sets an address, or a shared key is given ([`has_key`]).
+//! Resolves the settings for sharing blocks into a `peer::Config`.
+//!
+//! Sharing is off unless `--peers-listen` sets an address, or a shared key is given ([`has_key`]).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -118,14 +119,15 @@ pub enum Discovery {
     List,
 }
 
-/// Whether a shared key turns sharing on. The key file of a node's configuration does not, because it may be there for other loads.
+/// Whether a shared key turns sharing on. A key file in the node's configuration file does not, because it may be meant
+/// for other loads.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     let has_file = flags.peers.peers_psk_file.is_some() || env.get("OSSC_PEERS_PSK_FILE").is_some();
     env.get(Volume::VERSION_VARIABLE).is_none()
         && (env.get(PEERS_KEY_VARIABLE).is_some() || flags.subcommand.is_run() && has_file)
 }
 
-/// The settings; None if sharing is off. `first_node` is the host of an engine's first node.
+/// Resolves the settings, or returns `None` if sharing is off. `first_node` is the host of an engine's first node.
 pub(super) fn resolve(
     settings: &PeerFlags,
     env: &Environment,
@@ -156,6 +158,7 @@ pub(super) fn resolve(
     let cluster = settings.peers_cluster.as_deref().unwrap_or("ossc");
     let Some(cluster) = name("OSSC_PEERS_CLUSTER", Some(cluster))? else { return Ok(None) };
     let key = env.get(PEERS_KEY_VARIABLE).map(|key| Security::Key(Secret::new(key)));
+
     Ok(Some(Config {
         listen,
         is_automatic: settings.peers_listen.is_none(),
@@ -171,7 +174,7 @@ pub(super) fn resolve(
             .peers_serve_slots
             .unwrap_or(NonZeroU32::MIN.saturating_add(ossc_sys::processors::scaled(DEFAULT_SERVE_SLOTS) - 1)),
         manifest: manifest(settings)?,
-        // Longer than the starts of a deployment's nodes are usually apart.
+        // The default exceeds the usual time between the starts of a deployment's nodes.
         linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),
         sources: sources.to_vec(),
         security: security(settings)?.or(key).ok_or(Error::InsecurePeers { listen })?,
@@ -179,8 +182,8 @@ pub(super) fn resolve(
     }))
 }
 
-/// The addresses in these texts, as shells, templates and files of hosts write lists: with commas, semicolons, blanks or lines
-/// between them, with quotes or brackets, with the dashes of YAML, with comments, or as URLs. `port` is that of a host without one.
+/// Parses lists of addresses as shells, templates and host files write them: separated by commas, semicolons, blanks or
+/// lines, with quotes or brackets, with the dashes of YAML, with comments, or as URLs. `port` is the default port.
 fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
     let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split('#').next());
     let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)));
@@ -243,10 +246,11 @@ fn test_hooks(_env: &Environment) -> TestHooks {
     TestHooks::default()
 }
 
-/// How peers authenticate each other; None if no setting says it.
+/// How peers authenticate each other; `None` if no setting specifies it.
 fn security(settings: &PeerFlags) -> Result<Option<Security>, Error> {
     let PeerFlags { peers_ca, peers_cert, peers_key, peers_psk_file, insecure, .. } = settings.clone();
     let fail = |value: &str, wanted: &str| Err(Error::invalid_value("peers", value, wanted));
+
     match ((peers_ca, peers_cert, peers_key), peers_psk_file, insecure) {
         ((Some(authority), Some(certificate), Some(key)), None, false) => {
             Ok(Some(Security::Tls(TlsFiles { authority, certificate, key })))

@@ -1,4 +1,4 @@
-//! Checks the settings and makes a [`Config`] of them.
+//! Validates the settings and builds a [`Config`] from them.
 //!
 //! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
 
@@ -26,11 +26,11 @@ use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
-/// Limits against typing errors, far above any use.
+/// Upper bounds that catch typos; they are far above any real use.
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
-/// Tries and longest wait of [`retry_soon`]. These tries last for about a minute.
+/// Number of tries and longest pause of [`retry_soon`]. Together, the tries last about a minute.
 const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
 const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
 /// An hour.
@@ -42,7 +42,7 @@ const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     let with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
     match read_file(flags, env) {
-        // The file of the node's service does not stand in the way of a user's program.
+        // A broken default file belongs to the node's service, and must not block a user's program.
         Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
             match with((Json::Null, PathBuf::new())) {
                 Ok(config) if config.hub_cache.is_some() || config.run.named_by.is_some() => Ok(config),
@@ -55,23 +55,26 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     }
 }
 
-/// The configuration that an agent gets from this configuration file and environment, without flags. `name` is for messages.
+/// Builds an agent's configuration from a configuration file and an environment, without flags. `name` identifies the
+/// file in messages.
 pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config, Error> {
     let flags = Flags::default();
     check(&flags, &merge(&flags, env, file, name)?, env)
 }
 
-/// Refuses a load that could write into a directory that is its source, and limits the reads of one.
+/// Refuses a load that could write into its source directory, and limits parallel reads from directories.
 fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> Result<(), Error> {
     for source in &mut spec.sources {
         let Some(path) = source.path() else { continue };
-        // Other programs have a variable of that name, too.
+
+        // Other programs use an environment variable of that name, too.
         if let Some(text) = env.get("OSS_PATH").filter(|text| {
             text.starts_with(['/', '.']) && flags.from.is_empty() && env.get("OSSC_FROM").is_none()
         }) {
             let why = "it does not begin with oss://, s3:// or gs://; name a directory with --from";
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
+
         let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
             if has_no_target { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
@@ -84,6 +87,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
             return Err(Error::invalid_value("model directory", written.to_string_lossy(), wanted));
         }
     }
+
     if spec.sources.iter().all(|source| source.path().is_some()) {
         let most = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
             .unwrap_or(NonZeroU32::MIN);
@@ -102,13 +106,14 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
     }
 }
 
-/// Checks the merged settings. Of the flags alone, only the proxy is looked at.
+/// Validates the merged settings. Only the proxy is checked in the flags alone, before the merge.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
     let Merged { settings, program, .. } = merged;
     let mut warnings = config_warnings(env, merged);
     refuse_visible_password(flags)?;
     let (load, url_cache) = load_spec(flags, merged, env, &mut warnings)?;
     warnings.extend(anonymous_warnings(&load.sources, merged, env));
+
     let mut config = Config {
         agent: agent_settings(settings, env, load.hub_client())?,
         run: RunSettings {
@@ -131,7 +136,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
         warnings,
     };
+
     paths::normalize_all(&mut config, env)?;
+
     // A wrapper may change the working directory.
     let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
     if let Some(copy) = &program.source_copy {
@@ -142,6 +149,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             config.load.weights = Some(program.weights.clone());
         }
     }
+
     if flags.subcommand.is_run() {
         run_process::adapt(&mut config, flags.process, settings, env);
     }
@@ -156,15 +164,17 @@ fn load_spec(
     warnings: &mut Vec<String>,
 ) -> Result<(LoadSpec, Option<UrlCache>), Error> {
     let Merged { settings, further, named_by, program, .. } = merged;
-    // A source that the settings name does not get the keys and tokens of the program.
+    // A source that the settings name does not receive the keys and tokens of the program.
     let of_engine = if named_by.is_some() { &program.env } else { env };
     let volume_version = env.get(Volume::VERSION_VARIABLE).map(str::to_owned);
     let is_volume = volume_version.is_some();
+
     let fetch = fetch(settings, is_volume)?;
     let timeout = match settings.request_timeout_sec {
         Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
         None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
     };
+
     let source = |settings| {
         source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), warnings)
     };
@@ -230,6 +240,7 @@ fn load_spec(
         sync_at_exit: settings.fsync,
         ..LoadSpec::default()
     };
+
     // An engine looks for a name in the cache only.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
     let mut client = HubClient::None;
@@ -246,6 +257,7 @@ fn load_spec(
     } else if !is_volume {
         spec.cached_copy = hub::find_cache(&spec, &settings.command, env);
     }
+
     match flags.subcommand {
         Subcommand::Download => spec.caller = env.sudo_caller(),
         Subcommand::Service => {
@@ -261,25 +273,29 @@ fn load_spec(
             }
         }
     }
+
     if spec.hub_cache.is_none() {
         required_model_dir(model_dir)?;
     }
     check_directories(&mut spec, flags, env)?;
+
     Ok((spec, url_cache))
 }
 
 /// The settings for readers. `client` is the one by which the program of `run` finds the model.
 fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Result<AgentSettings, Error> {
     let on_change = settings.on_change.unwrap_or_default();
-    // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail. Otherwise it is
-    // longer than a service manager takes to restart an agent, and shorter than a person waits before asking why.
+    // The default is 0 for an online client: until the deadline, a later start without ossc would find the incomplete
+    // files, wait, and fail. Otherwise it is longer than a service manager takes to restart an agent, and shorter than
+    // a person waits before asking why.
     let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
+
     Ok(AgentSettings {
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
         takeover_deadline: seconds(settings.takeover_deadline_sec, takeover_seconds),
         on_change,
-        // Many times what a restart takes, and no longer than a reader of a service that was stopped permanently should be
-        // kept from its error.
+        // The default is many times longer than a restart, but does not delay the readers' error for long if the
+        // service was stopped for good.
         restart_deadline: seconds(settings.restart_deadline_sec, 30),
         secret_variables: secret_values(env),
         eviction: EvictionLimits {
@@ -310,6 +326,7 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
             && source.path().is_none()
             && matches!(source.credentials, CredentialSource::Anonymous)
     };
+
     if env.is_from_sudo() && wants_keys && sources.iter().any(has_no_keys) {
         warnings.push(
             "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`, \
@@ -317,6 +334,7 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
                 .to_owned(),
         );
     }
+
     let is_anonymous = |settings: &Flags| settings.credentials.as_deref() == Some("anonymous");
     for (other, source) in merged.further.iter().zip(sources.iter().skip(1)) {
         if is_anonymous(other) && !is_anonymous(&merged.settings) {
@@ -331,14 +349,14 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
     warnings
 }
 
-/// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not
-/// replace the choice of one GGUF model if that `is_named` by the PROGRAM.
+/// Lets the engine's rule choose the files that go into the cache, unless `--include` chooses them. A pattern does not
+/// override the choice of one GGUF model if the PROGRAM names that model (`is_named`).
 fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
     let [source] = &mut spec.sources[..] else { return };
     if matches!(weights, Weights::Gguf { .. }) && is_named || source.include.is_empty() {
         spec.weights = Some(weights);
         if source.include.is_empty() {
-            // Without a pattern, the listing has only one format of the weights.
+            // Without a pattern, the listing contains only one format of the weights.
             source.include.push("*".to_owned());
         }
     }
@@ -350,7 +368,7 @@ fn secret_values(env: &Environment) -> SecretVariables {
     SecretVariables(set.collect())
 }
 
-/// Whether files are read ahead, and how that is logged. A program without a model has these settings, too.
+/// The log settings for readahead, or `None` if readahead is off. Also applies to a program without a model.
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
@@ -365,7 +383,7 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
     if flags.peers.seeds.is_empty() && env.get("OSSC_PEERS").is_none() {
         return Ok(None);
     }
-    // Without a key, a peer that can be reached still shows that by its refusal.
+    // Even without a key, a peer's refusal shows that it is reachable.
     let key = env.get(PEERS_KEY_VARIABLE).unwrap_or("this node has no key");
     let env = env.clone().with(PEERS_KEY_VARIABLE, key);
 
@@ -406,7 +424,8 @@ pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     Ok(env.path("MODEL_DIR", &required_model_dir(named).map_err(|error| explain_missing(error, env))?)?)
 }
 
-/// One directory. No other setting need be valid, nor the configuration file, if the directory is named elsewhere.
+/// Resolves one directory. No other setting needs to be valid, and neither does the configuration file if a flag or an
+/// environment variable names the directory.
 fn directory(
     flag: Option<&PathBuf>,
     variable: &str,
@@ -417,9 +436,11 @@ fn directory(
     if let Some(named) = flag.cloned().or_else(|| env.get(variable).map(PathBuf::from)) {
         return Ok(Some(named));
     }
+
     let (mut file, _) = read_file(flags, env)?;
     let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_of_hub(url));
     config_file::remove_placeholders(&mut file, is_for_hub);
+
     let text = config_file::take(&mut file, key);
     let text = text.as_ref().and_then(Json::as_str).map(unquote).filter(|text| !text.is_empty());
     Ok(text.map(PathBuf::from))
@@ -448,6 +469,7 @@ fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error>
 /// Warnings about settings that have no effect here, and about unknown keys.
 fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged) -> Vec<String> {
     let mut warnings = Vec::new();
+
     let is_preloaded = env.get("LD_PRELOAD").is_some_and(|list| list.contains("libossc_preload"));
     if is_preloaded || env.get("ENABLE_CONNECTOR").is_some() {
         warnings.push(
@@ -456,6 +478,7 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
                 .to_owned(),
         );
     }
+
     for name in ["OSS_PATH", "MODEL_DIR"] {
         if let Some(value) = env.get_raw(name).filter(|value| value.contains(" #")) {
             warnings.push(format!(
@@ -464,10 +487,12 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
             ));
         }
     }
+
     warnings.extend(unknown.iter().map(|key| match &*normalize_key(key) {
         "fastlist" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
         _ => format!("unknown configuration key '{}' ignored; check its spelling", escape_control(key)),
     }));
+
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
             "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
@@ -484,6 +509,7 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
         config.has_early_readers = true;
         config.refusal_timeout = Volume::REFUSAL_TIMEOUT;
     }
+
     if let Some(threads) = settings.prefetch.vcpus {
         config.threads = bounded_count("threads", threads, MAX_THREADS)?;
     }
@@ -491,9 +517,10 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
         config.connections_per_thread = bounded_count("connections", connections, MAX_CONNECTIONS)?;
         config.max_connections = config.threads.saturating_mul(config.connections_per_thread);
     }
+
     if let Some(tries) = settings.request_tries {
         config.tries = bounded_count("request tries", tries, MAX_ATTEMPTS)?;
-        // Tries without a reader timeout limit the readers, too.
+        // Unless a reader timeout is set, the number of tries also limits how long readers wait.
         config.reader_timeout = None;
     }
     if let Some(seconds) = settings.reader_timeout_sec {
@@ -502,14 +529,15 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
     if let Some(seconds) = settings.retry_pause_sec {
         config.retry_pause = duration("retry pause", seconds, MAX_TIMEOUT_SECONDS)?;
     }
+
     let wanted = "write a number of bytes per second above 0, such as 500M";
     config.bandwidth_limit = above_zero("bandwidth limit", wanted, settings.bandwidth_limit)?;
     config.origin_max_rate = above_zero("origin max rate", wanted, settings.origin_max_rate)?;
     Ok(config)
 }
 
-/// Sets the defaults for a client that waits at its locks. It is not a reader, whose demand would shorten the waits after a failure.
-/// More tries keep the bytes of the blocks in flight through an outage.
+/// Sets the retry defaults for a hub's client that waits at its locks. Such a client is not a reader, whose demand
+/// would shorten the pauses after a failure. More tries preserve the bytes of the blocks in flight through an outage.
 fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
     if settings.request_tries.is_none() {
         config.tries = CLIENT_TRIES;
@@ -563,7 +591,7 @@ fn block_size(given: Option<ByteSize>) -> Result<Option<BlockSize>, Error> {
     given.map(|bytes| BlockSize::new(bytes.0).ok_or_else(|| fail(bytes))).transpose()
 }
 
-/// How these settings have a process log.
+/// Extracts the log settings.
 #[must_use]
 pub fn log(settings: &Flags) -> Log {
     // As a path, standard error cannot be opened if it is a socket, such as that of journald.
@@ -593,6 +621,7 @@ fn bounded_count(name: &'static str, given: u32, max: u32) -> Result<NonZeroU32,
 fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
     let fail = |value: &str, wanted: &str| Error::invalid_value("http", value, wanted);
     let Some(text) = settings.http.as_deref() else { return Ok(None) };
+
     let is_remote = settings.http_remote;
     let address = listen_address(text, is_remote)
         .ok_or_else(|| fail(text, "write a port, or an IP address and a port, such as 127.0.0.1:9464"))?;
@@ -604,9 +633,11 @@ fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
     Ok(Some(address))
 }
 
-/// Host names under which programs may ask for the status page. A port is left out, because the names are for any.
+/// Host names under which programs may request the status page. A port is dropped, because a name is valid for any
+/// port.
 fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
     let hosts = source::patterns("OSSC_HTTP_HOST", &settings.http_host)?;
+
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let check = |host: &String| match host.split_once(':').map_or(&**host, |(name, _)| name) {
         name if !name.is_empty() && name.chars().all(is_plain) => Ok(name.trim_end_matches('.').to_owned()),

@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use super::{Config, DEFAULT_STATE_DIR, Environment, Flags, HubClient, OnChange, RunProcess, WaitMode};
 
-/// How long readers wait for an agent behind sudo that executes itself again.
+/// How long readers wait for an agent behind sudo that re-executes itself.
 const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Changes the settings of a launcher into those of `process`.
 pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, env: &Environment) {
     config.load.wait_mode = wait_mode(process, config.hub_client(), config.agent.unloads_files());
+
     let Config { load, agent, audit_path, .. } = config;
     match process {
         RunProcess::ElevatedAgent => {
             load.caller = env.sudo_caller();
             load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
             // `run` cannot start another agent, because sudo has forgotten the password. Readers therefore wait only
-            // for this agent, if it executes itself again for a changed object.
+            // for this agent, if it re-executes itself for a changed object.
             if settings.takeover_deadline_sec.is_none() {
                 let restarts = agent.on_change == OnChange::Restart;
                 agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
@@ -32,6 +33,7 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
         }
         RunProcess::Launcher | RunProcess::Agent | RunProcess::Downloader => {}
     }
+
     // A detached process has no standard output.
     if matches!(load.wait_mode, WaitMode::DownloadLocks | WaitMode::Preload(_))
         && let Some(path) = audit_path.as_mut().filter(|path| **path == *"/dev/stdout")
@@ -42,8 +44,8 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
 
 /// How the program waits for the load of a process.
 ///
-/// An agent prefers the locks of a hub's client, because a kill then leaves no link to an incomplete file. An agent that
-/// unloads files cannot use them: no lock covers a file that becomes incomplete again.
+/// An agent prefers the locks of a hub's client, because a kill then leaves no link to an incomplete file. An agent
+/// that unloads files cannot use them: no lock covers a file that becomes incomplete again.
 fn wait_mode(process: RunProcess, client: HubClient, unloads_files: bool) -> WaitMode {
     match (process, client) {
         (RunProcess::Agent | RunProcess::ElevatedAgent, HubClient::Locking) if !unloads_files => {

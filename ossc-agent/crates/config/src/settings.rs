@@ -1,4 +1,4 @@
-//! The checked settings of a load.
+//! The validated settings of a load.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -15,7 +15,7 @@ use ossc_spec::LoadSpec;
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
-/// The checked settings of a command. It dereferences to its [`LoadSpec`], so the crate `load` takes it as that.
+/// The validated settings of a command. Dereferences to its [`LoadSpec`], which the crate `load` takes.
 ///
 /// Nothing changes it afterwards. A process of `run` with another job resolves its own ([`crate::RunProcess`]).
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Config {
     pub log: Log,
     /// Address of the status page; None = status only at the socket in the state directory of the model.
     pub status_address: Option<SocketAddr>,
-    /// Host names besides those of this machine under which programs may ask for it.
+    /// Host names besides those of this machine under which programs may request the status page.
     pub status_hosts: Vec<String>,
     /// File to which a JSON line is appended for each request.
     pub audit_path: Option<PathBuf>,
@@ -42,7 +42,7 @@ pub struct Config {
     pub warnings: Vec<String>,
 }
 
-/// The settings for readers: how they are held and observed, and when their agent ends.
+/// The settings for readers: how they are held and observed, and when their agent exits.
 #[derive(Debug)]
 pub struct AgentSettings {
     /// Processes whose accesses are observed; empty = all.
@@ -53,7 +53,7 @@ pub struct AgentSettings {
     pub on_change: OnChange,
     /// How long readers wait for another agent after SIGTERM; zero = they get an error at once.
     pub restart_deadline: Duration,
-    /// The variables of [`secret_variables`] that are set, for an agent that executes itself again.
+    /// The variables of [`secret_variables`] that are set, for an agent that re-executes itself.
     pub secret_variables: SecretVariables,
     /// Limits above which complete files are evicted.
     pub eviction: EvictionLimits,
@@ -79,11 +79,13 @@ impl AgentSettings {
 /// What the words of the PROGRAM say about its models.
 #[derive(Debug)]
 pub struct RunSettings {
-    /// Number of the models of a hub that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`] selects one.
+    /// Number of hub models that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`]
+    /// selects one.
     pub model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub named_by: Option<String>,
-    /// The program as it was typed, if [`Config::command`] has the model directory in place of its URL. It needs no load.
+    /// The program as it was typed, if [`Config::command`] replaces its URL with the model directory. This command
+    /// needs no load.
     pub command_with_url: Option<Vec<OsString>>,
     /// Set if that URL has no model directory yet, because `run` has to choose a version first.
     pub url_cache: Option<crate::UrlCache>,
@@ -93,7 +95,7 @@ pub struct RunSettings {
     pub has_other_nodes: bool,
     /// The PROGRAM is `ray start`, whose workers stay in the background.
     pub is_ray_node: bool,
-    /// Variables that the PROGRAM gets besides its own, if ossc loads its model.
+    /// Additional environment variables for the PROGRAM, if ossc loads its model.
     pub variables: Vec<(&'static str, OsString)>,
 }
 
@@ -102,7 +104,8 @@ pub struct RunSettings {
 pub enum Volume {}
 
 impl Volume {
-    /// How long readers wait for other keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its jitter).
+    /// How long readers wait for new keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its
+    /// jitter).
     pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
     /// Variable by which the driver passes [`LoadSpec::version`] to its agents.
     pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
@@ -110,11 +113,11 @@ impl Volume {
     pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
     /// Variable by which the driver passes [`LoadSpec::other_copies`], with one path on each line.
     pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";
-    /// Variable with the path of a new file, into which the agent writes the error that ends it.
+    /// Variable with the path of a new file, into which the agent writes its fatal error.
     pub const ERROR_FILE_VARIABLE: &str = "OSSC_VOLUME_ERROR_FILE";
 
-    /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The settings of these names
-    /// apply only to the store of the first source.
+    /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The ordinary
+    /// settings of these names apply only to the store of the first source.
     #[must_use]
     pub fn store_variable(kind: &ossc_origin::Kind, key: &str) -> String {
         format!("OSSC_VOLUME_{}_{key}", kind.scheme).to_ascii_uppercase()
@@ -176,7 +179,7 @@ pub enum Addressing {
 pub struct EvictionLimits {
     /// Longest time without use; None = no limit.
     pub idle_timeout: Option<Duration>,
-    /// Most bytes of memory for all files; None = no limit.
+    /// Maximum memory for all files, in bytes; None = no limit.
     pub memory_budget: Option<u64>,
 }
 

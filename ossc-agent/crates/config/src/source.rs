@@ -1,4 +1,4 @@
-//! Checks the settings of one source of the model. Its kind completes them.
+//! Validates the settings of one source, and lets the source's kind complete them.
 
 use std::ffi::CStr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use ossc_base::Nic;
 use ossc_base::text::{escape_control, unquote};
 use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, SettingError, Settings};
 
-/// `is_profile_flag`: the command line names the profile.
+/// Builds the configuration of one source. `is_profile_flag` is set if the command line names the profile.
 pub(super) fn check(
     settings: &Flags,
     env: &Environment,
@@ -25,6 +25,7 @@ pub(super) fn check(
         key: "from",
     })?;
     let SourceUrl { kind, location } = source_url::parse(url)?;
+
     let mut config = ossc_origin::Config {
         kind,
         revision: location.revision.clone(),
@@ -77,10 +78,11 @@ pub(super) fn check(
     Ok(config)
 }
 
-/// The patterns without quotes; `name` is the setting's.
+/// Unquotes and validates the patterns of the setting `name`.
 pub(super) fn patterns(name: &'static str, given: &[String]) -> Result<Vec<String>, Error> {
     let cleaned = given.iter().map(|pattern| unquote(pattern).to_owned());
     let patterns: Vec<String> = cleaned.filter(|pattern| !pattern.is_empty()).collect();
+
     match patterns.iter().find(|pattern| pattern.contains(char::is_control)) {
         Some(pattern) => Err(Error::invalid_value(
             name,
@@ -107,13 +109,14 @@ pub fn secret_variables() -> Vec<&'static CStr> {
     secrets_of(|_| true)
 }
 
-/// The secret variables that only this load uses. A PROGRAM gets the keys for other stores than OSS, and the tokens of hubs, with
-/// which engines ask for the model by its name.
+/// The secret variables that only this load uses. A PROGRAM inherits the keys for stores other than OSS, and the tokens
+/// of hubs, which engines need to request the model by its name.
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
     let is_own =
         |kind: &Kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty());
+
     // An engine that names the URL may read further files from that store.
     secrets_of(|kind| is_own(kind) && config.run.command_with_url.is_none())
 }

@@ -1,4 +1,4 @@
-//! Splits a list of URLs, and words the errors about a URL.
+//! Splits and parses the URLs of sources, and explains what is wrong with one.
 
 use super::Error;
 use ossc_base::text::{escape_control, unquote};
@@ -19,15 +19,15 @@ impl Default for SourceUrl {
 }
 
 impl SourceUrl {
-    /// Whether endpoint and keys for the other model are for this one, too.
+    /// Whether the other source's endpoint and keys also apply to this one.
     pub(super) fn is_in_store_of(&self, other: &Self) -> bool {
         let [own, others] = [self, other].map(|url| (&url.location.endpoint, &url.location.profile));
         self.kind == other.kind && (self.kind.has_global_keys || own == others)
     }
 }
 
-/// The URLs in a text, with blanks or commas between them. The key of an object may contain these, too, so a URL ends only
-/// where another one begins.
+/// Splits a text into URLs at blanks and commas. An object key may contain these, too, so a URL ends only where another
+/// one begins.
 pub(super) fn split(text: &str) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for part in text.split_inclusive([',', ' ', '\t', '\r', '\n']) {
@@ -39,6 +39,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
             _ => urls.push(part.to_owned()),
         }
     }
+
     let urls = urls.iter().map(|url| unquote(unquote(url).trim_end_matches(',')).to_owned());
     urls.filter(|url| !url.is_empty()).collect()
 }
@@ -97,7 +98,7 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
     one.is_some() && one == other
 }
 
-/// Whether the URL is that of a model of a hub.
+/// Whether the URL names a model on a hub.
 pub(super) fn is_of_hub(url: &str) -> bool {
     ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
 }

@@ -1,4 +1,4 @@
-//! Names the folders that the URL of a store has in a user's cache.
+//! Names the folders of a store's URL in a user's cache.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,20 +10,21 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{Environment, Error, Weights};
 use ossc_origin::Variables as _;
 
-/// Moves the cache.
+/// Environment variable that overrides the location of the cache.
 const VARIABLE: &str = "OSSC_CACHE_DIR";
-/// Most letters of a URL in the name of its folder. transformers makes a Python package of that name.
+/// Maximum number of characters that a folder name takes from its URL. transformers makes a Python package of that
+/// name.
 const MAX_NAME_LETTERS: usize = 32;
-/// Most letters of a URL in the name that its folder has in release 0.4.
+/// The same limit in the folder names of release 0.4.
 const MAX_LEGACY_LETTERS: usize = 200;
 
 /// The place of a URL in the cache, before `run` has chosen the model directory of a version there.
 #[derive(Debug, Clone)]
 pub struct UrlCache {
-    /// Has a model directory for each version, and for each choice of files.
+    /// Contains a model directory for each version, and for each choice of files.
     pub folder: PathBuf,
-    /// The names of the directories with this program's choice are this and a number. It has only ASCII letters, digits and `_`,
-    /// and is the same for all users.
+    /// Directories with this program's choice of files are named by this prefix and a number. The prefix contains only
+    /// ASCII letters, digits and `_`, and is the same for all users.
     pub dir_prefix: String,
     /// The prefixes of `download --cache`, with and without `--all-files`, whose copies may stand in for this choice.
     pub superset_prefixes: Vec<String>,
@@ -31,7 +32,7 @@ pub struct UrlCache {
     pub all_files_prefix: String,
     /// The choice of files.
     pub weights: Weights,
-    /// The folders that the URL has in the other places of the cache, and those of root. No load writes into them.
+    /// The URL's folders in the other cache roots, and those of the root user. No load writes into them.
     pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
     pub legacy_dirs: Vec<PathBuf>,
@@ -41,13 +42,13 @@ impl UrlCache {
     /// The choice of `download --cache`, which knows no engine. It serves vLLM, SGLang and transformers.
     pub const WEIGHTS: Weights = Weights::AllSafetensors;
 
-    /// The places that may have models. The first one gets new ones.
+    /// The directories that may contain models. New models go into the first one.
     ///
-    /// In the environment of an engine, `HF_HUB_CACHE` is its `--download-dir`. The folders of Hugging Face are often shared or
-    /// read-only, so a place that this user cannot write comes last.
+    /// In the environment of an engine, `HF_HUB_CACHE` is its `--download-dir`. The folders of Hugging Face are often
+    /// shared or read-only, so a directory that this user cannot write comes last.
     ///
     /// # Errors
-    /// If the variable of the cache is no path, or the user has no home directory and names no other place.
+    /// If `OSSC_CACHE_DIR` is not a path, or the user has no home directory and names no other place.
     pub fn roots(env: &Environment) -> Result<Vec<PathBuf>, Error> {
         let path_in = |name| env.get(name).map(|text| env.path(name, text.as_ref()));
         let of_hub = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
@@ -68,7 +69,8 @@ impl UrlCache {
         folder.symlink_metadata().is_ok_and(|about| about.is_dir() && users().contains(&about.uid()))
     }
 
-    /// For the choice of all files, the same URL with the choice of `download --cache`. `None` if `--include` replaces both.
+    /// If all files are chosen, returns the same URL with the choice of `download --cache`. `None` if `--include`
+    /// overrides both.
     #[must_use]
     pub fn for_engines(&self) -> Option<Self> {
         let (Weights::All, [prefix]) = (&self.weights, &self.superset_prefixes[..]) else { return None };
@@ -81,7 +83,7 @@ impl UrlCache {
         })
     }
 
-    /// A hash keeps users, servers and similar URLs apart.
+    /// Locates the source in the cache. A hash keeps users, servers and similar URLs apart.
     pub(crate) fn of(
         source: &ossc_origin::Config,
         weights: &Weights,
@@ -95,6 +97,7 @@ impl UrlCache {
             let hash = xxh3_64(format!("{user} {endpoint} {url}").as_bytes());
             format!("{name:.MAX_NAME_LETTERS$}_{hash:016x}")
         });
+
         let prefix_of = |weights: &Weights| {
             let ossc_origin::Config { include, exclude, .. } = source;
             // `--include` replaces the choice of the engine.
@@ -106,19 +109,22 @@ impl UrlCache {
             _ if !source.include.is_empty() => &[],
             Weights::Consolidated | Weights::Indexed => &[Self::WEIGHTS, Weights::All],
             Weights::AllSafetensors => &[Weights::All],
-            // Most models have no other files, and Python's functions of release 0.5 have made such copies.
+            // Most models have no other files, and Python's functions of release 0.5 created such copies.
             Weights::All => &[Self::WEIGHTS],
             _ => &[],
         };
+
         let folder = roots[0].join(&names[0]);
         let all = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
         let other_folders = all.filter(|other| *other != folder && Self::is_trusted(other)).collect();
+
         let legacy_dir = |slash| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
             let name = url.replace("://", "/").replace(|letter| !is_plain(letter), "--");
             let hash = xxh3_64(format!("{endpoint}{slash} {url}").as_bytes());
             Some(env.cache_home()?.join(format!("ossc/models/{name:.MAX_LEGACY_LETTERS$}--{hash:016x}")))
         };
+
         Ok(Self {
             folder,
             dir_prefix: prefix_of(weights),
@@ -142,7 +148,7 @@ fn is_writable(folder: &Path) -> bool {
     eaccess(existing.unwrap_or(".".as_ref()), AccessFlags::W_OK).is_ok()
 }
 
-/// The version of a URL that `run` has chosen for its program.
+/// The version of a URL that `run` chose for its program.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChosenVersion {
     /// Its directory in the [`UrlCache`].
@@ -156,7 +162,7 @@ pub struct ChosenVersion {
 }
 
 impl ChosenVersion {
-    /// Has it as JSON for the processes of `run`. The program does not inherit it.
+    /// Environment variable that passes this value as JSON to the processes of `run`. The program does not inherit it.
     pub const VARIABLE: &str = "OSSC_RUN_VERSION";
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {

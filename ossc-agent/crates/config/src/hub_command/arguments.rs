@@ -5,9 +5,9 @@ use std::path::Path;
 use ossc_base::text::unquote;
 use ossc_sys::small_file;
 
-/// Largest file of an engine's options; a larger one is something else.
+/// Size limit of an engine's `--config` file; a larger file is something else.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-/// Beginnings of the options without a value, of vLLM, transformers and `hf download`.
+/// Prefixes of the options that take no value, in vLLM, transformers and `hf download`.
 const SWITCHES: [&str; 11] = [
     "--continuous-batching",
     "--enable-",
@@ -21,7 +21,7 @@ const SWITCHES: [&str; 11] = [
     "--language-model-only",
     "--quiet",
 ];
-/// Beginnings of the options that take all words up to the next option.
+/// Prefixes of the options that take all words up to the next option.
 const LISTS: [&str; 7] = [
     "--served-model-name",
     "--lora-modules",
@@ -32,28 +32,29 @@ const LISTS: [&str; 7] = [
     "--exclude",
 ];
 
-/// Options and the other words.
+/// A parsed command line: options and positional arguments.
 #[derive(Default)]
 pub(super) struct Arguments {
     /// Names and values; the value of a switch is empty.
     options: Vec<(String, String)>,
-    /// The options of the file and of variables, which the command line replaces.
+    /// Options from the file and from environment variables, which the command line overrides.
     defaults: Vec<(String, String)>,
     /// The words that are not the value of an option, and whether each comes before all options.
     others: Vec<(String, bool)>,
 }
 
-/// Engines take `_` for `-`.
+/// Normalizes the name of an option: engines accept `_` for `-`.
 fn option_name(word: &str) -> String {
     word.replace('_', "-")
 }
 
 impl Arguments {
-    /// Takes `--option VALUE` and `--option=VALUE`. An unknown option has a value if one follows. The texts in a JSON object also
-    /// count as `--option.KEY`, which vLLM takes for the same.
+    /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows. The strings in a
+    /// JSON object also count as `--option.KEY`, which vLLM treats as equivalent.
     pub(super) fn new(words: &[String]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
+
         let mut words = words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             if is_value(&word) {
@@ -65,8 +66,10 @@ impl Arguments {
             let name = option_name(name);
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
             let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
+            // Skip the remaining values of a list.
             while is_one_of(&LISTS) && !word.contains('=') && words.next_if(is_value).is_some() {}
             let value = value.unwrap_or_default();
+
             if let Ok(serde_json::Value::Object(object)) = value.parse() {
                 let text = |(key, value): (&String, &serde_json::Value)| {
                     Some((format!("{name}.{key}"), value.as_str()?.to_owned()))
@@ -81,9 +84,11 @@ impl Arguments {
     /// Adds the lines `KEY: VALUE` of the YAML file after `--config`. The engine reports a file that cannot be read.
     pub(super) fn with_config_file(words: &[String]) -> Self {
         let parsed = Self::new(words);
+
         // A pipe can be read only once.
         let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
         let bytes = path.and_then(|path| small_file::read(path, MAX_CONFIG_BYTES).ok()).unwrap_or_default();
+
         let option = |line: &str| {
             let (key, value) = line.split(" #").next()?.split_once(':')?;
             let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
@@ -96,7 +101,7 @@ impl Arguments {
         self.defaults.push((option.to_owned(), value.to_owned()));
     }
 
-    /// The value of an option. The last one counts.
+    /// The value of an option. The last occurrence wins.
     pub(super) fn value(&self, option: &str) -> Option<&str> {
         let found = self.defaults.iter().chain(&self.options).rfind(|(name, _)| name == option);
         found.map(|(_, value)| value.as_str())
@@ -106,7 +111,7 @@ impl Arguments {
         self.value(option).is_some()
     }
 
-    /// Whether the command line itself has the option.
+    /// Whether the option is on the command line itself.
     pub(super) fn is_given(&self, option: &str) -> bool {
         self.options.iter().any(|(name, _)| name == option)
     }
@@ -117,7 +122,8 @@ impl Arguments {
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
     }
 
-    /// The positional argument: the first word, or without `is_first_only` the only one among the options that can be a name.
+    /// The positional argument, which is the first word. Unless `is_first_only` is set, it may also stand among the
+    /// options, if it is the only word there that can be a name.
     pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
         let mut names =
             self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));

@@ -5,7 +5,7 @@ use ossc_spec::{MemoryUse, Weights};
 
 type Names = &'static [&'static str];
 
-/// An engine. Its settings are options or environment variables; of several, the first one that is set counts.
+/// An engine. Its settings are options or environment variables; of several, the first one that is set wins.
 pub(super) struct Engine {
     /// File names of the program, or modules after `python -m`.
     pub(super) programs: Names,
@@ -21,29 +21,29 @@ pub(super) struct Engine {
     /// The same for the draft model of speculative decoding.
     pub(super) draft: Names,
     pub(super) draft_revision: Names,
-    /// Its settings that stand for a variable of huggingface_hub, each with that variable.
+    /// Settings that are equivalent to an environment variable of huggingface_hub, each paired with that variable.
     pub(super) variables: &'static [(&'static str, &'static str)],
-    /// Its variables that stand for an option, each with the last name of that option in this table.
+    /// Environment variables that are equivalent to an option, each paired with the option's last name in this table.
     pub(super) option_variables: &'static [(&'static str, &'static str)],
-    /// Switches that forbid it any request.
+    /// Switches that keep the engine offline.
     pub(super) offline: Names,
-    /// Settings with which it does not read the cache.
+    /// Settings that make the engine bypass the cache.
     pub(super) other_places: Names,
-    /// The variable with which it reads from ModelScope, and the values that turn it on.
+    /// The environment variable that selects ModelScope, and the values that turn it on.
     pub(super) modelscope: (&'static str, Names),
-    /// Beginnings of the URLs that it accepts as `--served-model-name`. Empty if it takes no URL for its model.
+    /// Prefixes of the URLs that are valid as `--served-model-name`. Empty if the engine accepts no model URL.
     pub(super) served_urls: Names,
     /// Whether it downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
-    /// What it does with the memory of the host, unless all weights go to a GPU with memory of its own.
+    /// How the engine uses host memory, unless all weights go to a discrete GPU.
     pub(super) host_memory: MemoryUse,
     /// Settings of which one must give all layers to the GPU. `None` if the engine does that by itself.
     pub(super) gpu_layers: Option<Names>,
-    /// Its choice of files, from its options and the TAG of `ORG/NAME:TAG`.
+    /// Selects the files from the options and the TAG of `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
 }
 
-/// What a row has unless it says otherwise.
+/// The default values of a row.
 const USUAL: Engine = Engine {
     programs: &[],
     subcommands: &[""],
@@ -60,7 +60,7 @@ const USUAL: Engine = Engine {
     modelscope: ("", &[]),
     served_urls: &[],
     has_own_client: false,
-    // vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) take `MemAvailable` for that of a unified GPU.
+    // vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) treat `MemAvailable` as a unified GPU's memory.
     host_memory: MemoryUse::AllFree,
     gpu_layers: None,
     weights: |_, _| Weights::Indexed,
@@ -203,7 +203,8 @@ fn gguf(tag: Option<&str>) -> Option<Weights> {
     Some(Weights::Gguf { tag: Some(tag?.to_owned()), has_projector: false })
 }
 
-/// The weights of `--load-format` (`model_loader/default_loader.py` of vLLM). Those of the formats `own` depend on the engine.
+/// The weights that `--load-format` selects (`model_loader/default_loader.py` of vLLM). The formats in `engine_formats`
+/// depend on the engine, and select `engine_weights`.
 fn by_load_format(arguments: &Arguments, own: Names, of_own: Weights) -> Weights {
     match arguments.value("--load-format").unwrap_or("auto") {
         _ if arguments.has("--ignore-patterns") => Weights::Other,

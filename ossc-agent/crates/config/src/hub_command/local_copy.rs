@@ -37,10 +37,12 @@ impl LocalCopy {
             // The `--config` file names the model.
             words.extend(start.engine.model.first().map(|option| (format!("{option}="), true)));
         }
+
         if !start.arguments.has(SERVED_NAME) && start.engine.served_urls.iter().any(|it| url.starts_with(it))
         {
             words.push((format!("{SERVED_NAME}={}", source_url::shown(url)), false));
         }
+
         let can_stream = STREAMED_URLS.iter().any(|scheme| url.starts_with(scheme));
         Self { words, can_stream }
     }
@@ -55,7 +57,7 @@ impl LocalCopy {
     }
 }
 
-/// Whether a program that follows these words is that of env(1).
+/// Whether env(1) would run the program that follows these words.
 fn is_of_env(words: &[(String, bool)]) -> bool {
     words.iter().rfind(|(word, _)| !word.contains('=')).is_some_and(|(word, _)| word == "env")
 }

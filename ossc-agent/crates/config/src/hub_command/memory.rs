@@ -10,7 +10,7 @@ use ossc_spec::{MemoryUse, ProgramMemory};
 const VISIBLE_DEVICES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
 /// Settings of vLLM, SGLang, transformers and llama.cpp that choose a device.
 const DEVICE_SETTINGS: [&str; 4] = ["--device", "-dev", "VLLM_TARGET_DEVICE", "LLAMA_ARG_DEVICE"];
-/// Settings of these engines with which weights stay in the memory of the host.
+/// Settings of these engines that keep weights in host memory.
 const HOST_SETTINGS: [&str; 16] = [
     "--cpu-offload-gb",
     "--offload-group-size",
@@ -31,7 +31,7 @@ const HOST_SETTINGS: [&str; 16] = [
 ];
 /// The number of layers that people give llama.cpp to mean all of them.
 const ALL_LAYERS: u32 = 99;
-/// Options of numactl(8) that name nodes, short and long. Those for memory come before the one for processors.
+/// Options of numactl(8) that name nodes, short and long. The memory options precede the CPU option.
 const NUMA_OPTIONS: [(&str, &str); 6] = [
     ("-m", "--membind"),
     ("-i", "--interleave"),
@@ -41,7 +41,7 @@ const NUMA_OPTIONS: [(&str, &str); 6] = [
     ("-N", "--cpunodebind"),
 ];
 
-/// `gpus` is the number of GPUs with memory of their own that this process may open.
+/// `gpus` is the number of discrete GPUs that this process may open.
 pub(super) fn of(
     words: &[String],
     start: Option<&Start<'_>>,
@@ -52,6 +52,7 @@ pub(super) fn of(
     let env = environment(wrappers, env);
     let has_gpu = gpus > 0
         && VISIBLE_DEVICES.iter().filter_map(|name| env.get_raw(name)).all(|list| shows_a_gpu(list, gpus));
+
     let usage = match start {
         Some(start) if has_gpu && start.loads_to_gpu() => MemoryUse::Gpu,
         Some(start) => start.engine.host_memory,
@@ -59,10 +60,11 @@ pub(super) fn of(
         None if has_gpu => MemoryUse::Conversion,
         None => MemoryUse::AllFree,
     };
+
     ProgramMemory { usage, can_stream: false, job_limit: slurm_limit(&env), numa_nodes: numa_nodes(wrappers) }
 }
 
-/// CUDA takes such a list up to its first entry that is neither the index nor the UUID of a GPU.
+/// Whether a device list exposes a GPU. CUDA stops at the first entry that is neither a GPU's index nor its UUID.
 fn shows_a_gpu(list: &str, gpus: usize) -> bool {
     let first = list.split(',').next().unwrap_or_default().trim();
     first.parse().is_ok_and(|index: usize| index < gpus)
@@ -82,7 +84,7 @@ impl Start<'_> {
     }
 }
 
-/// Slurm counts in MiB, and 0 means all memory of the node (sbatch(1), `--mem`).
+/// The job's memory limit in bytes. Slurm counts in MiB, and 0 means all memory of the node (sbatch(1), `--mem`).
 fn slurm_limit(env: &Environment) -> Option<u64> {
     let number = |name| env.get(name)?.parse::<u64>().ok().filter(|number| *number > 0);
     let of_processors = || number("SLURM_MEM_PER_CPU")?.checked_mul(number("SLURM_CPUS_ON_NODE")?);

@@ -12,7 +12,7 @@ use ossc_preload::protocol::VLLM_READY_TIMEOUT;
 /// Options of vLLM, SGLang and torchrun with the address of the first node.
 const OPTIONS: [&str; 5] =
     ["--master-addr", "--data-parallel-address", "-dpa", "--dist-init-addr", "--nccl-init-addr"];
-/// The same in the variables of LeaderWorkerSet, Ray and PyTorch's launchers.
+/// Environment variables of LeaderWorkerSet, Ray and PyTorch's launchers with that address.
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
 
 /// What a PROGRAM and its launcher say about other machines.
@@ -23,7 +23,7 @@ pub(crate) struct Nodes {
     pub(crate) has_others: bool,
     /// The PROGRAM is `ray start`.
     pub(crate) is_ray_node: bool,
-    /// Variables with which the engine waits for its model.
+    /// Environment variables that make the engine wait for its model.
     pub(crate) variables: Vec<(&'static str, OsString)>,
 }
 
@@ -44,6 +44,7 @@ impl Nodes {
         let hosts = named.filter_map(host_of).map(str::to_owned).chain(of_slurm);
         let first = hosts.min_by_key(|host| !is_remote(host));
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
+
         let (name, seconds) = VLLM_READY_TIMEOUT;
         let has_timeout = start.is_some_and(|start| start.program.contains("vllm"));
         Self {
@@ -62,7 +63,7 @@ pub(super) fn is_ray_start(words: &[String]) -> bool {
     strip_command(words, "ray start").is_some()
 }
 
-/// The host in `HOST`, `HOST:PORT` or a URL. `None` for the words with which a first node means itself.
+/// The host in `HOST`, `HOST:PORT` or a URL. `None` for placeholders by which a first node refers to itself.
 fn host_of(address: &str) -> Option<&str> {
     let address = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
     let host = match address.strip_prefix('[') {
@@ -70,6 +71,7 @@ fn host_of(address: &str) -> Option<&str> {
         None if address.parse::<IpAddr>().is_ok() => address,
         None => address.split(':').next()?,
     };
+
     (!["", "auto", "local", "0.0.0.0", "::"].contains(&host)).then_some(host)
 }
 
@@ -82,6 +84,7 @@ fn first_of_slurm(list: &str) -> Option<String> {
         rest = after;
     }
     host.push_str(rest.split(',').next()?);
+
     (host != list).then_some(host)
 }
 

@@ -16,13 +16,13 @@ pub enum Preload {
     /// The program, its launcher or its loader is not known.
     #[default]
     Unknown,
-    /// It reads and maps its weights by the C library, so it can get their headers early.
+    /// The program reads and maps its weights through the C library, so it can receive their headers early.
     Headers,
-    /// It reads by other calls, such as io_uring, so its open(2) has to wait.
+    /// The program reads through other calls, such as io_uring, so its open(2) must wait.
     WholeFiles,
-    /// Its workers get the environment of `ray start`, so they have the library only if `run` has started that.
+    /// The workers inherit the environment of `ray start`, so they load the library only if `run` started Ray.
     RayWorkers,
-    /// Nothing, for this reason.
+    /// The library cannot serve the program, for this reason.
     Impossible(&'static str),
 }
 
@@ -37,6 +37,7 @@ impl Preload {
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
         let (wrappers, rest) = command_line::split_wrappers(words);
         let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
+
         if matches!(
             command_line::wrapper(rest),
             Some((Wrapper::OtherUser | Wrapper::Scheduler | Wrapper::Elsewhere, _))
@@ -49,10 +50,12 @@ impl Preload {
                 "the command replaces LD_PRELOAD; set that variable in front of ossc-agent",
             );
         }
+
         if is_ray_start(rest) {
             // The loaders of its workers are not known.
             return Self::WholeFiles;
         }
+
         let (Some(start), Some(first)) = (start, rest.first().map(|word| program_name(word))) else {
             return Self::Unknown;
         };

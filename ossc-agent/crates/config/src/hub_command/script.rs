@@ -1,6 +1,6 @@
 //! Searches a PROGRAM and its scripts for settings that keep a hub's client offline.
 //!
-//! An offline program cannot fetch a file that the load omits. Any assignment counts, whatever condition it stands under.
+//! An offline program cannot fetch a file that the load omits. Any assignment counts, even a conditional one.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,11 +9,11 @@ use ossc_base::text::parse_bool;
 use ossc_sys::process::find_program;
 use ossc_sys::{small_file, user_path};
 
-/// Largest script that is searched; a larger file is a compiled program.
+/// Size limit of a script that is searched; a larger file is a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
 pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
-/// The beginning of a model's folder in the cache of Hugging Face, and the commands and the function that list that cache.
+/// The prefix of a model's folder in the Hugging Face cache, and the commands and the function that list that cache.
 const LOOKUPS: [&str; 6] =
     ["models--", "cache ls", "cache list", "cache scan", "scan-cache", "scan_cache_dir"];
 
@@ -22,13 +22,14 @@ pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
     has_line(command, |line| names.iter().any(|name| sets(line, name)))
 }
 
-/// Whether they look into the cache without the hub, which they may still ask if the model is missing.
+/// Whether the command or its scripts look in the cache first. They may still ask the hub if the model is missing.
 pub(crate) fn tries_cache(command: &[OsString]) -> bool {
     has_line(command, |line| {
         sets(line, LOCAL_FILES_ONLY) || LOOKUPS.iter().any(|lookup| line.contains(lookup))
     })
 }
 
+/// Whether a line of the command, or of a script that it names, matches.
 fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
     command.iter().enumerate().any(|(at, word)| {
         let text = word.to_string_lossy();
@@ -36,6 +37,7 @@ fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
         let folders = std::env::var_os("PATH").filter(|_| at == 0).unwrap_or_default();
         let path = is_script.then(|| find_program(word.as_ref(), &folders, "".as_ref())).flatten();
         let script = path.as_deref().and_then(read_script).unwrap_or_default();
+
         text.lines().chain(script.lines()).any(&is_wanted)
     })
 }
@@ -45,7 +47,7 @@ fn read_script(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Takes `NAME=1` of a shell, and `["NAME"] = "1"` and `("NAME", "1")` of Python.
+/// Whether the line sets `name` to true: `NAME=1` in a shell, `["NAME"] = "1"` or `("NAME", "1")` in Python.
 fn sets(line: &str, name: &str) -> bool {
     let is_true = |rest: &str| {
         let rest = rest.trim_start_matches(['"', '\'', ']', ' ']).strip_prefix(['=', ','])?;

@@ -1,8 +1,8 @@
 //! Decides whether an engine behind a wrapper such as gosu or srun finds a load.
 //!
-//! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the cache of
-//! its user. Behind a scheduler, it is a cache on a shared file system. `hub_command` asks, and `ossc_base::command_line`
-//! has the table of wrappers.
+//! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the
+//! target user's cache. Behind a scheduler, it is a cache on a shared file system. `hub_command` calls this module, and
+//! `ossc_base::command_line` lists the wrappers.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -60,7 +60,7 @@ impl Start<'_> {
     }
 }
 
-/// The environment that the engine gets from its wrappers: env(1) changes variables, and gosu sets `HOME`.
+/// The environment that the engine inherits from its wrappers: env(1) changes variables, and gosu sets `HOME`.
 pub(super) fn engine_environment(
     wrappers: &[String],
     inherited: &Environment,
