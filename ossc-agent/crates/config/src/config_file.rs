@@ -43,7 +43,8 @@ pub(super) fn read(path: &Path) -> Result<Json, Error> {
     let bytes = small_file::read_open(&file, MAX_FILE_BYTES).map_err(fail)?;
 
     let invalid = |problem| Error::Invalid { path: path.to_owned(), problem };
-    parse(&text::decode(&bytes).map_err(|error| invalid(error.to_string()))?).map_err(invalid)
+    let text = text::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
+    parse(&text).map_err(invalid)
 }
 
 /// Parses the text of a configuration file. An empty one has no settings.
@@ -80,7 +81,8 @@ pub(super) fn keep_machine_keys(file: &mut Json) {
 /// Removes a key, which may be `section.key`, however it is spelled.
 pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
     let (section, key) = name.split_once('.').unwrap_or(("", name));
-    let Json::Object(entries) = (if section.is_empty() { object } else { value_of(object, section)? }) else {
+    let parent = if section.is_empty() { object } else { value_of(object, section)? };
+    let Json::Object(entries) = parent else {
         return None;
     };
 
@@ -95,8 +97,9 @@ pub(super) fn set(object: &mut Json, name: &str, value: Json) {
     if !section.is_empty() && !matches!(value_of(object, section), Some(Json::Object(_))) {
         set(object, section, Json::Object(Vec::new()));
     }
-    let inside = if section.is_empty() { Some(object) } else { value_of(object, section) };
-    if let Some(Json::Object(entries)) = inside {
+
+    let parent = if section.is_empty() { Some(object) } else { value_of(object, section) };
+    if let Some(Json::Object(entries)) = parent {
         entries.push((key.to_owned(), value));
     }
 }

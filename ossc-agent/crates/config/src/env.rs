@@ -79,8 +79,8 @@ impl Environment {
 
     /// Home directory of the user of this process. System services have no HOME.
     pub(super) fn home_dir(&self) -> Option<PathBuf> {
-        let of_user = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
-        self.get("HOME").map(PathBuf::from).or_else(of_user)
+        let from_passwd = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
+        self.get("HOME").map(PathBuf::from).or_else(from_passwd)
     }
 
     /// The user for whom sudo started this process.

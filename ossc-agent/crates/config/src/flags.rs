@@ -434,7 +434,8 @@ pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString
 
     for argument in given {
         is_own &= argument != "--";
-        let cleaned = match argument.to_str().filter(|_| is_own) {
+        let cleaned = match argument.to_str() {
+            _ if !is_own => None,
             Some(text) if text.starts_with("--") => {
                 let value = text.split_once('=');
                 follows_flag = value.is_none();

@@ -14,7 +14,8 @@ use ossc_origin::{Hub, Variables as _};
 /// The model directory of a hub's model, if a path is its URL.
 pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf> {
     let (kind, location) = ossc_origin::parse_url(path.to_str()?)?;
-    let (cache, repository) = (kind.hub?, location.ok()?.bucket);
+    let cache = kind.hub?;
+    let repository = location.ok()?.bucket;
     let model_dir = |starts_engine| {
         let home = home_dir(env, starts_engine);
         Some((cache.folder)(&repository, env, home.as_deref())?.join(HubCache::MODEL_DIR))
@@ -27,7 +28,8 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
 /// The cache in which the hub's clients would store the model.
 pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environment) -> Option<HubCache> {
     let source = spec.sources.first()?;
-    let (clients, home) = (source.kind.hub?, home_dir(env, !command.is_empty()));
+    let clients = source.kind.hub?;
+    let home = home_dir(env, !command.is_empty());
     let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
     let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
     Some(HubCache::new(clients.hub, folder, revision))
@@ -52,7 +54,7 @@ pub(super) fn use_cache(
     let has_own_client = program.has_own_client;
     let weights = Some(program.weights.clone());
     let is_offline = script::sets_any(command, offline_variables)
-        || !subcommand.is_run() && script::sets_any(command, &[script::LOCAL_FILES_ONLY]);
+        || (!subcommand.is_run() && script::sets_any(command, &[script::LOCAL_FILES_ONLY]));
     let (client, weights) = if is_offline {
         // The program receives the files of a download, unless it names a GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
@@ -71,10 +73,17 @@ pub(super) fn use_cache(
     spec.files.model_dir = cache.model_dir();
     spec.hub_cache = Some(cache);
     spec.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
+
+    prefix_to_patterns(source);
+    (client, weights)
+}
+
+/// Turns the path of a part of a repository into patterns, because its files must stay in their folders in the cache.
+fn prefix_to_patterns(source: &mut ossc_origin::Config) {
     let part = std::mem::take(&mut source.prefix);
     let part = part.trim_end_matches('/');
     if part.is_empty() {
-        return (client, weights);
+        return;
     }
 
     for pattern in source.include.iter_mut().chain(&mut source.exclude) {
@@ -83,14 +92,17 @@ pub(super) fn use_cache(
     if source.include.is_empty() {
         source.include.push(part.to_owned());
     }
-    (client, weights)
 }
 
 /// Home directory of the user who runs the engine. That is root if `sudo ossc-agent` starts it, else sudo's caller.
 pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf> {
-    let caller = env.get("SUDO_UID").filter(|_| !starts_engine).and_then(|uid| uid.parse().ok());
-    let caller = caller.and_then(|uid| User::from_uid(Uid::from_raw(uid)).ok().flatten());
-    caller.map(|user| user.dir).or_else(|| env.home_dir())
+    if !starts_engine
+        && let Some(uid) = env.get("SUDO_UID").and_then(|uid| uid.parse().ok())
+        && let Ok(Some(caller)) = User::from_uid(Uid::from_raw(uid))
+    {
+        return Some(caller.dir);
+    }
+    env.home_dir()
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ pub(super) struct NamedModel {
 pub(super) struct NoModel {
     pub(super) reason: String,
     /// The engine reads a model of a hub, but not from the cache.
-    pub(super) is_of_hub: bool,
+    pub(super) is_hub_model: bool,
     /// The engine names a model that it has to read by itself, so that no option of ossc would help.
     pub(super) is_final: bool,
 }
@@ -74,7 +74,7 @@ struct Start<'a> {
     /// The programs that start it, with their arguments.
     wrappers: &'a [String],
     /// Whether `ossc-agent run` starts it.
-    is_of_run: bool,
+    is_run: bool,
     program: &'static str,
     engine: &'static Engine,
     arguments: Arguments,
@@ -93,13 +93,9 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
 
     let Some(start) = start else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
-        // A whole command in quotes may have a secret.
-        let word = rest.first().map_or("", String::as_str);
-        let name =
-            word.split(' ').next().filter(|first| !first.contains('/')).unwrap_or_else(|| program_name(word));
-        let name = escape_control(if name.is_empty() { "the command" } else { name });
-        let reason = format!("{name} is not a known engine, such as `vllm serve` or llama-server");
-        // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
+        let reason = unknown_engine_reason(rest);
+
+        // The other programs of llama.cpp have the same options, and so do scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
         let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
@@ -112,35 +108,48 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
         None => start.env.clone(),
     };
-    (
-        Program {
-            env,
-            weights,
-            has_own_client: start.engine.has_own_client,
-            local_copy: None,
-            source_copy: None,
-            preload,
-            nodes,
-            memory,
-        },
-        start.models(),
-    )
+
+    let program = Program {
+        env,
+        weights,
+        has_own_client: start.engine.has_own_client,
+        local_copy: None,
+        source_copy: None,
+        preload,
+        nodes,
+        memory,
+    };
+    (program, start.models())
+}
+
+/// Explains that the program of this command is not a known engine.
+fn unknown_engine_reason(command: &[String]) -> String {
+    // Show only the program's name, because a whole command in quotes may contain a secret.
+    let word = command.first().map_or("", String::as_str);
+    let name =
+        word.split(' ').next().filter(|first| !first.contains('/')).unwrap_or_else(|| program_name(word));
+    let name = escape_control(if name.is_empty() { "the command" } else { name });
+
+    format!("{name} is not a known engine, such as `vllm serve` or llama-server")
 }
 
 /// The environment after each env(1) among the wrappers has changed it.
 fn environment(wrappers: &[String], env: &Environment) -> Environment {
-    let (mut words, mut env, mut is_of_env) = (wrappers.iter().map(String::as_str), env.clone(), false);
+    let mut words = wrappers.iter().map(String::as_str);
+    let mut env = env.clone();
+    let mut is_inside_env = false;
+
     while let Some(word) = words.next() {
         match (word, word.split_once('=')) {
-            ("-u" | "--unset", _) if is_of_env => env = env.without(words.next().unwrap_or_default()),
-            (_, Some(("--unset", name))) if is_of_env => env = env.without(name),
-            ("-C" | "--chdir", _) if is_of_env => _ = words.next(),
-            // The home directory is that of the user then.
-            ("-i" | "-" | "--ignore-environment", _) if is_of_env => {
+            ("-u" | "--unset", _) if is_inside_env => env = env.without(words.next().unwrap_or_default()),
+            (_, Some(("--unset", name))) if is_inside_env => env = env.without(name),
+            ("-C" | "--chdir", _) if is_inside_env => _ = words.next(),
+            // Keep `HOME`: the program falls back to the user's home directory.
+            ("-i" | "-" | "--ignore-environment", _) if is_inside_env => {
                 env = env.get("HOME").map(|home| ("HOME", home)).into_iter().collect();
             }
-            (_, Some((name, value))) if is_of_env => env = env.with(name, value),
-            _ => is_of_env = program_name(word) == "env" || is_of_env && word.starts_with('-'),
+            (_, Some((name, value))) if is_inside_env => env = env.with(name, value),
+            _ => is_inside_env = program_name(word) == "env" || (is_inside_env && word.starts_with('-')),
         }
     }
     env
@@ -148,7 +157,7 @@ fn environment(wrappers: &[String], env: &Environment) -> Environment {
 
 impl<'a> Start<'a> {
     /// Finds the engine behind any programs, because an unknown one, such as `uv run`, usually starts it here.
-    fn find(words: &'a [String], is_of_run: bool, env: &Environment) -> Option<Self> {
+    fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
             ENGINES.iter().find_map(|engine| {
@@ -156,8 +165,8 @@ impl<'a> Start<'a> {
                     engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
                 let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
                 let arguments = Arguments::with_config_file(rest);
-                let env = wrappers::engine_environment(wrappers, env, is_of_run);
-                Some(Self { words, wrappers, is_of_run, program, engine, arguments, env }.with_variables())
+                let env = wrappers::engine_environment(wrappers, env, is_run);
+                Some(Self { words, wrappers, is_run, program, engine, arguments, env }.with_variables())
             })
         })
     }
@@ -172,18 +181,16 @@ impl<'a> Start<'a> {
 
         for &(name, variable) in self.engine.variables {
             // vLLM also takes `--hf-token true`, for the stored token.
-            if let Some((_, value)) =
-                self.setting(&[name]).filter(|(_, it)| !it.is_empty() && parse_bool(it).is_none())
+            if let Some((_, value)) = self.setting(&[name])
+                && !value.is_empty()
+                && parse_bool(value).is_none()
             {
                 self.env = self.env.clone().with(variable, value);
             }
         }
-        if self
-            .engine
-            .offline
-            .iter()
-            .any(|name| self.arguments.has(name) || self.env.get_bool(name) == Some(true))
-        {
+
+        let is_on = |name: &&str| self.arguments.has(name) || self.env.get_bool(name) == Some(true);
+        if self.engine.offline.iter().any(is_on) {
             self.env = self.env.with("HF_HUB_OFFLINE", "1");
         }
         self
@@ -200,8 +207,8 @@ impl<'a> Start<'a> {
     fn named(&self) -> Result<(&str, String), &'static str> {
         // Beside that option, a later word is one of several values of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
-        let positional = self.arguments.positional(has_option).filter(|_| self.engine.is_positional);
-        // Where the subcommand is optional, a name without an organization may be another one.
+        let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
+        // Where the subcommand is optional, a name without an organization may be another subcommand.
         let positional =
             positional.filter(|name| name.contains('/') || !self.engine.subcommands.contains(&""));
 
@@ -217,7 +224,11 @@ impl<'a> Start<'a> {
     fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Weights) {
         let (name, tag) = named.split_once(':').filter(|(_, tag)| !tag.contains('/')).unzip();
         let weights = (self.engine.weights)(&self.arguments, tag);
-        (name.filter(|_| matches!(weights, Weights::Gguf { .. })).unwrap_or(named), weights)
+
+        match name {
+            Some(name) if matches!(weights, Weights::Gguf { .. }) => (name, weights),
+            _ => (named, weights),
+        }
     }
 
     fn models(&self) -> Result<Vec<NamedModel>, NoModel> {
@@ -231,63 +242,63 @@ impl<'a> Start<'a> {
             {
                 self.copied_model(named).map_err(|reason| NoModel {
                     reason,
-                    is_of_hub: false,
-                    is_final: self.is_of_run,
+                    is_hub_model: false,
+                    is_final: self.is_run,
                 })?
             }
             _ => self.model(named, &argument, engine.revision)?,
         };
-        // A name without an organization is a method, such as vLLM's `ngram`.
-        let draft = self.setting(engine.draft).filter(|(_, name)| name.contains('/') && *name != named);
-        let draft = draft.and_then(|(option, name)| {
-            let model = self.model(name, &format!("{option} {name}"), engine.draft_revision).ok()?;
-            // The options that name a GGUF file or a projector are for the main model.
-            let weights = match model.weights {
-                Weights::Gguf { .. } => {
-                    Weights::Gguf { tag: name.split(':').nth(1).map(str::to_owned), has_projector: false }
-                }
-                weights => weights,
-            };
-            Some(NamedModel { weights, ..model })
-        });
+        let draft = self.draft_model(named);
+
         Ok([main].into_iter().chain(draft).collect())
     }
 
-    /// The model with this name, at the revision that one of these settings has.
+    /// The draft model of speculative decoding, if it differs from the main model and can be loaded.
+    fn draft_model(&self, main_name: &str) -> Option<NamedModel> {
+        let (option, name) = self.setting(self.engine.draft)?;
+        // A name without an organization is a method, such as vLLM's `ngram`.
+        if !name.contains('/') || name == main_name {
+            return None;
+        }
+
+        let mut model = self.model(name, &format!("{option} {name}"), self.engine.draft_revision).ok()?;
+        // The options that name a GGUF file or a projector apply to the main model.
+        if matches!(model.weights, Weights::Gguf { .. }) {
+            model.weights =
+                Weights::Gguf { tag: name.split(':').nth(1).map(str::to_owned), has_projector: false };
+        }
+        Some(model)
+    }
+
+    /// The model with this name, at the revision that one of these settings specifies.
     fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
         let Self { program, engine, .. } = self;
-        let fail = |reason: String, is_of_hub| NoModel {
-            reason: escape_control(&reason),
-            is_of_hub,
-            is_final: false,
-        };
+        let not_on_hub =
+            |reason: &str| NoModel { reason: escape_control(reason), is_hub_model: false, is_final: false };
+        let not_cached = |reason: &str| NoModel { is_hub_model: true, ..not_on_hub(reason) };
+
         let (name, weights) = self.split_tag(named);
         if engine.takes_paths && Path::new(name).exists() {
-            return Err(fail(format!("{name} is a local path"), false));
+            return Err(not_on_hub(&format!("{name} is a local path")));
         }
         if !source_url::is_repository(name.split('@').next().unwrap_or(name)) {
-            return Err(fail(
-                format!("{} is not the name of a model of a hub", source_url::shown(named)),
-                false,
-            ));
+            let reason = format!("{} is not the name of a model of a hub", source_url::shown(named));
+            return Err(not_on_hub(&reason));
         }
 
         if let Some(reason) = self.other_place() {
-            return Err(fail(reason, true));
+            return Err(not_cached(&reason));
         }
         let is_modelscope = self.uses_modelscope();
         if is_modelscope && self.arguments.has("--download-dir") {
-            return Err(fail(
-                "with --download-dir, the client of ModelScope does not read its cache".to_owned(),
-                true,
-            ));
+            return Err(not_cached("with --download-dir, the client of ModelScope does not read its cache"));
         }
 
         let scheme = if is_modelscope { "ms" } else { "hf" };
         let revision = self.setting(revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
         if source_url::parse(&url).is_err() {
-            return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
+            return Err(not_cached("--revision names no branch, tag or commit"));
         }
 
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
@@ -309,18 +320,21 @@ impl<'a> Start<'a> {
         let Self { program, engine, arguments, .. } = self;
         let has_draft_url = self.setting(engine.draft).is_some_and(|(_, draft)| draft.contains("://"));
         let format = arguments.value("--load-format");
-        if !self.is_of_run {
+
+        if !self.is_run {
             return Err("only `ossc-agent run` takes a URL from the command".to_owned());
-        } else if self.has_ray_workers() {
+        }
+        if self.has_ray_workers() {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
-        } else if format == Some("remote") || format.is_none() && arguments.has("--model-loader-extra-config")
-        {
+        }
+        if format == Some("remote") || (format.is_none() && arguments.has("--model-loader-extra-config")) {
             // vLLM chooses its streamer for a URL, and its loader of folders refuses the streamer's settings.
             return Err(format!(
                 "with these options, {program} reads no folder; --load-format runai_streamer does"
             ));
-        } else if has_draft_url && format.is_none_or(|format| format == "auto") {
-            // The draft model gets the loader of the main one.
+        }
+        if has_draft_url && format.is_none_or(|format| format == "auto") {
+            // The draft model uses the main model's loader.
             return Err(format!(
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
@@ -330,10 +344,13 @@ impl<'a> Start<'a> {
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }
-        self.other_place().map_or(Ok(()), Err)?;
+        if let Some(reason) = self.other_place() {
+            return Err(reason);
+        }
         source_url::parse(url).map_err(|error| error.to_string())?;
-        let (argument, local_copy) =
-            (format!("{program} {}", source_url::shown(url)), LocalCopy::new(self, url));
+
+        let argument = format!("{program} {}", source_url::shown(url));
+        let local_copy = LocalCopy::new(self, url);
         let weights = (engine.weights)(arguments, None);
         Ok(NamedModel { url: url.to_owned(), argument, weights, local_copy: Some(local_copy) })
     }

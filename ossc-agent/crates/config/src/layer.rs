@@ -44,7 +44,7 @@ impl<T: Value> Layer for T {
     }
 
     fn given(&self, name: &str) -> Vec<String> {
-        self.is_given().then(|| name.to_owned()).into_iter().collect()
+        if self.is_given() { vec![name.to_owned()] } else { Vec::new() }
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::config_file::{keep_machine_keys, remove_placeholders, set, take, value_of};
 use super::flags::VARIABLES;
-use super::hub_command::{self, NoModel, Program};
+use super::hub_command::{self, NamedModel, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
 use super::{Environment, Error, Flags, RunProcess, Subcommand, Volume, lenient};
@@ -57,68 +57,110 @@ struct FileSources {
 /// Merges flags, environment and file. `path` is the file's path, for error messages.
 pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -> Result<Merged, Error> {
     let mut file = if let Json::Null = file { Json::Object(Vec::new()) } else { file };
-    let mut urls = given_urls(flags, env);
+    let urls = given_urls(flags, env);
     let (program, named) = hub_command::find(flags, env);
-    let is_named = named.as_ref().map_or_else(|error| error.is_of_hub, |_| true);
-    let is_for_hub = urls.first().map_or(is_named, |url| source_url::is_of_hub(url));
-    remove_placeholders(&mut file, is_for_hub);
-    if let Some(old) = take(&mut file, "ossPath").filter(|url| !lenient::is_unset(url)) {
-        set(&mut file, "from", old);
-    }
-    if flags.subcommand.is_run() && flags.config.is_none() && is_for_hub {
-        keep_machine_keys(&mut file);
-    }
-    let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
-    if is_beside_service(flags, &urls, &of_file) {
+
+    let names_hub_model = match &named {
+        Ok(_) => true,
+        Err(error) => error.is_hub_model,
+    };
+    let is_for_hub = urls.first().map_or(names_hub_model, |url| source_url::is_hub_url(url));
+    prepare_file(&mut file, flags, is_for_hub);
+
+    let file_urls = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
+    if is_beside_service(flags, &urls, &file_urls) {
         take(&mut file, "http");
     }
-    urls = urls.over(of_file.clone());
-    let mut merged = Merged { program, model_count: 1, ..Merged::default() };
+
     let has_model_dir = flags.model_dir.is_some()
         || env.get("MODEL_DIR").is_some()
         || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
-    if urls.is_empty() && !flags.command.is_empty() {
-        let named = named.map_err(|NoModel { reason, is_final, .. }| Error::NoModel {
-            reason,
-            advice: if is_final { "the engine reads its URL itself" } else { advice_for(&flags.command) },
-        })?;
-        merged.model_count = named.len();
-        let model = selected(named, flags)?;
-        (urls, merged.named_by, merged.program.weights) =
-            (vec![model.url], Some(model.argument), model.weights);
-        merged.program.local_copy = model.local_copy;
-    } else if flags.subcommand.is_run()
-        && urls.len() > 1
-        && !has_model_dir
-        && urls.iter().all(|url| source_url::is_of_hub(url))
-    {
-        // Each has its own folder in the cache. In a model directory they would be the sources of one model.
-        merged.model_count = urls.len();
-        urls = vec![selected(urls, flags)?];
-    } else if let Some(model) = named.into_iter().flatten().next()
-        && urls.iter().any(|url| source_url::is_same(url, &model.url))
-    {
-        merged.program.source_copy = model.local_copy;
+    let mut merged = Merged { program, model_count: 1, ..Merged::default() };
+    let mut urls = merged.select_model(flags, urls.over(file_urls.clone()), named, has_model_dir)?;
+    if urls.is_empty() {
+        // The missing URL is reported later.
+        urls.push(String::new());
     }
-    // An error about a missing URL comes later.
-    urls.resize(urls.len().max(1), String::new());
+
     let parse = |url: &String| source_url::parse(url).unwrap_or_default();
-    let of_file = of_file.first().map(parse);
-    // The engine's variables say which store its URL means.
+    let file_source = file_urls.first().map(parse);
+    // The engine's environment determines which store its URL means.
     let env = if merged.program.local_copy.is_some() { &merged.program.env } else { env };
-    let layers = Layers { flags, env, file, path, of_file, sources: urls.iter().map(parse).collect() };
+    let layers = Layers { flags, env, file, path, file_source, sources: urls.iter().map(parse).collect() };
+
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
-        let (settings, unknown) = layers.merge_for(source, index > 0)?;
-        let settings =
-            Flags { from: Some(url).filter(|url| !url.is_empty()).into_iter().collect(), ..settings };
+        let (mut settings, unknown) = layers.merge_for(source, index > 0)?;
+        settings.from = if url.is_empty() { Vec::new() } else { vec![url] };
+
         if index == 0 {
-            (merged.settings, merged.unknown) = (settings, unknown);
+            merged.settings = settings;
+            merged.unknown = unknown;
         } else {
             merged.further.push(settings);
         }
     }
 
     Ok(merged)
+}
+
+/// Renames the Connector's key `ossPath`, and removes the keys that do not apply to this command.
+fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
+    remove_placeholders(file, is_for_hub);
+
+    if let Some(url) = take(file, "ossPath")
+        && !lenient::is_unset(&url)
+    {
+        set(file, "from", url);
+    }
+
+    if flags.subcommand.is_run() && flags.config.is_none() && is_for_hub {
+        keep_machine_keys(file);
+    }
+}
+
+impl Merged {
+    /// Selects the model to load, from the `urls` of the settings or from those that the PROGRAM has `named`.
+    ///
+    /// Returns the URLs of the model's sources.
+    fn select_model(
+        &mut self,
+        flags: &Flags,
+        urls: Vec<String>,
+        named: Result<Vec<NamedModel>, NoModel>,
+        has_model_dir: bool,
+    ) -> Result<Vec<String>, Error> {
+        if urls.is_empty() && !flags.command.is_empty() {
+            let named = named.map_err(|NoModel { reason, is_final, .. }| Error::NoModel {
+                reason,
+                advice: if is_final { "the engine reads its URL itself" } else { advice_for(&flags.command) },
+            })?;
+            self.model_count = named.len();
+
+            let model = selected(named, flags)?;
+            self.named_by = Some(model.argument);
+            self.program.weights = model.weights;
+            self.program.local_copy = model.local_copy;
+            return Ok(vec![model.url]);
+        }
+
+        // Each model of a hub has its own folder in the cache. In a model directory they would be sources of one model.
+        if flags.subcommand.is_run()
+            && urls.len() > 1
+            && !has_model_dir
+            && urls.iter().all(|url| source_url::is_hub_url(url))
+        {
+            self.model_count = urls.len();
+            return Ok(vec![selected(urls, flags)?]);
+        }
+
+        if let Ok(models) = named
+            && let Some(model) = models.into_iter().next()
+            && urls.iter().any(|url| source_url::is_same(url, &model.url))
+        {
+            self.program.source_copy = model.local_copy;
+        }
+        Ok(urls)
+    }
 }
 
 /// Whether this is a download of another model than the one that the default file gives to the node's service.
@@ -164,9 +206,9 @@ fn advice_for(command: &[OsString]) -> &'static str {
 
 /// The URLs of the flags, else those of the environment.
 pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
-    let of_env = env.get("OSSC_FROM").or_else(|| env.get("OSS_PATH")).map(source_url::split);
-    let of_flags: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
-    of_flags.over(of_env.unwrap_or_default())
+    let env_urls = env.get("OSSC_FROM").or_else(|| env.get("OSS_PATH")).map(source_url::split);
+    let flag_urls: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
+    flag_urls.over(env_urls.unwrap_or_default())
 }
 
 /// The settings as they are given, and the sources of the model.
@@ -176,9 +218,16 @@ struct Layers<'a> {
     file: Json,
     path: &'a Path,
     /// The first source in the file.
-    of_file: Option<SourceUrl>,
+    file_source: Option<SourceUrl>,
     /// At least one.
     sources: Vec<SourceUrl>,
+}
+
+/// An environment variable that is set, with the key of the file that it overrides.
+struct Override<'a> {
+    variable: &'static str,
+    key: &'static str,
+    text: &'a str,
 }
 
 impl Layers<'_> {
@@ -186,25 +235,10 @@ impl Layers<'_> {
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
         // Settings that do not name their store apply to the store of the first source.
         let is_in_first = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
-        let mut all = self.file.clone();
-        let is_in_file = match &self.of_file {
-            Some(of_file) => source.is_in_store_of(of_file),
-            None => is_in_first && (*source.kind == OSS || !has_endpoint_of_oss(&all)),
-        };
-        if !is_in_file {
-            STORE_KEYS.iter().for_each(|key| drop(take(&mut all, key)));
-        }
-        let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
-        let variables: Vec<_> = (source.kind.variables.iter().filter(|(variable, _)| is_used(variable)))
-            .chain(VARIABLES.iter().filter(|(_, key)| is_in_first || !STORE_KEYS.contains(key)))
-            .filter_map(|&(variable, key)| {
-                // Each line of a list of nodes may have a comment, and `get` ends at the first one.
-                let lines =
-                    self.env.get_raw(variable).filter(|text| key == "peers.seeds" && text.contains('\n'));
-                Some((variable, key, lines.or_else(|| self.env.get(variable))?))
-            })
-            .collect();
-        for (_, key, text) in &variables {
+        let mut all = self.file_for(source, is_in_first);
+
+        let overrides = self.overrides_for(source, is_in_first);
+        for Override { key, text, .. } in &overrides {
             let value = Json::String((*text).to_owned().into());
             // Wrap the text in a list, so that a comma in a comment does not split it.
             let has_comments = *key == "peers.seeds" && text.contains('#');
@@ -220,39 +254,97 @@ impl Layers<'_> {
         }
 
         let (given, unknown) = lenient::from_json::<Flags>(&all).map_err(|problem| {
-            let mut is_used =
-                |key, text| take(&mut all, key).is_some_and(|value| value.as_str() == Some(text));
-            let of_variable = variables
-                .iter()
-                .rev()
-                .filter(|(_, key, text)| is_used(key, text))
-                .find_map(|(name, key, text)| check_alone(name, key, text));
-            let problem = problem.to_string();
-            of_variable.unwrap_or_else(|| Error::Invalid { path: self.path.to_owned(), problem })
+            invalid_variable(&mut all, &overrides).unwrap_or_else(|| Error::Invalid {
+                path: self.path.to_owned(),
+                problem: problem.to_string(),
+            })
         })?;
 
         let region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(given);
         if is_further && source.location.endpoint.is_some() {
-            (settings.endpoint, settings.region) =
-                (source.location.endpoint.clone(), source.location.region.clone());
+            settings.endpoint.clone_from(&source.location.endpoint);
+            settings.region.clone_from(&source.location.region);
         } else {
             settings.endpoint = settings.endpoint.or_else(|| source.location.endpoint.clone());
             settings.region = region.or(settings.region);
         }
-        let of_volume = |key| self.env.get(&Volume::store_variable(source.kind, key)).map(str::to_owned);
-        settings.endpoint = settings.endpoint.or(of_volume("endpoint"));
-        settings.credentials = of_volume("credentials").or(settings.credentials);
-        // The other keys in the environment are for the first store of the same kind.
-        let is_of_kind = |other: &&SourceUrl| other.kind == source.kind && other.location.profile.is_none();
-        if let Some(profile) = &source.location.profile {
-            (settings.profile, settings.credentials) =
-                (Some(profile.clone()), of_volume("credentials").or(Some("file".to_owned())));
-        } else if !self.sources.iter().find(is_of_kind).is_none_or(|first| source.is_in_store_of(first)) {
-            settings.credentials = Some("anonymous".to_owned());
-        }
+        settings.endpoint = settings.endpoint.or(self.volume_setting(source, "endpoint"));
+        self.choose_credentials(source, &mut settings);
+
         Ok((settings, unknown))
     }
+
+    /// A copy of the file, without the settings of its store if the source is in another one.
+    fn file_for(&self, source: &SourceUrl, is_in_first: bool) -> Json {
+        let mut file = self.file.clone();
+        let is_in_file_store = match &self.file_source {
+            Some(file_source) => source.is_in_store_of(file_source),
+            None => is_in_first && (*source.kind == OSS || !has_endpoint_of_oss(&file)),
+        };
+
+        if !is_in_file_store {
+            for key in STORE_KEYS {
+                take(&mut file, key);
+            }
+        }
+        file
+    }
+
+    /// The environment variables that are set and apply to this source. A later one overrides an earlier one.
+    fn overrides_for(&self, source: &SourceUrl, is_in_first: bool) -> Vec<Override<'_>> {
+        let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
+        let for_kind = source.kind.variables.iter().filter(|(variable, _)| is_used(variable));
+        let general = VARIABLES.iter().filter(|(_, key)| is_in_first || !STORE_KEYS.contains(key));
+
+        let mut overrides = Vec::new();
+        for &(variable, key) in for_kind.chain(general) {
+            let text = match self.env.get_raw(variable) {
+                // Each line of a list of nodes may have a comment, and `get` stops at the first one.
+                Some(lines) if key == "peers.seeds" && lines.contains('\n') => Some(lines),
+                _ => self.env.get(variable),
+            };
+            if let Some(text) = text {
+                overrides.push(Override { variable, key, text });
+            }
+        }
+        overrides
+    }
+
+    /// Applies the credentials of a volume or of the URL's profile, and withholds those of another store.
+    fn choose_credentials(&self, source: &SourceUrl, settings: &mut Flags) {
+        let volume_credentials = self.volume_setting(source, "credentials");
+        if let Some(profile) = &source.location.profile {
+            settings.profile = Some(profile.clone());
+            settings.credentials = volume_credentials.or(Some("file".to_owned()));
+            return;
+        }
+
+        // The other keys in the environment belong to the first store of the same kind.
+        let first_of_kind =
+            self.sources.iter().find(|other| other.kind == source.kind && other.location.profile.is_none());
+        if first_of_kind.is_some_and(|first| !source.is_in_store_of(first)) {
+            settings.credentials = Some("anonymous".to_owned());
+        } else if volume_credentials.is_some() {
+            settings.credentials = volume_credentials;
+        }
+    }
+
+    /// A setting that the CSI driver passes for the sources of this kind.
+    fn volume_setting(&self, source: &SourceUrl, key: &str) -> Option<String> {
+        self.env.get(&Volume::store_variable(source.kind, key)).map(str::to_owned)
+    }
+}
+
+/// The error of an environment variable whose value is in effect in `all`, and is invalid.
+fn invalid_variable(all: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
+    for &Override { variable, key, text } in overrides.iter().rev() {
+        let is_in_effect = take(all, key).is_some_and(|value| value.as_str() == Some(text));
+        if is_in_effect && let Some(error) = check_alone(variable, key, text) {
+            return Some(error);
+        }
+    }
+    None
 }
 
 /// The flags without those for the store of the first source.
@@ -279,10 +371,14 @@ fn has_endpoint_of_oss(file: &Json) -> bool {
 
 /// Removes the values of `peers` if blocks are not shared. The keys stay, because one of them may be misspelled.
 fn forget_unused_peers(all: &mut Json) {
-    match (take(all, "peers.listen").filter(|listen| !lenient::is_unset(listen)), value_of(all, "peers")) {
-        (Some(listen), _) => set(all, "peers.listen", listen),
-        (None, Some(Json::Object(entries))) => entries.iter_mut().for_each(|(_, value)| *value = Json::Null),
-        (None, _) => {}
+    if let Some(listen) = take(all, "peers.listen")
+        && !lenient::is_unset(&listen)
+    {
+        set(all, "peers.listen", listen);
+    } else if let Some(Json::Object(entries)) = value_of(all, "peers") {
+        for (_, value) in entries {
+            *value = Json::Null;
+        }
     }
 }
 

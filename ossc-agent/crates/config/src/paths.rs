@@ -10,13 +10,21 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
         ("MODEL_DIR", &mut config.load.files.model_dir),
         ("state directory", &mut config.load.state_dir),
     ];
-    paths.extend(config.load.copy_dir.iter_mut().map(|path| ("copy directory", path)));
-    paths.extend(config.log.path.iter_mut().map(|path| ("log path", path)));
-    paths.extend(config.audit_path.iter_mut().map(|path| ("audit path", path)));
+    if let Some(path) = &mut config.load.copy_dir {
+        paths.push(("copy directory", path));
+    }
+    if let Some(path) = &mut config.log.path {
+        paths.push(("log path", path));
+    }
+    if let Some(path) = &mut config.audit_path {
+        paths.push(("audit path", path));
+    }
     paths.extend(config.agent.targets.cgroups.iter_mut().map(|path| ("--cgroup", path)));
 
     for source in &mut config.load.sources {
-        paths.extend(source.ca_file.iter_mut().map(|path| ("CA file", path)));
+        if let Some(path) = &mut source.ca_file {
+            paths.push(("CA file", path));
+        }
         if let CredentialSource::Oidc(role) = &mut source.credentials {
             paths.push(("OIDC token file", &mut role.token_file));
         }

@@ -135,28 +135,28 @@ pub(super) fn resolve(
     has_key: bool,
     first_node: Option<&str>,
 ) -> Result<Option<Config>, Error> {
-    let mut seeds = match settings.peers_listen {
-        None if !has_key => return Ok(None),
-        listen => seeds(&settings.seeds, listen.map_or(DEFAULT_PORT, |it| it.port()))?,
-    };
+    if settings.peers_listen.is_none() && !has_key {
+        return Ok(None);
+    }
+
+    let default_port = settings.peers_listen.map_or(DEFAULT_PORT, |listen| listen.port());
+    let mut seeds = seeds(&settings.seeds, default_port)?;
     // The nodes of a seed have the same settings as this one, and so the same port.
     let port = seeds.first().and_then(|seed| seed.rsplit_once(':')?.1.parse().ok()).unwrap_or(DEFAULT_PORT);
     let listen = settings.peers_listen.unwrap_or((Ipv4Addr::UNSPECIFIED, port).into());
-    if seeds.is_empty() {
-        seeds.extend(first_node.map(|host| with_port(host, listen.port())));
+    if seeds.is_empty()
+        && let Some(host) = first_node
+    {
+        seeds.push(with_port(host, listen.port()));
     }
-    // A host name such as `cn-hangzhou.10.0.0.1` or `Node7.example.com` is accepted, and becomes one DNS label.
-    let name = |setting, text: Option<&str>| {
-        let parse = |text: &str| text.to_ascii_lowercase().replace('.', "-").parse::<Name>();
-        text.map(|text| parse(text).map_err(|error| Error::invalid_value(setting, text, error.to_string())))
-            .transpose()
-    };
+
     let weight = settings.peers_gbps.unwrap_or(1.0);
     if !weight.is_finite() || weight <= 0.0 {
         return Err(Error::invalid_value("peers gbps", weight.to_string(), "write a number above 0"));
     }
-    let cluster = settings.peers_cluster.as_deref().unwrap_or("ossc");
-    let Some(cluster) = name("OSSC_PEERS_CLUSTER", Some(cluster))? else { return Ok(None) };
+
+    let cluster = parse_name("OSSC_PEERS_CLUSTER", settings.peers_cluster.as_deref().unwrap_or("ossc"))?;
+    let optional_name = |setting, text: Option<&str>| text.map(|text| parse_name(setting, text)).transpose();
     let key = env.get(PEERS_KEY_VARIABLE).map(|key| Security::Key(Secret::new(key)));
 
     Ok(Some(Config {
@@ -166,8 +166,8 @@ pub(super) fn resolve(
         gossip: settings.peers_discovery != Some(Discovery::List),
         advertise: settings.peers_advertise.as_deref().map(advertise).transpose()?,
         cluster,
-        node: name("OSSC_PEERS_NODE", settings.peers_node.as_deref())?,
-        zone: name("OSSC_PEERS_ZONE", settings.peers_zone.as_deref())?,
+        node: optional_name("OSSC_PEERS_NODE", settings.peers_node.as_deref())?,
+        zone: optional_name("OSSC_PEERS_ZONE", settings.peers_zone.as_deref())?,
         weight,
         serve_rate: settings.peers_serve_rate.map(|rate| rate.0),
         serve_slots: settings
@@ -187,30 +187,46 @@ pub(super) fn resolve(
 fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
     let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split('#').next());
     let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)));
-    let seed = |word: &str| {
-        let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
-        let seed = seed.trim_start_matches('[');
-        // An IPv6 address keeps its brackets.
-        let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
-        match seed.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
-            _ if seed.parse::<IpAddr>().is_ok() => Ok(with_port(&seed, port)),
-            None => Ok(with_port(&seed, port)),
-            Some(Ok(_)) => Ok(seed),
-            Some(Err(_)) => Err(Error::invalid_value("peers", word, "write HOST or HOST:PORT")),
-        }
-    };
-    words.filter(|word| !word.trim_matches(['[', ']', '-']).is_empty()).map(seed).collect()
+    words
+        .filter(|word| !word.trim_matches(['[', ']', '-']).is_empty())
+        .map(|word| parse_seed(word, port))
+        .collect()
 }
 
-/// The advertised address. An IP address alone, as from a pod's `status.podIP`, gets the port 0.
+/// Normalizes one address to `HOST:PORT`.
+fn parse_seed(word: &str, default_port: u16) -> Result<String, Error> {
+    let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
+    let seed = seed.trim_start_matches('[');
+    // An IPv6 address keeps its brackets.
+    let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
+
+    if seed.parse::<IpAddr>().is_ok() {
+        return Ok(with_port(&seed, default_port));
+    }
+    match seed.rsplit_once(':') {
+        None => Ok(with_port(&seed, default_port)),
+        Some((_, port)) if port.parse::<u16>().is_ok() => Ok(seed),
+        Some(_) => Err(Error::invalid_value("peers", word, "write HOST or HOST:PORT")),
+    }
+}
+
+/// Turns a host name such as `cn-hangzhou.10.0.0.1` or `Node7.example.com` into one DNS label.
+fn parse_name(setting: &'static str, text: &str) -> Result<Name, Error> {
+    let label = text.to_ascii_lowercase().replace('.', "-");
+    label.parse::<Name>().map_err(|error| Error::invalid_value(setting, text, error.to_string()))
+}
+
+/// The advertised address. An IP address alone, as from a pod's `status.podIP`, is paired with port 0.
 fn advertise(text: &str) -> Result<SocketAddr, Error> {
     let address = text.parse().or_else(|_| with_port(text, 0).parse());
     address.map_err(|_| Error::invalid_value("OSSC_PEERS_ADVERTISE", text, "write IP or IP:PORT"))
 }
 
 fn with_port(host: &str, port: u16) -> String {
-    host.parse()
-        .map_or_else(|_| format!("{host}:{port}"), |address| SocketAddr::new(address, port).to_string())
+    match host.parse() {
+        Ok(address) => SocketAddr::new(address, port).to_string(),
+        Err(_) => format!("{host}:{port}"),
+    }
 }
 
 /// The manifest and its key, if they are set.

@@ -40,18 +40,19 @@ const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
 /// Builds the configuration of a run. Called by `cli` with the real environment, by tests with made-up ones.
 pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
-    let with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
+    let resolve_with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
+
     match read_file(flags, env) {
         // A broken default file belongs to the node's service, and must not block a user's program.
         Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
-            match with((Json::Null, PathBuf::new())) {
+            match resolve_with((Json::Null, PathBuf::new())) {
                 Ok(config) if config.hub_cache.is_some() || config.run.named_by.is_some() => Ok(config),
-                without if matches!(error, Error::Read { .. }) => without,
+                without_file if matches!(error, Error::Read { .. }) => without_file,
                 _ => Err(error),
             }
         }
-        file if flags.subcommand.is_run() => with(file?),
-        file => with(file?).map_err(|error| explain_missing(error, env)),
+        file if flags.subcommand.is_run() => resolve_with(file?),
+        file => resolve_with(file?).map_err(|error| explain_missing(error, env)),
     }
 }
 
@@ -68,9 +69,11 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         let Some(path) = source.path() else { continue };
 
         // Other programs use an environment variable of that name, too.
-        if let Some(text) = env.get("OSS_PATH").filter(|text| {
-            text.starts_with(['/', '.']) && flags.from.is_empty() && env.get("OSSC_FROM").is_none()
-        }) {
+        if let Some(text) = env.get("OSS_PATH")
+            && text.starts_with(['/', '.'])
+            && flags.from.is_empty()
+            && env.get("OSSC_FROM").is_none()
+        {
             let why = "it does not begin with oss://, s3:// or gs://; name a directory with --from";
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
@@ -89,9 +92,9 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
     }
 
     if spec.sources.iter().all(|source| source.path().is_some()) {
-        let most = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
+        let max_reads = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
             .unwrap_or(NonZeroU32::MIN);
-        spec.fetch.max_connections = spec.fetch.max_connections.min(most);
+        spec.fetch.max_connections = spec.fetch.max_connections.min(max_reads);
     }
     Ok(())
 }
@@ -129,8 +132,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         load,
         command: settings.command.clone(),
         log: log(settings),
-        // The first model has the address.
-        status_address: status_address(settings)?.filter(|_| flags.model_index == 0),
+        status_address: for_first_model(status_address(settings)?, flags),
         status_hosts: status_hosts(settings)?,
         audit_path: settings.audit_path.as_deref().map(audit_path),
         otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
@@ -156,7 +158,72 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     Ok(config)
 }
 
-/// The settings of the load. Also returns the cache of the PROGRAM's URL, if `run` has yet to choose a version there.
+/// Keeps a setting that listens on an address only for the first model, which owns that address.
+fn for_first_model<T>(setting: Option<T>, flags: &Flags) -> Option<T> {
+    if flags.model_index == 0 { setting } else { None }
+}
+
+/// Where a load places the model.
+#[derive(Default)]
+struct Placement {
+    /// `None` if no setting names a directory.
+    model_dir: Option<PathBuf>,
+    chosen: Option<ChosenVersion>,
+    /// Set if `run` must still choose a version in the cache.
+    url_cache: Option<UrlCache>,
+}
+
+/// Chooses the model directory: that of a download, one in the user's cache, or that of the settings.
+fn place_model(
+    flags: &Flags,
+    merged: &Merged,
+    sources: &[ossc_origin::Config],
+    env: &Environment,
+    engine_env: &Environment,
+) -> Result<Placement, Error> {
+    let Merged { settings, program, .. } = merged;
+    let in_cache =
+        program.local_copy.is_some() || (flags.in_cache && matches!(sources, [it] if !it.is_hub()));
+
+    // A download never uses the directory of the node's service.
+    if flags.subcommand == Subcommand::Download && !in_cache {
+        let model_dir = flags.model_dir.clone().unwrap_or_else(|| ".".into());
+        return Ok(Placement { model_dir: Some(model_dir), ..Placement::default() });
+    }
+
+    let chosen = ChosenVersion::of(env);
+
+    // Only the flag overrides the cache, because many images set MODEL_DIR for a purpose of their own.
+    if in_cache
+        && flags.model_dir.is_none()
+        && let [source] = sources
+    {
+        if let Some(chosen) = chosen {
+            let model_dir = Some(chosen.model_dir.clone());
+            return Ok(Placement { model_dir, chosen: Some(chosen), url_cache: None });
+        }
+
+        let download_weights = if flags.all_files { &Weights::All } else { &UrlCache::WEIGHTS };
+        let weights = if flags.in_cache { download_weights } else { &program.weights };
+        let url_cache = UrlCache::of(source, weights, engine_env)?;
+        let model_dir = Some(url_cache.folder.clone());
+        return Ok(Placement { model_dir, chosen: None, url_cache: Some(url_cache) });
+    }
+
+    // In Connector mode, the coordinator repeats a start with the version that it chose.
+    Ok(Placement { model_dir: settings.model_dir.clone(), chosen, url_cache: None })
+}
+
+fn copy_rule(settings: &Flags, env: &Environment) -> CopyRule {
+    match settings.disk_copy.unwrap_or_default() {
+        // The kubelet sets this variable in every container, even with `enableServiceLinks: false`.
+        DiskCopy::Auto if env.get("KUBERNETES_SERVICE_HOST").is_some() => CopyRule::InPod,
+        DiskCopy::Auto | DiskCopy::On => CopyRule::Always,
+        DiskCopy::Off => CopyRule::Never,
+    }
+}
+
+/// Builds the settings of the load. Also returns the cache of the PROGRAM's URL, if `run` must still choose a version.
 fn load_spec(
     flags: &Flags,
     merged: &Merged,
@@ -165,7 +232,7 @@ fn load_spec(
 ) -> Result<(LoadSpec, Option<UrlCache>), Error> {
     let Merged { settings, further, named_by, program, .. } = merged;
     // A source that the settings name does not receive the keys and tokens of the program.
-    let of_engine = if named_by.is_some() { &program.env } else { env };
+    let engine_env = if named_by.is_some() { &program.env } else { env };
     let volume_version = env.get(Volume::VERSION_VARIABLE).map(str::to_owned);
     let is_volume = volume_version.is_some();
 
@@ -176,50 +243,29 @@ fn load_spec(
     };
 
     let source = |settings| {
-        source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), warnings)
+        source::check(settings, engine_env, &fetch.nics, timeout, flags.profile.is_some(), warnings)
     };
     let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
-    let is_download = flags.subcommand == Subcommand::Download;
-    let (mut chosen, mut url_cache) = (None, None);
-    let in_cache =
-        program.local_copy.is_some() || flags.in_cache && matches!(&sources[..], [it] if !it.is_hub());
-    // A download takes no directory of the node's service.
-    let model_dir = if is_download && !in_cache {
-        Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
-    } else if let (true, [source], None) = (in_cache, &sources[..], &flags.model_dir) {
-        // Many images set MODEL_DIR for a purpose of their own.
-        chosen = ChosenVersion::of(env);
-        let of_download = if flags.all_files { &Weights::All } else { &UrlCache::WEIGHTS };
-        let weights = if flags.in_cache { of_download } else { &program.weights };
-        url_cache = chosen.is_none().then(|| UrlCache::of(source, weights, of_engine)).transpose()?;
-        chosen.as_ref().map(|it| &it.model_dir).or(url_cache.as_ref().map(|it| &it.folder)).cloned()
-    } else {
-        // The coordinator of the Connector's line repeats a start with its version.
-        chosen = ChosenVersion::of(env);
-        settings.model_dir.clone()
-    };
+
+    let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, env, engine_env)?;
+    let block_size = block_size(settings.block_size)?;
+    let has_peers_key = super::peers::has_key(flags, env);
+    let first_node = program.nodes.first.as_deref();
+    let peers = super::peers::resolve(&settings.peers, env, &fetch.nics, has_peers_key, first_node)?;
+
     let mut spec = LoadSpec {
         sources,
-        files: ossc_modeldir::Config {
-            model_dir: model_dir.clone().unwrap_or_default(),
-            block_size: block_size(settings.block_size)?,
-        },
-        // The first model has the address.
-        peers: super::peers::resolve(
-            &settings.peers,
-            env,
-            &fetch.nics,
-            super::peers::has_key(flags, env),
-            program.nodes.first.as_deref(),
-        )?
-        .filter(|_| flags.model_index == 0),
+        files: ossc_modeldir::Config { model_dir: model_dir.clone().unwrap_or_default(), block_size },
+        peers: for_first_model(peers, flags),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
         other_copies: chosen.as_ref().map(|it| it.other_copies.clone()).unwrap_or_default(),
-        // `--on-change restart` asks for later versions.
-        version: volume_version
-            .or(chosen.map(|it| it.version).filter(|_| settings.on_change != Some(OnChange::Restart))),
+        version: match settings.on_change {
+            // `--on-change restart` asks for later versions than the chosen one.
+            Some(OnChange::Restart) => volume_version,
+            _ => volume_version.or(chosen.map(|chosen| chosen.version)),
+        },
         volume: is_volume
             .then(|| VolumeLayout { folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned) }),
         program_memory: ProgramMemory {
@@ -231,22 +277,18 @@ fn load_spec(
         in_memory: settings.in_memory && !flags.on_disk,
         on_disk: flags.on_disk,
         copy_dir: settings.copy_dir.clone(),
-        copy_rule: match settings.disk_copy.unwrap_or_default() {
-            // The kubelet gives each container this variable, also with `enableServiceLinks: false`.
-            DiskCopy::Auto if env.get("KUBERNETES_SERVICE_HOST").is_some() => CopyRule::InPod,
-            DiskCopy::Auto | DiskCopy::On => CopyRule::Always,
-            DiskCopy::Off => CopyRule::Never,
-        },
+        copy_rule: copy_rule(settings, env),
         sync_at_exit: settings.fsync,
         ..LoadSpec::default()
     };
 
     // An engine looks for a name in the cache only.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
+    let is_download = flags.subcommand == Subcommand::Download;
     let mut client = HubClient::None;
-    if is_for_engine || is_download && flags.model_dir.is_none() {
+    if is_for_engine || (is_download && flags.model_dir.is_none()) {
         // `run` sends no request that its program would not send.
-        let own_env = if flags.subcommand.is_run() { of_engine } else { env };
+        let own_env = if flags.subcommand.is_run() { engine_env } else { env };
         let weights;
         (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env, flags.subcommand);
         if !settings.command.is_empty()
@@ -353,7 +395,7 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
 /// override the choice of one GGUF model if the PROGRAM names that model (`is_named`).
 fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
     let [source] = &mut spec.sources[..] else { return };
-    if matches!(weights, Weights::Gguf { .. }) && is_named || source.include.is_empty() {
+    if (matches!(weights, Weights::Gguf { .. }) && is_named) || source.include.is_empty() {
         spec.weights = Some(weights);
         if source.include.is_empty() {
             // Without a pattern, the listing contains only one format of the weights.
@@ -372,7 +414,9 @@ fn secret_values(env: &Environment) -> SecretVariables {
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
-    merged.map_or(!flags.no_warm, |merged| !merged.settings.no_warm).then(|| log(flags))
+    let no_warm = merged.map_or(flags.no_warm, |merged| merged.settings.no_warm);
+
+    if no_warm { None } else { Some(log(flags)) }
 }
 
 /// The settings of peers alone, if a flag or a variable names peers and nothing names a model. Called for `doctor`.
@@ -414,14 +458,16 @@ pub fn state_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
 /// The model directory alone, for commands that talk to the agent of a model. Called by `cli`.
 pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     let named = directory(flags.model_dir.as_ref(), "MODEL_DIR", "modelDir", flags, env)?;
-    let of_hub = match &named {
+    let hub_model_dir = match &named {
         Some(path) => hub::model_dir_of_url(path, env),
         None => resolve(flags, env).ok().and_then(|config| Some(config.load.hub_cache?.model_dir())),
     };
-    if let Some(model_dir) = of_hub {
+    if let Some(model_dir) = hub_model_dir {
         return Ok(model_dir);
     }
-    Ok(env.path("MODEL_DIR", &required_model_dir(named).map_err(|error| explain_missing(error, env))?)?)
+
+    let named = required_model_dir(named).map_err(|error| explain_missing(error, env))?;
+    Ok(env.path("MODEL_DIR", &named)?)
 }
 
 /// Resolves one directory. No other setting needs to be valid, and neither does the configuration file if a flag or an
@@ -438,7 +484,7 @@ fn directory(
     }
 
     let (mut file, _) = read_file(flags, env)?;
-    let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_of_hub(url));
+    let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_hub_url(url));
     config_file::remove_placeholders(&mut file, is_for_hub);
 
     let text = config_file::take(&mut file, key);
@@ -459,11 +505,12 @@ fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
 fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error> {
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let path = match &flags.config {
-        Some(path) => Some(env.path("--config", path)?),
-        None => default.exists().then(|| default.to_owned()),
+        Some(path) => env.path("--config", path)?,
+        None if default.exists() => default.to_owned(),
+        None => return Ok((Json::Null, PathBuf::new())),
     };
-    let file = path.as_deref().map_or(Ok(Json::Null), config_file::read)?;
-    Ok((file, path.unwrap_or_default()))
+
+    Ok((config_file::read(&path)?, path))
 }
 
 /// Warnings about settings that have no effect here, and about unknown keys.

@@ -17,7 +17,10 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
     match process {
         RunProcess::ElevatedAgent => {
             load.caller = env.sudo_caller();
-            load.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
+            if let Some(cache) = &mut load.hub_cache {
+                cache.has_user_umask = true;
+            }
+
             // `run` cannot start another agent, because sudo has forgotten the password. Readers therefore wait only
             // for this agent, if it re-executes itself for a changed object.
             if settings.takeover_deadline_sec.is_none() {
@@ -26,7 +29,9 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
             }
         }
         RunProcess::PreloadDownloader => {
-            if let Some(home) = env.state_home().filter(|_| load.state_dir == *DEFAULT_STATE_DIR) {
+            if let Some(home) = env.state_home()
+                && load.state_dir == *DEFAULT_STATE_DIR
+            {
                 load.state_dir = home.join("ossc");
             }
             load.idle_timeout = agent.eviction.idle_timeout;
@@ -36,7 +41,8 @@ pub(super) fn adapt(config: &mut Config, process: RunProcess, settings: &Flags, 
 
     // A detached process has no standard output.
     if matches!(load.wait_mode, WaitMode::DownloadLocks | WaitMode::Preload(_))
-        && let Some(path) = audit_path.as_mut().filter(|path| **path == *"/dev/stdout")
+        && let Some(path) = audit_path
+        && *path == *"/dev/stdout"
     {
         *path = "/dev/stderr".into();
     }

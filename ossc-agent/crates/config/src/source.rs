@@ -55,7 +55,8 @@ pub(super) fn check(
         request_timeout,
         nics: nics.to_vec(),
     };
-    let mut of_kind = Settings {
+
+    let mut kind_settings = Settings {
         env,
         credentials: settings.credentials.as_deref().unwrap_or("auto"),
         credentials_file: settings.credentials_file.as_deref(),
@@ -68,10 +69,12 @@ pub(super) fn check(
         engine_home: hub::home_dir(env, !settings.command.is_empty()),
         warnings: std::mem::take(warnings),
     };
-    (kind.configure)(&mut config, &mut of_kind)?;
-    *warnings = of_kind.warnings;
+    (kind.configure)(&mut config, &mut kind_settings)?;
+    *warnings = kind_settings.warnings;
+
     if source_url::is_presigned(url) && !config.is_hub() {
-        let (url, keys) = (config.url(), config.credentials.name());
+        let url = config.url();
+        let keys = config.credentials.name();
         warnings
             .push(format!("the signature in the address of {url} is not used; the credentials are: {keys}"));
     }
@@ -122,8 +125,8 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
 }
 
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
-    let of_kinds = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
-    of_kinds.copied().chain([c"OSSC_ORIGIN_PROXY", c"OSSC_PEERS_KEY"]).collect()
+    let kind_secrets = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
+    kind_secrets.copied().chain([c"OSSC_ORIGIN_PROXY", c"OSSC_PEERS_KEY"]).collect()
 }
 
 #[cfg(test)]

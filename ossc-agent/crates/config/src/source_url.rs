@@ -47,10 +47,11 @@ pub(super) fn split(text: &str) -> Vec<String> {
 /// Parses the text; an error says what to write instead.
 pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
     let fail = |kind, why| Error::OssPath { text: shown(text), kind, why };
+    if text.contains(char::is_control) {
+        return Err(fail("an OSS path", "it contains a line break or another control character"));
+    }
+
     match ossc_origin::parse_url(text) {
-        _ if text.contains(char::is_control) => {
-            Err(fail("an OSS path", "it contains a line break or another control character"))
-        }
         Some((kind, location)) => {
             Ok(SourceUrl { kind, location: location.map_err(|why| fail(kind.url_noun, why))? })
         }
@@ -70,18 +71,18 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
 /// The URL for messages, without a password, and without the query of an address, which may be a signature.
 pub(super) fn shown(text: &str) -> String {
     let has_query = is_address(text) || text.contains("sig=");
-    escape_control(&without_password(if has_query { text.split('?').next().unwrap_or(text) } else { text }))
+    let url = if has_query { text.split('?').next().unwrap_or(text) } else { text };
+    escape_control(&without_password(url))
 }
 
 /// Hides what stands before the `@` of `SCHEME://USER:TOKEN@HOST`, as `git clone` takes it.
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    match rest
-        .split_once('@')
-        .filter(|(user, _)| !user.contains('/') && (user.contains(':') || is_address(url)))
-    {
-        Some((_, place)) => format!("{scheme}://***@{place}"),
-        None => url.to_owned(),
+    match rest.split_once('@') {
+        Some((user, place)) if !user.contains('/') && (user.contains(':') || is_address(url)) => {
+            format!("{scheme}://***@{place}")
+        }
+        _ => url.to_owned(),
     }
 }
 
@@ -99,7 +100,7 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
 }
 
 /// Whether the URL names a model on a hub.
-pub(super) fn is_of_hub(url: &str) -> bool {
+pub(super) fn is_hub_url(url: &str) -> bool {
     ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
 }
 

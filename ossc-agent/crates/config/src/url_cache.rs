@@ -51,12 +51,14 @@ impl UrlCache {
     /// If `OSSC_CACHE_DIR` is not a path, or the user has no home directory and names no other place.
     pub fn roots(env: &Environment) -> Result<Vec<PathBuf>, Error> {
         let path_in = |name| env.get(name).map(|text| env.path(name, text.as_ref()));
-        let of_hub = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
-        let mut roots: Vec<_> = of_hub.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
+        let hub_caches = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
+        let mut roots: Vec<_> =
+            hub_caches.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
         roots.sort_by_key(|root| !is_writable(root));
-        let roots = path_in(VARIABLE).transpose()?.into_iter().chain(roots);
+
+        let named_root = path_in(VARIABLE).transpose()?;
         // Processes of `run` change their working directory.
-        let roots: Vec<_> = roots.flat_map(std::path::absolute).collect();
+        let roots: Vec<_> = named_root.into_iter().chain(roots).flat_map(std::path::absolute).collect();
         if roots.is_empty() {
             return Err(Error::invalid_value(VARIABLE, "", "this user has no home directory; name a folder"));
         }
@@ -66,7 +68,7 @@ impl UrlCache {
     /// Whether this is a folder of this user or of root. Any other user could have put other files into theirs.
     #[must_use]
     pub fn is_trusted(folder: &Path) -> bool {
-        folder.symlink_metadata().is_ok_and(|about| about.is_dir() && users().contains(&about.uid()))
+        folder.symlink_metadata().is_ok_and(|metadata| metadata.is_dir() && users().contains(&metadata.uid()))
     }
 
     /// If all files are chosen, returns the same URL with the choice of `download --cache`. `None` if `--include`
@@ -89,8 +91,11 @@ impl UrlCache {
         weights: &Weights,
         env: &Environment,
     ) -> Result<Self, Error> {
-        let (roots, url) = (Self::roots(env)?, source.url());
-        let (url, endpoint) = (url.trim_end_matches('/'), source.endpoint.trim_end_matches('/'));
+        let roots = Self::roots(env)?;
+        let url = source.url();
+        let url = url.trim_end_matches('/');
+        let endpoint = source.endpoint.trim_end_matches('/');
+
         let name = url.rsplit('/').next().unwrap_or(url);
         let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
         let names = users().map(|user| {

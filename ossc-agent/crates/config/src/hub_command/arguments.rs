@@ -61,8 +61,11 @@ impl Arguments {
                 parsed.others.push((word.to_owned(), parsed.options.is_empty()));
                 continue;
             }
-            let (name, value) =
-                word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+
+            let (name, value) = match word.split_once('=') {
+                Some((name, value)) => (name, Some(value)),
+                None => (word, None),
+            };
             let name = option_name(name);
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
             let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
@@ -128,6 +131,6 @@ impl Arguments {
         let mut names =
             self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));
         let (word, is_first) = names.next()?;
-        (*is_first || !is_first_only && names.next().is_none()).then_some(word)
+        if *is_first || (!is_first_only && names.next().is_none()) { Some(word) } else { None }
     }
 }

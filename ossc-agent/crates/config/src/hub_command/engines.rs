@@ -44,7 +44,7 @@ pub(super) struct Engine {
 }
 
 /// The default values of a row.
-const USUAL: Engine = Engine {
+const DEFAULTS: Engine = Engine {
     programs: &[],
     subcommands: &[""],
     is_positional: false,
@@ -76,7 +76,7 @@ const VLLM: Engine = Engine {
     weights: |arguments, tag| {
         gguf(tag).unwrap_or_else(|| by_load_format(arguments, &["auto"], Weights::Consolidated))
     },
-    ..USUAL
+    ..DEFAULTS
 };
 /// `srt/arg_groups` and `srt/environ.py` of SGLang.
 const SGLANG: Engine = Engine {
@@ -88,7 +88,7 @@ const SGLANG: Engine = Engine {
     // In any other name, a colon begins the name of an adapter.
     served_urls: &["s3://", "gs://", "az://"],
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
-    ..USUAL
+    ..DEFAULTS
 };
 /// `common/arg.cpp` and `common/common.cpp` of llama.cpp.
 pub(super) const LLAMA_CPP: Engine = Engine {
@@ -115,7 +115,7 @@ pub(super) const LLAMA_CPP: Engine = Engine {
             .iter()
             .any(|option| arguments.has(option)),
     },
-    ..USUAL
+    ..DEFAULTS
 };
 
 pub(super) static ENGINES: &[Engine] = &[
@@ -145,7 +145,7 @@ pub(super) static ENGINES: &[Engine] = &[
         model: &["--model-id", "MODEL_ID"],
         revision: &["--revision", "REVISION"],
         other_places: &["--huggingface-hub-cache"],
-        ..USUAL
+        ..DEFAULTS
     },
     // `cli/serve.py`. The name is `ORG/NAME[@REVISION][:FILE.gguf]`.
     Engine {
@@ -154,7 +154,7 @@ pub(super) static ENGINES: &[Engine] = &[
         is_positional: true,
         host_memory: MemoryUse::Conversion,
         weights: |_, tag| gguf(tag).unwrap_or(Weights::Indexed),
-        ..USUAL
+        ..DEFAULTS
     },
     // `commands/serve.py` of TensorRT-LLM. Its client fetches all files outside of `original`.
     Engine {
@@ -163,7 +163,7 @@ pub(super) static ENGINES: &[Engine] = &[
         is_positional: true,
         revision: &["--hf-revision", "--revision"],
         weights: |_, _| Weights::AllSafetensors,
-        ..USUAL
+        ..DEFAULTS
     },
     // `get_model` in `utils.py` fetches all files but `*.pth`.
     Engine {
@@ -173,7 +173,7 @@ pub(super) static ENGINES: &[Engine] = &[
         other_places: &["--download-dir", "LMDEPLOY_USE_OPENMIND_HUB"],
         modelscope: ("LMDEPLOY_USE_MODELSCOPE", &["true"]),
         weights: |_, _| Weights::AllSafetensors,
-        ..USUAL
+        ..DEFAULTS
     },
     Engine {
         programs: &["hf", "huggingface-cli"],
@@ -194,7 +194,7 @@ pub(super) static ENGINES: &[Engine] = &[
         weights: |arguments, _| {
             if arguments.has_only(&["--revision", "--token"]) { Weights::All } else { Weights::Other }
         },
-        ..USUAL
+        ..DEFAULTS
     },
 ];
 
@@ -205,10 +205,10 @@ fn gguf(tag: Option<&str>) -> Option<Weights> {
 
 /// The weights that `--load-format` selects (`model_loader/default_loader.py` of vLLM). The formats in `engine_formats`
 /// depend on the engine, and select `engine_weights`.
-fn by_load_format(arguments: &Arguments, own: Names, of_own: Weights) -> Weights {
+fn by_load_format(arguments: &Arguments, engine_formats: Names, engine_weights: Weights) -> Weights {
     match arguments.value("--load-format").unwrap_or("auto") {
         _ if arguments.has("--ignore-patterns") => Weights::Other,
-        format if own.contains(&format) => of_own,
+        format if engine_formats.contains(&format) => engine_weights,
         "mistral" => Weights::Consolidated,
         "hf" | "safetensors" | "fastsafetensors" | "instanttensor" | "runai_streamer" | "bitsandbytes" => {
             Weights::Indexed

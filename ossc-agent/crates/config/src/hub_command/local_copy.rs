@@ -13,34 +13,56 @@ const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
 
 /// A command in which a folder replaces a URL.
 pub(crate) struct LocalCopy {
-    /// The words of the command, each with whether the folder is appended to it.
-    words: Vec<(String, bool)>,
+    words: Vec<Word>,
     /// Whether the engine could also start on the URL.
     pub(crate) can_stream: bool,
 }
 
+/// A word of the rewritten command.
+struct Word {
+    text: String,
+    /// Whether the folder is appended to the text.
+    has_folder: bool,
+}
+
+impl Word {
+    fn literal(text: String) -> Self {
+        Self { text, has_folder: false }
+    }
+
+    fn before_folder(text: String) -> Self {
+        Self { text, has_folder: true }
+    }
+}
+
 impl LocalCopy {
     pub(super) fn new(start: &Start<'_>, url: &str) -> Self {
-        let (mut words, mut is_name) = (Vec::new(), false);
+        let mut words = Vec::new();
+        let mut is_served_name = false;
         for (at, word) in start.words.iter().enumerate() {
             if word.starts_with('-') {
-                is_name = word.replace('_', "-").starts_with(SERVED_NAME);
+                is_served_name = word.replace('_', "-").starts_with(SERVED_NAME);
             }
             match word.strip_suffix(url).filter(|head| head.is_empty() || head.ends_with('=')) {
-                Some(head) if !is_name && at > start.wrappers.len() => words.push((head.to_owned(), true)),
-                // `sh -c` has become env(1), which cannot run this word of the shell.
-                _ if word == "exec" && is_of_env(&words) => {}
-                _ => words.push((word.clone(), false)),
+                Some(head) if !is_served_name && at > start.wrappers.len() => {
+                    words.push(Word::before_folder(head.to_owned()));
+                }
+                // `sh -c` was rewritten to env(1), which cannot run this shell builtin.
+                _ if word == "exec" && ends_in_env(&words) => {}
+                _ => words.push(Word::literal(word.clone())),
             }
         }
-        if !words.iter().any(|(_, has_folder)| *has_folder) {
-            // The `--config` file names the model.
-            words.extend(start.engine.model.first().map(|option| (format!("{option}="), true)));
+
+        // If no word contains the URL, the `--config` file names the model.
+        if !words.iter().any(|word| word.has_folder)
+            && let Some(option) = start.engine.model.first()
+        {
+            words.push(Word::before_folder(format!("{option}=")));
         }
 
         if !start.arguments.has(SERVED_NAME) && start.engine.served_urls.iter().any(|it| url.starts_with(it))
         {
-            words.push((format!("{SERVED_NAME}={}", source_url::shown(url)), false));
+            words.push(Word::literal(format!("{SERVED_NAME}={}", source_url::shown(url))));
         }
 
         let can_stream = STREAMED_URLS.iter().any(|scheme| url.starts_with(scheme));
@@ -49,15 +71,15 @@ impl LocalCopy {
 
     /// The command that reads the model from this folder.
     pub(crate) fn command(&self, folder: &Path) -> Vec<OsString> {
-        let tail = |has_folder| if has_folder { folder.as_os_str() } else { "".as_ref() };
-        self.words
-            .iter()
-            .map(|(word, has_folder)| OsString::from_iter([word.as_ref(), tail(*has_folder)]))
-            .collect()
+        let expand = |word: &Word| {
+            let tail = if word.has_folder { folder.as_os_str() } else { "".as_ref() };
+            OsString::from_iter([word.text.as_ref(), tail])
+        };
+        self.words.iter().map(expand).collect()
     }
 }
 
 /// Whether env(1) would run the program that follows these words.
-fn is_of_env(words: &[(String, bool)]) -> bool {
-    words.iter().rfind(|(word, _)| !word.contains('=')).is_some_and(|(word, _)| word == "env")
+fn ends_in_env(words: &[Word]) -> bool {
+    words.iter().rfind(|word| !word.text.contains('=')).is_some_and(|word| word.text == "env")
 }

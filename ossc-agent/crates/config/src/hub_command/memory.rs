@@ -87,18 +87,19 @@ impl Start<'_> {
 /// The job's memory limit in bytes. Slurm counts in MiB, and 0 means all memory of the node (sbatch(1), `--mem`).
 fn slurm_limit(env: &Environment) -> Option<u64> {
     let number = |name| env.get(name)?.parse::<u64>().ok().filter(|number| *number > 0);
-    let of_processors = || number("SLURM_MEM_PER_CPU")?.checked_mul(number("SLURM_CPUS_ON_NODE")?);
-    number("SLURM_MEM_PER_NODE").or_else(of_processors)?.checked_mul(1 << 20)
+    let total_for_cpus = || number("SLURM_MEM_PER_CPU")?.checked_mul(number("SLURM_CPUS_ON_NODE")?);
+    number("SLURM_MEM_PER_NODE").or_else(total_for_cpus)?.checked_mul(1 << 20)
 }
 
 fn numa_nodes(wrappers: &[String]) -> Option<String> {
     let after = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
-    let own = Vec::from_iter(
+    let numactl_arguments = Vec::from_iter(
         after.take_while(|word| !word.starts_with(char::is_alphabetic) || *word == "all").cloned(),
     );
-    let options = Arguments::new(&own);
+    let options = Arguments::new(&numactl_arguments);
+
     let named = NUMA_OPTIONS.iter().find_map(|(short, long)| {
-        let attached = || own.iter().find_map(|word| word.strip_prefix(short));
+        let attached = || numactl_arguments.iter().find_map(|word| word.strip_prefix(short));
         options.value(long).or_else(|| options.value(short)).or_else(attached)
     });
     named.map(str::to_owned)

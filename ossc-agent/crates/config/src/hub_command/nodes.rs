@@ -29,31 +29,39 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>, env: &Environment) -> Self {
-        let of_words = Arguments::new(words);
-        let (arguments, env) = start.map_or((&of_words, env), |start| (&start.arguments, &start.env));
+        let command_arguments = Arguments::new(words);
+        let (arguments, env) = match start {
+            Some(start) => (&start.arguments, &start.env),
+            None => (&command_arguments, env),
+        };
         let is_ray_node = (0..words.len()).any(|at| is_ray_start(words.split_at(at).1));
-        let options = OPTIONS.into_iter().chain(is_ray_node.then_some("--address"));
-        let named = options
+
+        let ray_options: &[&str] = if is_ray_node { &["--address"] } else { &[] };
+        let addresses = OPTIONS
+            .iter()
+            .chain(ray_options)
             .filter_map(|name| arguments.value(name))
             .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
-        let of_slurm = env.get("SLURM_JOB_NODELIST").and_then(first_of_slurm);
+        let slurm_host = env.get("SLURM_JOB_NODELIST").and_then(first_of_slurm);
+
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
         // A loopback address names no other machine, so it counts only if nothing else does.
-        let hosts = named.filter_map(host_of).map(str::to_owned).chain(of_slurm);
+        let hosts = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host);
         let first = hosts.min_by_key(|host| !is_remote(host));
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
 
         let (name, seconds) = VLLM_READY_TIMEOUT;
         let has_timeout = start.is_some_and(|start| start.program.contains("vllm"));
+        let variables =
+            if has_timeout && env.get(name).is_none() { vec![(name, seconds.into())] } else { Vec::new() };
+
         Self {
             has_others: has_several_nodes || first.as_deref().is_some_and(is_remote),
             first,
             is_ray_node,
-            variables: Vec::from_iter(
-                (has_timeout && env.get(name).is_none()).then(|| (name, seconds.into())),
-            ),
+            variables,
         }
     }
 }
@@ -77,7 +85,8 @@ fn host_of(address: &str) -> Option<&str> {
 
 /// The first of several hosts in a list such as `rack[1-2]-gpu[03-05,9],login` (scontrol(1), "hostnames").
 fn first_of_slurm(list: &str) -> Option<String> {
-    let (mut host, mut rest) = (String::new(), list);
+    let mut host = String::new();
+    let mut rest = list;
     while let Some((head, tail)) = rest.split_once('[').filter(|(head, _)| !head.contains(',')) {
         let (ranges, after) = tail.split_once(']')?;
         host.extend([head, ranges.split([',', '-']).next()?]);

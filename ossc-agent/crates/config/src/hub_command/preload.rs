@@ -45,7 +45,8 @@ impl Preload {
             return Self::Impossible(
                 "the program may run in a container, on another machine or as another user",
             );
-        } else if environment(wrappers, &inherited).get("LD_PRELOAD") != Some("ossc") {
+        }
+        if environment(wrappers, &inherited).get("LD_PRELOAD") != Some("ossc") {
             return Self::Impossible(
                 "the command replaces LD_PRELOAD; set that variable in front of ossc-agent",
             );
@@ -61,13 +62,15 @@ impl Preload {
         };
         if matches!(start.program, "hf" | "huggingface-cli") {
             return Self::Impossible("the program is a download");
-        } else if start.has_ray_workers() {
+        }
+        if start.has_ray_workers() {
             return Self::RayWorkers;
         }
+        if first != start.program && !first.starts_with("python") && !LAUNCHERS.contains(&first) {
+            return Self::Unknown;
+        }
+
         match start.arguments.value("--load-format").unwrap_or("auto") {
-            _ if first != start.program && !first.starts_with("python") && !LAUNCHERS.contains(&first) => {
-                Self::Unknown
-            }
             "auto" | "hf" | "safetensors" | "mistral" | "pt" | "gguf" | "bitsandbytes" => Self::Headers,
             "runai_streamer" | "fastsafetensors" => Self::WholeFiles,
             _ => Self::Unknown,

@@ -33,9 +33,12 @@ pub(crate) fn tries_cache(command: &[OsString]) -> bool {
 fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
     command.iter().enumerate().any(|(at, word)| {
         let text = word.to_string_lossy();
-        let is_script = at == 0 && text.contains('/') || text.ends_with(".sh") || text.ends_with(".py");
-        let folders = std::env::var_os("PATH").filter(|_| at == 0).unwrap_or_default();
-        let path = is_script.then(|| find_program(word.as_ref(), &folders, "".as_ref())).flatten();
+        let is_program = at == 0;
+        let is_script = (is_program && text.contains('/')) || text.ends_with(".sh") || text.ends_with(".py");
+
+        // Only the program itself is looked up in `PATH`.
+        let folders = if is_program { std::env::var_os("PATH").unwrap_or_default() } else { OsString::new() };
+        let path = if is_script { find_program(word.as_ref(), &folders, "".as_ref()) } else { None };
         let script = path.as_deref().and_then(read_script).unwrap_or_default();
 
         text.lines().chain(script.lines()).any(&is_wanted)

@@ -140,7 +140,7 @@ fn the_config_file_of_an_engine_has_arguments() {
 
 #[test]
 fn a_command_without_a_model_has_a_reason() {
-    for (line, reason, is_of_hub) in [
+    for (line, reason, is_hub_model) in [
         ("/bin/cat a/b", "cat is not a known engine", false),
         ("python serve.py --model a/b", "python is not a known engine", false),
         ("vllm bench a/b", "vllm is not a known engine", false),
@@ -193,7 +193,7 @@ fn a_command_without_a_model_has_a_reason() {
         ("systemd-run --user vllm serve a/b", "systemd-run may start", true),
     ] {
         let found = parse(line, &[]).1.err().unwrap_or_default();
-        assert!(found.reason.contains(reason) && found.is_of_hub == is_of_hub, "{line}: {found:?}");
+        assert!(found.reason.contains(reason) && found.is_hub_model == is_hub_model, "{line}: {found:?}");
     }
 }
 

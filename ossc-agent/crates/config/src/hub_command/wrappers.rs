@@ -25,9 +25,9 @@ impl Start<'_> {
         known_wrappers(self.wrappers).find_map(|(wrapper, name, arguments)| {
             let finds_cache = match wrapper {
                 Wrapper::Local(_) => true,
-                Wrapper::OtherUser => has_cache_of(user_of(arguments), &self.env),
+                Wrapper::OtherUser => user_finds_cache(user_of(arguments), &self.env),
                 // `run` can start the engine without a load. A service can only load the model or fail.
-                Wrapper::Scheduler => !self.is_of_run || self.has_shared_cache(),
+                Wrapper::Scheduler => !self.is_run || self.has_shared_cache(),
                 Wrapper::Elsewhere => false,
             };
             (!finds_cache).then_some(name)
@@ -61,11 +61,7 @@ impl Start<'_> {
 }
 
 /// The environment that the engine inherits from its wrappers: env(1) changes variables, and gosu sets `HOME`.
-pub(super) fn engine_environment(
-    wrappers: &[String],
-    inherited: &Environment,
-    is_of_run: bool,
-) -> Environment {
+pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, is_run: bool) -> Environment {
     let env = environment(wrappers, inherited);
     if env.get("HOME") != inherited.get("HOME") {
         return env;
@@ -78,17 +74,18 @@ pub(super) fn engine_environment(
     };
 
     // Beside a named cache, `HOME` only locates the token. A service uses its own, and `run` that of the engine.
-    let takes_home = if names_cache(&env) { is_of_run } else { owns_home(&user) };
+    let takes_home = if names_cache(&env) { is_run } else { owns_home(&user) };
     if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
 
 /// The environment with the home directory that the words set, if they begin with a wrapper such as gosu.
 pub(super) fn with_home(words: &[String], env: Environment) -> Environment {
-    let is_of_other = matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)));
-    match is_of_other.then(|| user_of(&words[1..])).flatten() {
-        Some(user) => env.with("HOME", &user.dir.to_string_lossy()),
-        None => env,
+    if matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)))
+        && let Some(user) = user_of(&words[1..])
+    {
+        return env.with("HOME", &user.dir.to_string_lossy());
     }
+    env
 }
 
 /// Each known wrapper among these words, with its name and the words that follow its program.
@@ -105,11 +102,16 @@ fn user_of(arguments: &[String]) -> Option<User> {
     let named =
         options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional(false))?;
     let name = named.split(':').next()?;
-    name.parse().map_or_else(|_| User::from_name(name), |id: u32| User::from_uid(id.into())).ok()?
+
+    let user = match name.parse::<u32>() {
+        Ok(id) => User::from_uid(id.into()),
+        Err(_) => User::from_name(name),
+    };
+    user.ok()?
 }
 
 /// Whether an engine that this user runs finds the models of the environment's cache.
-fn has_cache_of(user: Option<User>, env: &Environment) -> bool {
+fn user_finds_cache(user: Option<User>, env: &Environment) -> bool {
     names_cache(env) || user.is_some_and(|user| env.home_dir() == Some(user.dir))
 }
 
