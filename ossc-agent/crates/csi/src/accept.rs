@@ -1,4 +1,4 @@
-//! Accepts connections, also after an error.
+//! Accepts connections, and retries after an error.
 
 use std::io;
 use std::time::Duration;

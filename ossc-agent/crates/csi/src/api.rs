@@ -17,13 +17,13 @@ use ossc_base::error_chain;
 use ossc_http::ApiClient;
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Forms of a response. The first two have no `spec` and `status`, which are most of a node's bytes.
+/// Media types of a response. The first two omit `spec` and `status`, which make up most of a node's bytes.
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 const WHOLE: &str = "application/json";
 /// Nodes in a page of a list, as kubectl asks for (`--chunk-size`).
 const PAGE_SIZE: usize = 500;
-/// Seconds before each further try of a page that the server is too busy for. A new load waits for its list of peers.
+/// Seconds before each retry of a page if the server is too busy. A new load waits for its list of peers.
 const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 
 /// A failed request.
@@ -32,7 +32,7 @@ const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 pub struct ApiError {
     target: String,
     reason: String,
-    /// That of the server's response.
+    /// HTTP status of the server's response.
     pub status: Option<u16>,
 }
 
@@ -87,7 +87,7 @@ struct PageMetadata {
 pub struct Api(ApiClient);
 
 impl Api {
-    /// Sends nothing. Fails outside of a pod.
+    /// Creates a client without sending a request. Fails outside of a pod.
     pub fn in_cluster() -> Result<Self, ApiError> {
         let failed = |reason| ApiError { target: "the pod".to_owned(), reason, status: None };
         let variable = |name| {
@@ -127,6 +127,7 @@ impl Api {
         let taints = node["spec"]["taints"].as_array().into_iter().flatten();
         let (removed, kept): (Vec<_>, Vec<_>) =
             taints.partition(|taint| keys.iter().any(|key| taint["key"] == *key));
+
         if !removed.is_empty() {
             let version = &node["metadata"]["resourceVersion"];
             let patch =
@@ -147,7 +148,8 @@ impl Api {
         list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
     }
 
-    /// The number of nodes that a DaemonSet is for. None if it is being deleted or gone. `query` may allow the server's cache.
+    /// The number of nodes that a DaemonSet should run on, or `None` if it is being deleted or gone. `query` may allow
+    /// an answer from the server's cache.
     pub async fn daemon_set_size(
         &self,
         (namespace, name): &(String, String),
@@ -177,13 +179,16 @@ impl Api {
         body: Option<Value>,
     ) -> Result<T, ApiError> {
         let failed = |status, reason: String| ApiError { target: target.to_owned(), reason, status };
+
         // The kubelet replaces the token before it expires.
         let token = fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("token"));
         let token = token.map_err(|error| failed(None, format!("cannot read the pod's token: {error}")))?;
+
         let authorization = format!("Bearer {}", token.trim());
         let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { WHOLE };
         let headers = [("authorization", &*authorization), ("accept", form), ("content-type", content_type)];
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
+
         let response = self.0.send(method, target, &headers, body).await;
         let (status, body) = response.map_err(|error| failed(None, error_chain(&error)))?;
         if !matches!(status, 200 | 201) {
@@ -191,11 +196,13 @@ impl Api {
             let message = document["message"].as_str().unwrap_or_default();
             return Err(failed(Some(status), format!("status {status}: {message}")));
         }
+
         serde_json::from_slice(&body).map_err(|error| failed(None, format!("invalid response: {error}")))
     }
 }
 
-/// The nodes of all pages of a list (kubernetes.io/docs/reference/using-api/api-concepts, "Retrieving large results sets in chunks").
+/// Collects the nodes of all pages of a list (kubernetes.io/docs/reference/using-api/api-concepts, "Retrieving large
+/// results sets in chunks").
 async fn list(
     query: &str,
     get: impl AsyncFn(String) -> Result<Page, ApiError>,
@@ -209,10 +216,12 @@ async fn list(
             }
             page => page?,
         };
+
         nodes.extend(page.items.into_iter().flatten());
         if page.metadata.next.is_empty() {
             return Ok(nodes);
         }
+
         token = format!("&continue={}", utf8_percent_encode(&page.metadata.next, NON_ALPHANUMERIC));
         pauses = BUSY_PAUSES.iter();
     }

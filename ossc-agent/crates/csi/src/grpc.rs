@@ -1,6 +1,6 @@
 //! Server of unary gRPC calls on a Unix socket.
 //!
-//! `http2` has the frames. The format of calls is that of doc/PROTOCOL-HTTP2.md in github.com/grpc/grpc.
+//! `http2` handles the framing. Calls follow doc/PROTOCOL-HTTP2.md in github.com/grpc/grpc.
 
 pub(crate) mod http2;
 
@@ -17,7 +17,7 @@ const MAX_MESSAGE_CHARS: usize = 1200;
 /// Characters that `grpc-message` encodes, besides those outside of ASCII.
 const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b'%');
 
-/// Status codes of gRPC (doc/statuscodes.md). The kubelet repeats a call after each of them.
+/// Status codes of gRPC (doc/statuscodes.md). The kubelet retries a call after each of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
     /// The request is wrong.
@@ -47,8 +47,8 @@ impl Code {
     }
 }
 
-/// Answers the calls of one connection until the client closes it, which cancels those that are running. `call` gets the path
-/// of the method and the encoded message.
+/// Answers the calls of one connection until the client closes it, which cancels the running calls. `call` receives the
+/// path of the method and the encoded message.
 pub(crate) async fn serve_connection<F>(
     mut socket: UnixStream,
     call: impl Fn(String, Vec<u8>) -> F,
@@ -63,6 +63,7 @@ where
             length = socket.read(&mut buffer) => {
                 let Some(bytes @ [_, ..]) = buffer.get(..length?) else { return Ok(()) };
                 for Request { stream, path, body } in connection.receive(bytes).map_err(io::Error::other)? {
+                    // The prefix consists of the compression flag and four bytes of length.
                     let Some([0, _, _, _, _, message @ ..]) = body.get(..) else {
                         respond(&mut connection, stream, Err(Code::InvalidArgument.with("expected an uncompressed message")));
                         continue;
@@ -81,6 +82,7 @@ where
 
 fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Status>) {
     connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+
     let (code, message) = match result {
         Ok(message) => {
             // A message starts with a flag for compression, and its length.
@@ -90,6 +92,7 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
         }
         Err(status) => (status.code as u8, status.message.chars().take(MAX_MESSAGE_CHARS).collect()),
     };
+
     let message = percent_encoding::utf8_percent_encode(&message, ENCODED).to_string();
     connection.send_headers(stream, &[("grpc-status", &code.to_string()), ("grpc-message", &message)], true);
 }

@@ -1,7 +1,7 @@
 //! The protocols that a CSI node driver speaks with Kubernetes.
 //!
-//! [`serve`] and [`readiness`] answer the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus. The agent's module
-//! `driver` decides what a volume gets. All of this runs on one thread, in a `LocalSet`.
+//! [`serve`] and [`readiness`] answer the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus.
+//! The crate `driver` decides what a volume contains. All of this runs on one thread, in a `LocalSet`.
 
 mod accept;
 mod api;

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::accept::next_connection;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Limits of the connections, each of which has one request. Prometheus waits 10 s for a scrape.
+/// Limits of the connections, each of which carries one request. Prometheus waits 10 s for a scrape.
 const MAX_CONNECTIONS: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,6 +32,7 @@ pub async fn serve(
         if connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
+
         let socket = next_connection("Prometheus", async || listener.accept().await).await;
         let collect = collect.clone();
         connections.spawn_local(async move {
@@ -49,6 +50,7 @@ pub async fn serve(
                         .body(Full::from("Not found. This server has /metrics.\n"))
                 }
             });
+
             let connection =
                 http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service);
             // A failed scrape shows in Prometheus.
@@ -63,6 +65,7 @@ fn merge(agents: &[(String, String)]) -> String {
     for (name, text) in agents {
         let label =
             format!("instance=\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+
         let mut family = "";
         for line in text.lines().filter(|line| *line != "# EOF") {
             let description = line.strip_prefix("# ").and_then(|line| line.split(' ').nth(1));

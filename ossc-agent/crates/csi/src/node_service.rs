@@ -1,8 +1,8 @@
 //! The methods of CSI and of plugin registration that a kubelet calls.
 //!
 //! Names and field numbers are those of csi.proto (github.com/container-storage-interface/spec, version 1) and of
-//! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both, so the driver needs no
-//! registrar beside it.
+//! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both, so the driver
+//! needs no registrar beside it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,7 +19,8 @@ use tokio::time::sleep;
 use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
 
-/// Interval of registrations until the kubelet confirms one. On a busy node its answer can time out, and it does not repeat that.
+/// How often to retry the registration until the kubelet confirms it. On a busy node the kubelet's answer can time out,
+/// and the kubelet does not retry it.
 const REGISTRATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the driver tells the kubelet about itself.
@@ -64,7 +65,7 @@ pub struct PublishRequest {
 }
 
 impl PublishRequest {
-    /// The kubelet adds keys with this prefix to the attributes, and overwrites those that the pod has given.
+    /// The kubelet adds keys with this prefix to the attributes, and overwrites those that the pod set.
     pub const OF_KUBELET: &str = "csi.storage.k8s.io/";
 
     /// A fact from the kubelet, such as `pod.name`.
@@ -120,15 +121,18 @@ struct RegistrationStatus {
 pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
     let is_accepted = Rc::new(Cell::new(false));
     loop {
-        // The kubelet registers a driver when its socket is created, and at no other time but its own start.
+        // The kubelet registers a driver only when the driver's socket is created, or when the kubelet starts.
+        // The file may not exist, and `bind` reports any other problem.
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
+
         let retry = async {
             sleep(REGISTRATION_INTERVAL).await;
             while is_accepted.get() {
                 sleep(REGISTRATION_INTERVAL).await;
             }
         };
+
         let accept_all = async {
             loop {
                 let socket = next_connection("kubelet", async || listener.accept().await).await;
@@ -144,6 +148,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
                 });
             }
         };
+
         tokio::select! {
             () = retry => {}
             () = accept_all => {}

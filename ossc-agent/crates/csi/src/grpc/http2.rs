@@ -1,8 +1,8 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
 //!
-//! It has only what small unary calls need: each response fits into one frame and into the client's initial window. hyper cannot
-//! serve the kubelet, which sends the path of the socket as `:authority` when it registers a plugin
-//! (github.com/grpc/grpc-rust/issues/1876).
+//! It implements only what small unary calls need: each response fits into one frame and into the client's initial
+//! window. hyper cannot serve the kubelet, which sends the path of the socket as `:authority` when it registers a
+//! plugin (github.com/grpc/grpc-rust/issues/1876).
 
 use std::collections::HashMap;
 
@@ -13,10 +13,10 @@ const HEADER_BYTES: usize = 9;
 /// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
 const MAX_FRAME_BYTES: usize = 16_384;
 const TABLE_BYTES: usize = 4096;
-/// Largest request. It contains a secret, which has at most 1 MiB in Kubernetes.
+/// Size limit of a request. A request contains a secret, which Kubernetes limits to 1 MiB.
 const MAX_BODY_BYTES: usize = 2 << 20;
 const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
-/// Most incomplete requests. The kubelet opens a connection for each call.
+/// Maximum number of incomplete requests. The kubelet opens a connection for each call.
 const MAX_STREAMS: usize = 16;
 
 /// Types of frames (6).
@@ -67,7 +67,8 @@ impl Connection {
         connection
     }
 
-    /// Takes bytes of the client, and returns the requests that they complete. After an error the connection must be closed.
+    /// Consumes bytes from the client, and returns the requests that they complete. After an error the connection must
+    /// be closed.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Request>, &'static str> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
@@ -93,6 +94,7 @@ impl Connection {
             )?);
             rest = after;
         }
+
         self.input = rest.to_vec();
         Ok(requests)
     }
@@ -125,6 +127,7 @@ impl Connection {
         if self.block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
             return Err("too many headers or requests");
         }
+
         if flags & END_HEADERS != 0 {
             let mut path = String::new();
             let decoded = self.decoder.decode_with_cb(&std::mem::take(&mut self.block), |name, value| {
@@ -144,13 +147,15 @@ impl Connection {
         if request.body.len() > MAX_BODY_BYTES {
             return Err("a request is too long");
         }
+
         let is_last = flags & END_STREAM != 0;
         if let Ok(increment @ 1..) = u32::try_from(payload.len()) {
-            // The windows of the connection and of the stream (6.9).
+            // Replenish the windows of the connection and of the stream (6.9).
             for window in [Some(0), Some(stream).filter(|_| !is_last)].into_iter().flatten() {
                 self.send(WINDOW_UPDATE, 0, window, &increment.to_be_bytes());
             }
         }
+
         Ok(if is_last { self.incomplete.remove(&stream) } else { None })
     }
 
@@ -164,7 +169,7 @@ impl Connection {
         self.send(DATA, 0, stream, data);
     }
 
-    /// The bytes that are due to the client.
+    /// Takes the bytes that must be sent to the client.
     pub(crate) fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
@@ -183,6 +188,7 @@ fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
     if flags & PADDED == 0 {
         return Ok(payload);
     }
+
     let content = payload
         .split_first()
         .and_then(|(padding, rest)| rest.get(..rest.len().checked_sub((*padding).into())?));
