@@ -93,7 +93,9 @@ impl Api {
         let variable = |name| {
             env::var(name).map_err(|_| failed(format!("{name} is not set; run this command in a pod")))
         };
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
+
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let client = ApiClient::new(&address, &Path::new(SERVICE_ACCOUNT).join("ca.crt"));
         client.map(Self).map_err(|error| failed(error_chain(&error)))
@@ -116,7 +118,8 @@ impl Api {
 
     /// Changes the metadata of a node by a merge patch (RFC 7386), and returns the result.
     pub async fn patch_node(&self, name: &str, metadata: Value) -> Result<Metadata, ApiError> {
-        let (target, patch) = (format!("/api/v1/nodes/{name}"), serde_json::json!({"metadata": metadata}));
+        let target = format!("/api/v1/nodes/{name}");
+        let patch = serde_json::json!({"metadata": metadata});
         Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
     }
 
@@ -160,8 +163,11 @@ impl Api {
             Err(ApiError { status: Some(404), .. }) => return Ok(None),
             object => object?,
         };
-        let size = u32::deserialize(&status["desiredNumberScheduled"]).unwrap_or(0);
-        Ok(metadata.deletion_timestamp.is_none().then_some(size))
+
+        if metadata.deletion_timestamp.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(u32::deserialize(&status["desiredNumberScheduled"]).unwrap_or(0)))
     }
 
     /// Creates an event in a namespace.
@@ -207,11 +213,15 @@ async fn list(
     query: &str,
     get: impl AsyncFn(String) -> Result<Page, ApiError>,
 ) -> Result<Vec<Node>, ApiError> {
-    let (mut nodes, mut token, mut pauses) = (Vec::new(), String::new(), BUSY_PAUSES.iter());
+    let mut nodes = Vec::new();
+    let mut token = String::new();
+    let mut pauses = BUSY_PAUSES.iter();
+
     loop {
         let page = match get(format!("/api/v1/nodes?limit={PAGE_SIZE}{query}{token}")).await {
             Err(error) if error.status == Some(429) => {
-                tokio::time::sleep(Duration::from_secs(*pauses.next().ok_or(error)?)).await;
+                let Some(&seconds) = pauses.next() else { return Err(error) };
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
                 continue;
             }
             page => page?,

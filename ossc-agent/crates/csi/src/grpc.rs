@@ -56,7 +56,10 @@ pub(crate) async fn serve_connection<F>(
 where
     F: Future<Output = Result<Vec<u8>, Status>> + 'static,
 {
-    let (mut connection, mut calls, mut buffer) = (Connection::new(), JoinSet::new(), vec![0; 16 << 10]);
+    let mut connection = Connection::new();
+    let mut calls = JoinSet::new();
+    let mut buffer = vec![0; 16 << 10];
+
     loop {
         socket.write_all(&connection.take_output()).await?;
         tokio::select! {

@@ -37,7 +37,8 @@ pub async fn serve(
         let collect = collect.clone();
         connections.spawn_local(async move {
             let service = service_fn(|request: Request<_>| {
-                let (collect, is_known) = (collect.clone(), request.uri().path() == "/metrics");
+                let collect = collect.clone();
+                let is_known = request.uri().path() == "/metrics";
                 async move {
                     if is_known {
                         let text = merge(&collect().await);
@@ -59,9 +60,17 @@ pub async fn serve(
     }
 }
 
-/// One text with the samples of all agents, whose names become the label `instance`. OpenMetrics wants each family once.
+/// The lines of one metric family.
+#[derive(Default)]
+struct Family<'a> {
+    /// The lines that begin with `#`, each once.
+    descriptions: Vec<&'a str>,
+    samples: String,
+}
+
+/// Merges the samples of all agents, whose names become the label `instance`. OpenMetrics allows each family only once.
 fn merge(agents: &[(String, String)]) -> String {
-    let mut families = BTreeMap::<&str, (Vec<&str>, String)>::new();
+    let mut families = BTreeMap::<&str, Family<'_>>::new();
     for (name, text) in agents {
         let label =
             format!("instance=\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
@@ -70,9 +79,12 @@ fn merge(agents: &[(String, String)]) -> String {
         for line in text.lines().filter(|line| *line != "# EOF") {
             let description = line.strip_prefix("# ").and_then(|line| line.split(' ').nth(1));
             family = description.unwrap_or(family);
-            let (descriptions, samples) = families.entry(family).or_default();
+            let Family { descriptions, samples } = families.entry(family).or_default();
+
             if description.is_some() {
-                descriptions.extend(Some(line).filter(|line| !descriptions.contains(line)));
+                if !descriptions.contains(&line) {
+                    descriptions.push(line);
+                }
             } else if let Some((metric, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) {
                 let rest = match rest.strip_prefix('{') {
                     Some(rest) if rest.starts_with('}') => rest.to_owned(),
@@ -84,8 +96,8 @@ fn merge(agents: &[(String, String)]) -> String {
             }
         }
     }
-    let texts =
-        families.into_values().map(|(descriptions, samples)| descriptions.join("\n") + "\n" + &samples);
+
+    let texts = families.into_values().map(|family| family.descriptions.join("\n") + "\n" + &family.samples);
     texts.chain(["# EOF\n".to_owned()]).collect()
 }
 

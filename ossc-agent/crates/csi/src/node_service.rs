@@ -136,8 +136,10 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
         let accept_all = async {
             loop {
                 let socket = next_connection("kubelet", async || listener.accept().await).await;
-                let (plugin, service, is_accepted) =
-                    (plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted));
+                let plugin = plugin.clone();
+                let service = Rc::clone(&service);
+                let is_accepted = Rc::clone(&is_accepted);
+
                 tokio::task::spawn_local(async move {
                     let call = |method, message| {
                         call(plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted), method, message)
@@ -165,9 +167,13 @@ async fn call(
 ) -> Result<Vec<u8>, Status> {
     match &*method {
         "/pluginregistration.Registration/GetInfo" => {
-            let (kind, supported_versions) = ("CSIPlugin".to_owned(), vec!["1.0.0".to_owned()]);
-            let endpoint = socket.to_string_lossy().into_owned();
-            return Ok(PluginInfo { kind, name, endpoint, supported_versions }.encode_to_vec());
+            let info = PluginInfo {
+                kind: "CSIPlugin".to_owned(),
+                name,
+                endpoint: socket.to_string_lossy().into_owned(),
+                supported_versions: vec!["1.0.0".to_owned()],
+            };
+            return Ok(info.encode_to_vec());
         }
         "/pluginregistration.Registration/NotifyRegistrationStatus" => match decode(&message)? {
             RegistrationStatus { plugin_registered: true, .. } => {
@@ -187,9 +193,8 @@ async fn call(
             }
         },
         "/csi.v1.Identity/GetPluginInfo" => {
-            return Ok(
-                DriverInfo { name, vendor_version: env!("CARGO_PKG_VERSION").to_owned() }.encode_to_vec()
-            );
+            let info = DriverInfo { name, vendor_version: env!("CARGO_PKG_VERSION").to_owned() };
+            return Ok(info.encode_to_vec());
         }
         "/csi.v1.Node/NodeGetInfo" => return Ok(NodeInfo { node_id: node }.encode_to_vec()),
         // An empty response means: ready, and no optional capability.

@@ -59,10 +59,18 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new() -> Self {
-        let (input, output, block, incomplete) = Default::default();
-        let (mut decoder, encoder) = (Decoder::new(), Encoder::new());
+        let mut decoder = Decoder::new();
         decoder.set_max_allowed_table_size(TABLE_BYTES);
-        let mut connection = Self { has_preface: false, input, output, block, incomplete, decoder, encoder };
+
+        let mut connection = Self {
+            has_preface: false,
+            input: Vec::new(),
+            output: Vec::new(),
+            block: Vec::new(),
+            incomplete: HashMap::new(),
+            decoder,
+            encoder: Encoder::new(),
+        };
         connection.send(SETTINGS, 0, 0, &[]);
         connection
     }
@@ -72,13 +80,16 @@ impl Connection {
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Request>, &'static str> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
-        let (mut rest, mut requests) = (&input[..], Vec::new());
+        let mut rest = &input[..];
+
         if !self.has_preface && rest.len() >= PREFACE.len() {
             rest = rest.strip_prefix(PREFACE).ok_or("the client does not speak HTTP/2")?;
             self.has_preface = true;
         }
-        while let Some((header, after)) =
-            rest.split_first_chunk::<HEADER_BYTES>().filter(|_| self.has_preface)
+
+        let mut requests = Vec::new();
+        while self.has_preface
+            && let Some((header, after)) = rest.split_first_chunk::<HEADER_BYTES>()
         {
             let [high, middle, low, kind, flags, stream @ ..] = *header;
             let length = u32::from_be_bytes([0, high, middle, low]) as usize;
@@ -86,12 +97,12 @@ impl Connection {
                 return Err("a frame is too long");
             }
             let Some((payload, after)) = after.split_at_checked(length) else { break };
-            requests.extend(self.on_frame(
-                kind,
-                flags,
-                u32::from_be_bytes(stream) & (u32::MAX >> 1),
-                payload,
-            )?);
+
+            // The highest bit of the stream identifier is reserved (4.1).
+            let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+            if let Some(request) = self.on_frame(kind, flags, stream, payload)? {
+                requests.push(request);
+            }
             rest = after;
         }
 
@@ -151,8 +162,9 @@ impl Connection {
         let is_last = flags & END_STREAM != 0;
         if let Ok(increment @ 1..) = u32::try_from(payload.len()) {
             // Replenish the windows of the connection and of the stream (6.9).
-            for window in [Some(0), Some(stream).filter(|_| !is_last)].into_iter().flatten() {
-                self.send(WINDOW_UPDATE, 0, window, &increment.to_be_bytes());
+            self.send(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
+            if !is_last {
+                self.send(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
             }
         }
 
