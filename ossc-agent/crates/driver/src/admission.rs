@@ -1,7 +1,7 @@
-//! Checks the keys of a volume, and finds the copies that it may get.
+//! Checks the keys of a volume, and finds the copies that it may mount.
 //!
-//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a copy that is complete. `ossc_load::version`
-//! chooses among them.
+//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a complete copy.
+//! `ossc_load::version` chooses among the copies.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -16,7 +16,7 @@ use super::settings::Settings;
 use ossc_base::{Object, error_chain};
 use ossc_load::version::{self, Basis, Choice, Failure, Rules, SourceError};
 
-/// Interval at which the keys of mounted volumes are tried again.
+/// How often the keys of mounted volumes are checked again.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The check of the volumes that name their source.
@@ -26,7 +26,7 @@ pub(super) struct Admission {
     grants: Grants,
 }
 
-/// What a volume gets.
+/// The version that a volume may mount.
 pub(super) struct Admitted {
     pub(super) wanted: Wanted,
     /// Only the current version is mounted before it is complete.
@@ -59,8 +59,9 @@ impl Admission {
         // A changed secret may name another server.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
+
         let ask = async {
-            // A task of its own also revokes the keys if the refusal comes late.
+            // A separate task revokes the keys even if the refusal comes late.
             let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
             let (content, objects) =
                 listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
@@ -92,18 +93,21 @@ impl Admission {
         Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, basis })
     }
 
-    /// Tries the keys of a mounted volume, unless that has happened lately. So its pod can start again during an outage.
+    /// Checks the keys of a mounted volume, unless they were checked recently, so that its pod can restart during an
+    /// outage.
     pub(super) async fn refresh(&'static self, inline: Inline) {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
         if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some() {
             return;
         }
+
         // A failure shows at the next mount.
         let Ok((content, objects)) = self.list(Rc::clone(&connected), id.clone()).await else {
             return;
         };
-        // The keys are new in their secret, or an earlier release has mounted the volume.
+
+        // The keys are new in their secret, or an earlier release mounted the volume.
         if self.grants.versions(&id, None).is_some_and(|versions| versions.is_empty()) {
             self.check_files(&connected, &id, &content, objects).await.ok();
         }
@@ -117,11 +121,13 @@ impl Admission {
         for path in connected.config.sources.iter().filter_map(ossc_origin::Config::path) {
             self.settings.shares.iter().try_for_each(|share| share.check(&path))?;
         }
+
         let listed = connected.list().await;
         listed.inspect(|_| self.grants.accept(&id, None)).inspect_err(|error| self.on_failure(&id, error))
     }
 
-    /// A bucket may grant each object by itself, and the node and its peers give the pod all of them without asking the store.
+    /// Checks that the keys can read each file. A bucket may grant each object separately, and the node and its peers
+    /// give the pod all of them without asking the store.
     async fn check_files(
         &self,
         connected: &Connected,
@@ -143,7 +149,8 @@ impl Admission {
         }
     }
 
-    /// The complete version that a volume may have during an outage: for recently accepted keys, or for all if the source is public.
+    /// The complete version that a volume may mount during an outage. Its keys must have been accepted recently, unless
+    /// the source is public.
     fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
         let grace = self.settings.key_grace();
         let of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));

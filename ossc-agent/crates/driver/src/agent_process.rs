@@ -28,7 +28,7 @@ use ossc_status::snapshot::Snapshot;
 use ossc_sys::file::ignore_missing;
 use ossc_sys::procfs;
 
-/// Pauses before the next start, which double.
+/// Backoff before a restart, which doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -70,6 +70,7 @@ impl AgentProcess {
             supervisor: None.into(),
             failure: None.into(),
         });
+
         let (stop, stopped) = watch::channel(false);
         let task = tokio::task::spawn_local(Rc::clone(&launch).keep_running(stopped));
         Self { launch, stop, task: Some(task).into(), started: Instant::now() }
@@ -89,6 +90,7 @@ impl AgentProcess {
         if let Some(reason) = self.launch.failure.borrow().clone() {
             return Err(Error::Load { url: record.url, reason });
         }
+
         // An agent of another pod may still serve the directory, with another version.
         let is_child = |status: &Snapshot| {
             procfs::parent_pid(status.agent.pid)
@@ -97,17 +99,17 @@ impl AgentProcess {
         Ok(ossc_status::Client::new(&record.dir).status().await.ok().filter(is_child))
     }
 
-    /// Whether it cannot start, or cannot fetch some files.
+    /// Whether the agent cannot start, or cannot fetch some files.
     pub(super) async fn is_failing(&self) -> bool {
         !self.status().await.is_ok_and(|status| status.is_none_or(|status| status.refused.is_empty()))
     }
 
-    /// Asks the agent to end. Its readers wait for the next one.
+    /// Asks the agent to exit. Its readers wait for the next one.
     pub(super) fn request_stop(&self) {
         self.stop.send_replace(true);
     }
 
-    /// Ends the agent, and waits for that.
+    /// Stops the agent, and waits for it to exit.
     pub(super) async fn stop(&self) {
         self.request_stop();
         if let Some(task) = self.task.take() {
@@ -125,6 +127,7 @@ impl Launch {
             self.failure.replace(Some(failure));
             // An announcement keeps the label `loading`, which would attract further pods.
             self.node.withdraw(&self.copy.id);
+
             if tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok() {
                 break;
             }
@@ -132,10 +135,11 @@ impl Launch {
         }
     }
 
-    /// Runs one child to its end, and passes on its log. Returns the error that has ended it.
+    /// Runs one child until it exits, and forwards its log. Returns the child's fatal error.
     async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
         let (record, file) = (self.copy.record(), self.copy.config_file());
         write_json(&file, &self.config().await)?;
+
         let mut command = Command::new(std::env::current_exe().map_err(Error::io("find", "this program"))?);
         command.args(["supervise", "--config"]).arg(file).stdin(Stdio::null()).stderr(Stdio::piped());
         command
@@ -145,11 +149,14 @@ impl Launch {
         command.envs(record.subfolder().map(|folder| (Volume::FOLDER_VARIABLE, folder)));
         let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
         command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
+
         let error_file = self.copy.error_file();
         ignore_missing(fs::remove_file(&error_file)).map_err(Error::io("remove", &error_file))?;
         command.env(Volume::ERROR_FILE_VARIABLE, &error_file);
+
         let mut child = command.spawn().map_err(Error::io("start the agent of", &record.dir))?;
         self.supervisor.set(child.id());
+
         let log = child
             .stderr
             .take()
@@ -168,6 +175,7 @@ impl Launch {
                 }
             }
         }
+
         let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
         let error = fs::read_to_string(error_file).ok().filter(|error| !error.is_empty());
         Ok(error.unwrap_or_else(|| format!("the agent exited with {status}")))
@@ -178,6 +186,7 @@ impl Launch {
         let (record, mut config) = (self.copy.record(), self.source.config.clone());
         // A copy keeps its version.
         config.remove("onChange");
+
         let mut config = Value::Object(config);
         config["modelDir"] = json!(record.dir);
         config["inMemory"] = json!(record.in_memory);
@@ -187,6 +196,7 @@ impl Launch {
         if let Some((url, endpoint)) = &record.content.commit {
             (config["from"], config["endpoint"]) = (json!(url), json!(endpoint));
         }
+
         if let Some(psk_file) = &self.psk_file {
             let mut peers = self.node.announce(&self.copy.id, &record).await;
             peers["pskFile"] = json!(psk_file);

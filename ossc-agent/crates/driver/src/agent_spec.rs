@@ -16,9 +16,9 @@ use ossc_load::listing::{Preconnect, list_source};
 use ossc_load::version::silence_for;
 use ossc_origin::{Client, Kind, Observers, matches_any};
 
-/// Most concurrent requests of the check.
+/// Maximum number of concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
-/// Variables of the driver's pod that all agents get, because they describe the network and grant nothing.
+/// Variables of the driver's pod that all agents inherit, because they describe the network and grant nothing.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// Keys of the chart's `config` that choose its own credentials.
@@ -33,11 +33,11 @@ const SAMPLE_SOURCES: [&str; 3] =
 pub(super) struct AgentSpec {
     pub(super) config: Map<String, Value>,
     pub(super) env: Variables,
-    /// The agent also gets the driver's own environment, with the role of its service account.
+    /// The agent also inherits the driver's own environment, with the role of its service account.
     pub(super) has_identity: bool,
 }
 
-/// What a source has, whoever reads it.
+/// What a source contains, whoever reads it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Content {
@@ -49,7 +49,7 @@ pub(super) struct Content {
     pub(super) bytes: u64,
     /// URL and endpoint of the commit, if the source has commits.
     pub(super) commit: Option<(String, String)>,
-    /// Patterns of `include` that have chosen no file.
+    /// Patterns of `include` that matched no file.
     #[serde(skip)]
     pub(super) unmatched: Vec<String>,
 }
@@ -79,7 +79,7 @@ impl Content {
         self.commit.as_ref()?.0.split_once('@')?.1.split('/').next()
     }
 
-    /// Whether `include` or `exclude` has chosen its files.
+    /// Whether `include` or `exclude` chose its files.
     pub(super) fn has_patterns(&self) -> bool {
         let sources: Vec<(Value, Vec<String>, Vec<String>)> =
             serde_json::from_str(&self.selection).unwrap_or_default();
@@ -138,12 +138,14 @@ impl AgentSpec {
             let advice = "the URL has a SAS: put that into a secret, as its entry AZURE_STORAGE_SAS_TOKEN";
             return Err(Error::Volume(advice.to_owned()));
         }
+
         let mut file = self.config.clone();
         // Without a directory, a model of a hub would be compared with the cache of the hub's clients.
         file.insert("modelDir".to_owned(), "/volume".into());
         let name = Path::new("the chart's config");
         let file = Json::parse(&Value::Object(file).to_string())
             .map_err(|source| Error::Settings(name.into(), source))?;
+
         let variables = self.environment();
         let env: Environment =
             variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
@@ -164,6 +166,7 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     if others.iter().all(Result::is_err) {
         first.map_err(invalid("defaults.config or volumes.env"))?;
     }
+
     if !settings.ca_bundle.trim().is_empty() {
         let config =
             [("from", SAMPLE_SOURCES[1].into()), ("caFile", settings.config.get("caFile").cloned().into())];
@@ -181,6 +184,7 @@ impl Connected {
         let origins = sources().zip(self.client.servers());
         let origins = origins.map(|(source, server)| (server, source.bucket_id(), &source.prefix));
         let selections = sources().map(|source| (&source.revision, &source.include, &source.exclude));
+
         Content {
             origin: Origin(serde_json::json!(origins.collect::<Vec<_>>()).to_string()),
             selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
@@ -198,11 +202,13 @@ impl Connected {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
+
         let patterns = self.config.sources.iter().take(1).flat_map(|source| source.include.clone());
         if !objects.iter().any(Object::is_layer) {
             content.unmatched =
                 patterns.filter(|it| !matches_any(it, objects.iter().map(|object| &*object.name))).collect();
         }
+
         objects.sort_by_key(|object| object.size);
         if let Some(largest) = objects.pop() {
             self.client.check_readable(&largest).await?;
@@ -218,7 +224,7 @@ impl Connected {
         }
     }
 
-    /// Returns when the store has given no answer for [`STORE_TIMEOUT`].
+    /// Returns when the store has been silent for [`STORE_TIMEOUT`].
     pub(super) async fn silence(&self) -> Duration {
         silence_for(&self.client, STORE_TIMEOUT).await
     }

@@ -1,7 +1,7 @@
 //! Reads the attributes and the secret of a volume, and applies the administrator's limits.
 //!
-//! Anyone who can create a pod writes these. So a volume gets no keys but those of its own secret or pod, no files of the driver, and no
-//! server but the public ones of the stores, unless the settings allow more.
+//! Anyone who can create a pod writes these. Unless the settings allow more, a volume can therefore use only the keys
+//! of its own secret or pod, none of the driver's files, and only the public servers of the stores.
 
 use super::Error;
 use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
@@ -57,7 +57,7 @@ pub(super) struct Inline {
     pub(super) awaits_complete: bool,
     pub(super) layout: Option<HubLayout>,
     pub(super) identity: Option<Identity>,
-    /// What [`Identity::apply`] has returned.
+    /// What [`Identity::apply`] returned.
     pub(super) role: Option<String>,
 }
 
@@ -69,6 +69,7 @@ impl Volume {
         let may_use_identity = !is_of_pod
             && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
+
         let mut inline = Inline {
             source,
             in_memory: false,
@@ -77,6 +78,7 @@ impl Volume {
             identity: None,
             role: None,
         };
+
         let mut is_hub_cache = false;
         for (name, value) in
             request.volume_context.iter().filter(|(name, _)| !name.starts_with(PublishRequest::OF_KUBELET))
@@ -111,6 +113,7 @@ impl Volume {
                 }
             }
         }
+
         let is_allowed = |listed: &String| listed == "*" || Some(listed.as_str()) == namespace;
         if inline.in_memory
             && settings.memory_namespaces.as_ref().is_some_and(|list| !list.iter().any(is_allowed))
@@ -121,6 +124,7 @@ impl Volume {
                     .to_owned(),
             ));
         }
+
         let Some(from) = inline.source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
             return Err(Error::Volume(
                 "the volume has no source: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
@@ -157,6 +161,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     env.extend(
         settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
     );
+
     if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {
         return Err(Error::Volume(
             "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
@@ -165,18 +170,21 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
                 .to_owned(),
         ));
     }
+
     env.retain(|name, _| has_identity || !is_key(name));
     let endpoint = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name));
     env.extend(endpoint.map(|url| (S3_ENDPOINTS[0].to_owned(), url.clone())));
     // The secret may have further entries for other programs.
     let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
     env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
+
     let mut source = AgentSpec { config, env, has_identity };
     if !has_identity {
         // The agent of an earlier release knows only this setting, and continues the load after a rollback.
         source
             .config
             .insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
+
         // No source is left to `auto`, which would find the role of the node.
         for kind in KINDS {
             let has_keys = kind.key_variables.iter().any(|name| secret.contains_key(*name));
@@ -191,7 +199,7 @@ fn is_key(name: &str) -> bool {
 }
 
 impl Inline {
-    /// A text that differs for other keys; None if the volume has none.
+    /// A string that identifies the keys, or `None` if the volume has none.
     pub(super) fn keys(&self) -> Option<String> {
         let AgentSpec { env, has_identity, .. } = &self.source;
         let role = self.role.as_ref().map(|role| (role, role));
@@ -202,15 +210,17 @@ impl Inline {
     /// Checks the settings, and that the pod may name these servers. Sends nothing.
     pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
         let connected = self.source.connect()?;
+
         let defaults = settings.env.clone().into_iter().chain(settings.credentials());
         let defaults = defaults.filter(|(name, _)| name.contains("_ENDPOINT")).map(|(_, endpoint)| endpoint);
         let allowed = defaults.chain(settings.endpoints.clone()).chain([settings.endpoint.clone()]);
         let allowed: Vec<_> = allowed.filter_map(|endpoint| origin_of(&endpoint)).collect();
+
         match connected
             .client
             .servers()
             .into_iter()
-            // The settings of a directory have been compared with the roots.
+            // The settings of a directory were already compared with the roots.
             .find(|server| !server.starts_with("file:") && !is_public(server) && !allowed.contains(server))
         {
             Some(server) => Err(Error::Forbidden(format!(

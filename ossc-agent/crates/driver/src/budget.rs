@@ -6,13 +6,14 @@ use super::Error;
 use super::settings::{Budget, Settings};
 use ossc_sys::memory::{MEMINFO, meminfo_field};
 
-/// What no copy may take of a disk that the kubelet watches, unless the settings say otherwise. By default, it evicts pods below
-/// 15 % of free disk (`imagefs.available`; kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
+/// Default share of a disk that no copy may take, if the kubelet watches the disk. By default, the kubelet evicts pods
+/// below 15 % of free disk (`imagefs.available`;
+/// kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
 const KUBELET_FLOOR: Budget = Budget::Percent(ossc_load::disk_copy::RESERVE_PERCENT);
-/// Percent that stay free while unused copies can go.
+/// Percentage that is kept free by evicting unused copies.
 const DISK_RESERVE: u64 = 20;
 const MEMORY_RESERVE: u64 = 10;
-/// Most unused copies in one place, however small they are.
+/// Maximum number of unused copies in one place, however small they are.
 const MAX_UNUSED: usize = 100;
 
 /// A disk or the memory, in bytes.
@@ -21,9 +22,9 @@ pub(super) struct Space {
     pub(super) total: u64,
     pub(super) available: u64,
     pub(super) budget: u64,
-    /// Stay free while unused copies can go.
+    /// Bytes that are kept free by evicting unused copies.
     reserve: u64,
-    /// Stay free although a new copy needs them.
+    /// Bytes that are kept free even if a new copy needs them.
     floor: u64,
 }
 
@@ -36,8 +37,9 @@ impl Space {
         };
         let [total, available] = sizes(folder).map_err(Error::io("examine", folder))?;
         let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
-        // The kubelet watches the disks of its pods and of the images. The root of this container is an overlay on the second,
-        // which has that disk's size but a device of its own, as a subvolume of btrfs has.
+
+        // The kubelet watches the disks of its pods and of the images. This container's root is an overlay on the image
+        // disk: it reports that disk's size but its own device, as a btrfs subvolume does.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
         let is_watched = watched.into_iter().any(|path| sizes(path).is_ok_and(|[size, _]| size == total));
         Ok(if is_watched {
@@ -66,7 +68,7 @@ impl Space {
         self.available < self.floor
     }
 
-    /// Most bytes for a new copy, if all unused ones go. `kept` are the bytes of the others.
+    /// Maximum size of a new copy if all unused copies are evicted. `kept` is the size of the others.
     pub(super) fn room(self, kept: u64, unused: &[u64], has_budget: bool) -> u64 {
         let in_budget = if has_budget { self.budget.saturating_sub(kept) } else { u64::MAX };
         in_budget.min(self.above_floor(unused))
@@ -81,7 +83,7 @@ impl Space {
         self.available.saturating_add(sum(unused)).saturating_sub(self.floor)
     }
 
-    /// How many of the first unused copies go, so that `needed` more bytes keep the budget and the reserve.
+    /// How many of the first unused copies to evict, so that `needed` more bytes respect the budget and the reserve.
     pub(super) fn evictions(self, kept: u64, unused: &[u64], needed: u64) -> usize {
         let is_enough = |count: &usize| {
             let (gone, left) = unused.split_at(*count);

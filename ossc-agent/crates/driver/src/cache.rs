@@ -1,7 +1,8 @@
 //! The copies of a node with their agents: choice, LRU eviction and restarts.
 //!
-//! A copy is in use while a pod has it, also across a reboot, a mount waits for it ([`Lease`]), or it is the current version of a model that the chart
-//! wants on this node. Such a copy has an agent, and is neither changed nor evicted.
+//! A copy is in use while a pod mounts it (even across a reboot), while a mount waits for it ([`Lease`]), or while it
+//! is the current version of a model that the chart wants on this node. Such a copy has an agent, and is neither
+//! changed nor evicted.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +24,11 @@ use super::usage::{Usage, Users};
 use ossc_base::{ByteSize, error_chain};
 use ossc_status::snapshot::{LoadState, Snapshot};
 
-/// How long the agent of an unused copy goes on loading and serving peers. The default of `--peers-linger` is the same.
+/// How long the agent of an unused copy keeps loading and serving peers. The default of `--peers-linger` is the same.
 const LINGER: Duration = Duration::from_secs(600);
-/// Most unused copies with an agent. The chart's request for memory covers these.
+/// Maximum number of unused copies with an agent. The chart's memory request covers these.
 const MAX_LINGERING: usize = 4;
-/// Least time before a failing agent is replaced by one with the same settings.
+/// Minimum time before a failing agent is replaced by one with the same settings.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
 /// The version of a model that a volume or the chart needs, and its place.
@@ -81,10 +82,12 @@ pub(super) struct Cache {
 
 impl Cache {
     pub(super) fn open(settings: &'static Settings, node: &'static NodeStatus) -> Result<Self, Error> {
-        // The pod does not have the folders of models that the chart no longer lists.
+        // The driver's pod does not mount the folders of models that the chart no longer lists.
         let copies = ModelCopy::open_all(settings)?.into_iter().filter(|copy| copy.record().folder.exists());
+
         // All count as wanted until the node's labels are known.
         let wanted_models = RefCell::new(settings.models.iter().map(|model| model.name.clone()).collect());
+
         Ok(Self {
             settings,
             node,
@@ -107,7 +110,7 @@ impl Cache {
         self.wanted_models.replace(names);
     }
 
-    /// Adds a directory that an agent has filled before, unless it is a copy already.
+    /// Adds a directory that an agent filled earlier, unless it is a copy already.
     pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
         if self.records().all(|other| other.dir != record.dir) {
             self.add(&short_hash(&[&record.dir.to_string_lossy()]), record)?.copy.set_source(source)?;
@@ -115,33 +118,36 @@ impl Cache {
         Ok(())
     }
 
-    /// The copy of this version, with a running agent. It is the one that the node has, else an unused one of another version,
-    /// whose unchanged files stay, else a new one.
+    /// Returns the copy of this version, with a running agent. Prefers the cached copy, then an unused copy of another
+    /// version, whose unchanged files are kept, then a new one.
     ///
-    /// `charged` has the target path and the namespace of a volume that counts towards the budget of that namespace.
+    /// `charged` is the target path and the namespace of a volume that counts towards the budget of that namespace.
     pub(super) async fn acquire(
         &'static self,
         wanted: Wanted,
         charged: Option<(PathBuf, String)>,
     ) -> Result<Lease, Error> {
-        // A task of its own is not cancelled with the kubelet's call.
+        // A separate task is not cancelled with the kubelet's call.
         let task = tokio::task::spawn_local(async move {
             let phase = self.changes.lock().await;
             if *phase == Phase::ShuttingDown {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
+
             self.count_users()?;
             if let Some((target, namespace)) = &charged {
                 self.check_budget(&wanted, target, namespace)?;
             }
+
             let lease = self.choose(&wanted).await?;
-            // A full disk must not keep pods from a model that is there.
+            // A failed write is tolerated: a full disk must not keep pods from a cached model.
             lease.0.copy.update(|record| record.namespaces.extend(charged)).ok();
             if let Some(model) = &wanted.model {
                 self.assign(&lease.0, model)?;
             }
             self.offer(&lease.0, wanted.source, wanted.model.is_some()).await.map(|()| lease)
         });
+
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?
     }
 
@@ -163,7 +169,7 @@ impl Cache {
         loads
     }
 
-    /// Restarts the agent of a copy with a new source, if it still has the old one. Returns whether it had.
+    /// Restarts the agent of a copy with a new source, if it still uses the old one. Returns whether it restarted.
     pub(super) async fn replace_source(
         &self,
         copy: &ModelCopy,
@@ -174,12 +180,14 @@ impl Cache {
         if *phase == Phase::ShuttingDown {
             return Ok(false);
         }
+
         let has_old = |entry: &Rc<Entry>| {
             entry.copy.id == copy.id && entry.agent().is_some_and(|agent| agent.source() == old)
         };
         let Some(entry) = self.entries().into_iter().find(has_old) else {
             return Ok(false);
         };
+
         copy.set_source(&new)?;
         entry.stop_agent().await;
         self.start_agent(&entry, new);
@@ -195,10 +203,11 @@ impl Cache {
         }
     }
 
-    /// Fails if a further copy would take a namespace beyond its budget. A shared copy counts fully for each of its namespaces.
+    /// Fails if another copy would exceed a namespace's budget. A shared copy counts fully for each of its namespaces.
     fn check_budget(&self, wanted: &Wanted, target: &Path, namespace: &str) -> Result<(), Error> {
         let budgets = &self.settings.namespace_budgets;
         let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
+
         let mut room = budget.of(Space::of_disk(&self.settings.folder, self.settings)?.total);
         for copy in self.copies() {
             // The volume may have waited for another version.
@@ -211,6 +220,7 @@ impl Cache {
                 room = room.saturating_sub(content.bytes);
             }
         }
+
         if wanted.content.bytes > room {
             return Err(Error::OverBudget {
                 url: wanted.url.clone(),
@@ -221,6 +231,7 @@ impl Cache {
         Ok(())
     }
 
+    /// Finds, reuses or creates the copy for a version, and makes room for it.
     async fn choose(&self, wanted: &Wanted) -> Result<Lease, Error> {
         if let Some(entry) = self.find(wanted) {
             let lease = Lease::new(&entry);
@@ -229,6 +240,7 @@ impl Cache {
             }
             return Ok(lease);
         }
+
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
             let is_own = wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
@@ -248,6 +260,7 @@ impl Cache {
             lease.0.copy.update(|record| (record.url, record.content, record.percent) = (url, content, 0))?;
             return Ok(lease);
         }
+
         let id = short_hash(&[&self.settings.name, &content.version, &format!("{:?}", SystemTime::now())]);
         let folder = self.folder_of(wanted);
         let record = Record {
@@ -267,6 +280,7 @@ impl Cache {
         for other in self.entries().iter().filter(|other| other.copy.id != entry.copy.id) {
             other.copy.update(|record| record.models.retain(|name| *name != model.name))?;
         }
+
         entry.copy.update(|record| {
             record.models.insert(model.name.clone());
             record.is_of_chart = true;
@@ -277,12 +291,14 @@ impl Cache {
         entry.copy.link(&model.path())
     }
 
-    /// Starts the agent with this source. A running one is replaced if it fails, or if the source `is_renewal` of its own.
+    /// Starts the agent with this source. A running agent is replaced if it fails, or if the source renews its keys
+    /// (`is_renewal`).
     async fn offer(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
             let is_new = source != *agent.source();
             let needs_keys = source.config != agent.source().config || entry.copy.record().percent < 100;
+
             let should_retry = is_failing && (is_new || agent.uptime() >= MIN_UPTIME);
             let should_renew = is_renewal && is_new && needs_keys;
             if !should_retry && !should_renew {
@@ -290,12 +306,14 @@ impl Cache {
             }
             entry.stop_agent().await;
         }
+
         entry.copy.set_source(&source)?;
         self.start_agent(entry, source);
         Ok(())
     }
 
-    /// The keys of `source` have read the objects of this copy, so it may take the same objects from other copies of that origin.
+    /// Starts the agent of a copy. The keys of `source` were able to read this copy's objects, so the agent may take
+    /// the same objects from other copies of that origin.
     fn start_agent(&self, entry: &Entry, source: AgentSpec) {
         let own = entry.copy.record();
         let others =
@@ -311,10 +329,12 @@ impl Cache {
         ))));
     }
 
-    /// Starts the agents of copies that pods use, stops those that have lingered, and evicts. Returns the state of each copy.
+    /// Starts the agents of used copies, stops those that lingered long enough, and evicts. Returns the state of each
+    /// copy.
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
         self.count_users()?;
+
         let mut entries = self.entries();
         let mut lingering = 0;
         entries.sort_by_cached_key(|entry| entry.copy.idle_time());
@@ -333,6 +353,7 @@ impl Cache {
                 self.start_agent(&entry, source);
             }
         }
+
         self.trim().await?;
         drop(changes);
         let mut copies = Vec::new();
@@ -349,7 +370,7 @@ impl Cache {
         Ok(copies)
     }
 
-    /// Ends all agents. Frees unused memory if no driver follows, because nothing else would.
+    /// Stops all agents. Frees unused memory if no driver follows, because nothing else would.
     pub(super) async fn shut_down(&self, is_uninstalled: impl Future<Output = bool>) {
         let mut phase = self.changes.lock().await;
         *phase = Phase::ShuttingDown;
@@ -357,6 +378,7 @@ impl Cache {
         for entry in self.entries() {
             entry.stop_agent().await;
         }
+
         if self.records().any(|record| record.in_memory)
             && is_uninstalled.await
             && let Err(error) = self.free_memory().await
@@ -369,7 +391,8 @@ impl Cache {
         }
     }
 
-    /// Looks at the mounts of the node, and records the volumes. A copy that is idle now stays so while the caller holds the lock.
+    /// Reads the node's mount tables, and records the volumes. A copy that is found idle stays idle while the caller
+    /// holds the lock.
     pub(super) fn count_users(&self) -> Result<(), Error> {
         let volumes = Usage::of_volumes()?;
         let mut node = None;
@@ -378,9 +401,10 @@ impl Cache {
             let Users { mut pods, volumes: mut targets } = volumes.users(&record.dir)?;
             let is_pinned = |target: &PathBuf| has_pod(target) && !volumes.is_mount_point(target);
             targets.extend(record.volumes.into_iter().filter(is_pinned));
+
             let mut namespaces = record.namespaces;
             namespaces.retain(|target, _| has_pod(target) || entry.waiting.current().contains_key(target));
-            // A full disk must not keep pods from a model that is there.
+            // A failed write is tolerated: a full disk must not keep pods from a cached model.
             entry.copy.update(|record| (record.volumes, record.namespaces) = (targets, namespaces)).ok();
             if pods == 0 && record.is_of_chart {
                 let usage = node.take().map_or_else(Usage::of_node, Ok)?;
@@ -439,8 +463,8 @@ impl Cache {
         disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
     }
 
-    /// Evicts copies until the wanted one fits, in place of `replaced`. Evicts none if it cannot fit. The models of the chart count
-    /// towards a budget, but only a lack of space refuses them.
+    /// Evicts copies until the wanted one fits in place of `replaced`. Evicts none if it cannot fit. The chart's models
+    /// count towards a budget, but are refused only for lack of space.
     async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
         let Occupancy { mut space, mut kept, unused: (entries, sizes) } = self.occupancy(&place)?;
@@ -449,6 +473,7 @@ impl Cache {
             space.available =
                 space.available.saturating_add(if record.is_laid_out() { record.content.bytes } else { 0 });
         }
+
         // The agents of copies that were admitted a moment ago have not taken their space yet.
         for entry in self.entries().iter().filter(|entry| !entry.is_idle()) {
             let record = entry.copy.record();
@@ -473,10 +498,12 @@ impl Cache {
                 remedy,
             });
         }
+
         self.evict(entries.iter().take(space.evictions(kept, &sizes, needed))).await
     }
 
-    /// Evicts copies while their place lacks its reserve or exceeds its budget, and those in memory that the chart has dropped.
+    /// Evicts copies while their place lacks its reserve or exceeds its budget. Also evicts the copies in memory that
+    /// the chart dropped.
     async fn trim(&self) -> Result<(), Error> {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
@@ -489,6 +516,7 @@ impl Cache {
                 .filter(|entry| space.is_under_pressure() || entry.copy.idle_time() >= LINGER);
             self.evict(needed).await?;
         }
+
         let is_dropped = |entry: &&Rc<Entry>| {
             let record = entry.copy.record();
             record.in_memory && record.is_of_chart && entry.is_idle() && !self.is_wanted(entry)
@@ -496,7 +524,7 @@ impl Cache {
         self.evict(self.entries().iter().filter(is_dropped)).await
     }
 
-    /// Empties the copies in memory that no pod has. Their copies on a disk stay.
+    /// Empties the copies in memory that no pod uses. Their copies on a disk stay.
     async fn free_memory(&self) -> Result<(), Error> {
         self.count_users()?;
         for entry in self.entries() {
@@ -514,6 +542,7 @@ impl Cache {
             Place::Disk(folder) => Space::of_disk(folder, self.settings)?,
             Place::Memory => Space::of_memory(self.settings.memory_budget)?,
         };
+
         let here = self
             .entries()
             .into_iter()
@@ -521,6 +550,7 @@ impl Cache {
         let (mut unused, used): (Vec<_>, Vec<_>) =
             here.partition(|(entry, _)| entry.is_idle() && !self.is_wanted(entry));
         unused.sort_by_cached_key(|(entry, _)| entry.copy.last_use());
+
         let kept = sum(&used.iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>());
         Ok(Occupancy { space, kept, unused: unused.into_iter().unzip() })
     }
@@ -534,6 +564,7 @@ impl Cache {
             }
             entry.stop_agent().await;
             entry.copy.remove().await?;
+
             self.entries.borrow_mut().retain(|other| !Rc::ptr_eq(other, entry));
             self.evictions.inc();
             tracing::info!(event = "copy_evicted", from = record.url, bytes = %ByteSize(record.content.bytes), "unused copy deleted");
@@ -552,7 +583,7 @@ impl Entry {
         self.agent.borrow().clone()
     }
 
-    /// Whether no pod has it or waits for it.
+    /// Whether no pod uses the copy or waits for it.
     fn is_idle(&self) -> bool {
         self.leases.get() == 0
             && self.users.get() == UserCount::default()
@@ -591,11 +622,13 @@ impl Lease {
     async fn status_of(entry: &Entry) -> Result<Option<Snapshot>, Error> {
         let Some(agent) = entry.agent() else { return Ok(None) };
         let Some(status) = agent.status().await? else { return Ok(None) };
+
         let share =
             (u128::from(status.bytes.ready) * 100).checked_div(status.bytes.total.into()).unwrap_or(0);
         let percent =
             if status.state == LoadState::Complete { 100 } else { u64::try_from(share).unwrap_or(0).min(99) };
-        // A full disk must not keep pods from a model that is there.
+
+        // A failed write is tolerated: a full disk must not keep pods from a cached model.
         entry.copy.update(|record| record.percent = percent).ok();
         Ok(Some(status))
     }
@@ -609,7 +642,7 @@ impl Drop for Lease {
 
 /// Why a load cannot be completed.
 pub(super) fn refusal(status: &Snapshot) -> Option<String> {
-    // It precedes the cause, which the node's annotation cuts.
+    // The remedy precedes the cause, because the node's annotation truncates the text.
     let remedy = "if the source has changed, delete the pod and create it again";
     status.refused.first().map(|file| format!("{} cannot be fetched ({remedy}): {}", file.name, file.why))
 }
@@ -639,7 +672,7 @@ struct Occupancy {
     space: Space,
     /// Bytes of those in use.
     kept: u64,
-    /// The others and their bytes, the least recently used first.
+    /// The other copies, the least recently used first.
     unused: (Vec<Rc<Entry>>, Vec<u64>),
 }
 
@@ -658,7 +691,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(150);
 
 /// The pods that wait for a copy to be complete: the time of the last call for each volume, by its target path.
 ///
-/// Their calls end after a time, and the kubelet pauses before the next. Without this list the copy would be unused
+/// Their calls time out, and the kubelet pauses before the next. Without this list the copy would be unused
 /// then, and the load of another waiting pod would evict it.
 #[derive(Debug, Default)]
 struct WaitingPods(RefCell<BTreeMap<PathBuf, Instant>>);

@@ -9,7 +9,8 @@ use std::time::Duration;
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
 
-/// A store that gives no answer for this long counts as down, if the node has the model. The retries of a listing take up to 3 s.
+/// A store that is silent for this long counts as down, if the model is cached. The retries of a listing take up to 3
+/// s.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the driver or one of its volumes failed.
@@ -50,7 +51,7 @@ pub enum Error {
     NoAnswer { url: String },
     #[error("the directory {} of the node does not answer: check its server, its mount and the log of the driver", .0.display())]
     Share(PathBuf),
-    /// The error that has ended an agent, or the state of its load.
+    /// The fatal error of an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
     /// The last failure of a model of the chart.
@@ -118,7 +119,8 @@ impl From<Error> for Status {
     }
 }
 
-/// Replaces the remedies of the command line in an agent's error. The owner of a pod neither starts the agent nor gives it options.
+/// Replaces the command-line remedies in an agent's error. The owner of a pod neither starts the agent nor gives it
+/// options.
 pub(super) fn with_remedies_of_pods(text: &str) -> String {
     let remedies = [
         ("--ca-file", "the chart's volumes.caBundle"),

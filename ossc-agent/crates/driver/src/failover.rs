@@ -1,7 +1,7 @@
-//! Gives a load whose keys the store refuses those of another of its volumes.
+//! Switches a load to another volume's keys if the store refuses its own.
 //!
-//! The kubelet repeats the call for a mounted volume about once a minute, with the secret of that moment (`requiresRepublish`). So a
-//! replaced key comes this way, too. Meanwhile the agent lets its readers wait.
+//! The kubelet repeats the call for a mounted volume about once a minute, with the current secret
+//! (`requiresRepublish`). A rotated key therefore arrives this way, too. Meanwhile the agent lets its readers wait.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -19,7 +19,8 @@ use ossc_config::Volume;
 
 /// Pause between two checks of a volume's keys. A store may need a while to know a new key.
 const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
-/// Pause after a load got these keys. If the store refuses an object to all keys, its readers get their error meanwhile.
+/// Pause after a load switched to these keys. If the store refuses an object to all keys, its readers receive their
+/// error meanwhile.
 const USE_INTERVAL: Duration = Volume::REFUSAL_TIMEOUT.saturating_mul(2);
 
 struct Candidate {
@@ -52,6 +53,7 @@ impl Failover {
     /// Starts to check the other keys of each load that fails.
     pub(super) async fn update(&'static self) {
         self.candidates.borrow_mut().retain(|target, _| has_pod(target));
+
         for (copy, refused) in self.cache.failing_loads().await {
             for target in copy.record().volumes {
                 let mut candidates = self.candidates.borrow_mut();
@@ -76,6 +78,7 @@ impl Failover {
         if connected.content(&[]).origin != copy.record().content.origin {
             return Ok(());
         }
+
         connected.list_in_time().await?;
         if self.cache.replace_source(copy, refused, source.clone()).await? {
             tracing::info!(

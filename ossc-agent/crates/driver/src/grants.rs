@@ -1,6 +1,6 @@
 //! A cache of the keys that stores have accepted, for outages and repeated mounts.
 //!
-//! `admission` fills it. Its file, `STATE_DIR/csi/DRIVER/grants`, has hashes of keys and never a key.
+//! `admission` fills it. Its file, `STATE_DIR/csi/DRIVER/grants`, contains only hashes of keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::agent_spec::Content;
 use super::model_copy::write_json;
 
-/// Age at which keys have to read each file of a version again.
+/// How long the check that keys can read each file of a version stays valid.
 const FILES_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
-/// Most grants, and most versions in each. The oldest go first.
+/// Maximum number of grants, and of versions in each. The oldest are evicted first.
 const MAX_GRANTS: usize = 1000;
 const MAX_VERSIONS: usize = 8;
 
@@ -33,9 +33,9 @@ impl GrantId {
 
 #[derive(Serialize, Deserialize)]
 struct Grant {
-    /// When the store has last accepted the keys.
+    /// When the store last accepted the keys.
     accepted: SystemTime,
-    /// The versions of which they have read each file, and when. The one that the source had last comes first.
+    /// The versions of which the keys read each file, and when. The source's latest version comes first.
     versions: Vec<(String, SystemTime)>,
 }
 
@@ -57,7 +57,7 @@ impl Grants {
         Self { file, by_id: RefCell::new(stored.unwrap_or_default()) }
     }
 
-    /// The versions that these keys have read, if the store has accepted them within `max_age`. None means no limit.
+    /// The versions that these keys read, if the store accepted the keys within `max_age`. `None` means no limit.
     pub(super) fn versions(&self, id: &GrantId, max_age: Option<Duration>) -> Option<Vec<String>> {
         let grants = self.by_id.borrow();
         let grant =
@@ -65,14 +65,15 @@ impl Grants {
         Some(grant.versions.iter().map(|(version, _)| version.clone()).collect())
     }
 
-    /// When these keys have read each file of a version, unless they have to do so again.
+    /// When these keys read each file of a version, unless that check has expired.
     pub(super) fn files_read_at(&self, id: &GrantId, version: &str) -> Option<SystemTime> {
         let grants = self.by_id.borrow();
         let (_, time) = grants.get(id)?.versions.iter().find(|(known, _)| known == version)?;
         Some(*time).filter(|time| is_recent(*time, FILES_MAX_AGE))
     }
 
-    /// Records that the store accepts these keys, and any current version of which they have read each file at that time.
+    /// Records that the store accepts these keys. `read` is the current version if the keys read each of its files,
+    /// with the time of that check.
     pub(super) fn accept(&self, id: &GrantId, read: Option<(String, SystemTime)>) {
         let (mut grants, accepted) = (self.by_id.borrow_mut(), SystemTime::now());
         let mut versions = grants.remove(id).map_or_else(Vec::new, |grant| grant.versions);
@@ -81,19 +82,22 @@ impl Grants {
             versions.insert(0, read);
             versions.truncate(MAX_VERSIONS);
         }
+
         let oldest = grants.iter().min_by_key(|(_, grant)| grant.accepted).map(|(id, _)| id.clone());
         if let Some(oldest) = oldest.filter(|_| grants.len() >= MAX_GRANTS) {
             grants.remove(&oldest);
         }
+
         grants.insert(id.clone(), Grant { accepted, versions });
-        // A full disk must not keep pods from a model that is there.
+        // A failed write is tolerated: a full disk must not keep pods from a cached model.
         write_json(&self.file, &*grants).ok();
     }
 
-    /// Forgets keys that the store has refused.
+    /// Forgets keys that the store refused.
     pub(super) fn revoke(&self, id: &GrantId) {
         let mut grants = self.by_id.borrow_mut();
         if grants.remove(id).is_some() && write_json(&self.file, &*grants).is_err() {
+            // As a last resort, drop all grants, so that the revoked one does not return after a restart.
             fs::remove_file(&self.file).ok();
         }
     }

@@ -30,6 +30,7 @@ impl HubLayout {
         let commit = commit.filter(|commit| ossc_config::is_commit(commit));
         let commit =
             commit.ok_or_else(|| io::Error::other("the hub names no commit; remove the attribute layout"))?;
+
         let name = format!("models--{}", self.0.bucket.replace('/', "--"));
         let folder = top.join(&name);
         // A client that is online creates `blobs` before it looks for a file.
@@ -38,11 +39,13 @@ impl HubLayout {
             // The top can also be mounted as the repository's folder, in a cache with other models.
             symlink(Path::new(&name).join(entry), top.join(entry))?;
         }
+
         for revision in self.0.revision.as_deref().into_iter().chain(["main"]) {
             let file = folder.join("refs").join(revision);
             fs::create_dir_all(file.parent().unwrap_or(top))?;
             fs::write(file, commit)?;
         }
+
         symlink(format!("../../{DATA}"), folder.join("snapshots").join(commit))
     }
 }

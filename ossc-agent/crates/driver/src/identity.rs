@@ -1,8 +1,9 @@
 //! Lets a volume read its bucket as the service account of its pod.
 //!
 //! With each call the kubelet passes tokens of that account, and it repeats the call for a mounted volume
-//! (kubernetes-csi.github.io/docs/token-requests.html). They go to a file in memory, which an agent reads whenever it renews its
-//! keys. The annotations of the account name the role, as for the clouds' own webhooks; the cloud decides whether it gets that role.
+//! (kubernetes-csi.github.io/docs/token-requests.html). The token is stored in a file in memory, which an agent reads
+//! whenever it renews its keys. The account's annotations name the role, as for the clouds' own webhooks; the cloud
+//! decides whether the account may assume that role.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +19,7 @@ use super::settings::{Federation, Settings};
 use ossc_csi::PublishRequest;
 use ossc_origin::{Kind, parse_url};
 
-/// Age at which the files of an account are deleted. Its token has expired long before.
+/// Age at which the files of an account are deleted. Its token expires much earlier.
 const MAX_FILE_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// The service account of a volume with `identity: pod`.
@@ -41,6 +42,7 @@ impl Identity {
                     .to_owned(),
             )
         })?;
+
         let find = || {
             let Federation { audience, provider } = settings.federations.get(cloud)?.clone();
             let fact = |name| request.of_kubelet(name).map(str::to_owned);
@@ -55,6 +57,7 @@ impl Identity {
                 token,
             })
         };
+
         find().ok_or_else(|| {
             Error::Forbidden(format!(
                 "the driver gets no token of the pod for this store: an administrator can set volumes.podIdentity.{cloud} in the \
@@ -63,7 +66,8 @@ impl Identity {
         })
     }
 
-    /// Stores the token in `folder`, and gives `source` the role in the account's `annotations`. Returns a name for account and role.
+    /// Stores the token in `folder`, and gives `source` the role that the account's `annotations` name. Returns a
+    /// string that identifies account and role.
     pub(super) fn apply(
         &self,
         annotations: &Labels,
@@ -82,9 +86,11 @@ impl Identity {
             let hash = blake3::hash(format!("{cloud}/{namespace}/{name}/{role}").as_bytes());
             format!("{}/{hash}", folder.display())
         };
+
         let file = path("");
         store(folder, file.as_ref(), &self.token).map_err(Error::io("write", &file))?;
         source.set_for(self.kind, "credentials", "oidc");
+
         let variables = match *cloud {
             "aws" => vec![
                 ("AWS_ROLE_ARN", annotation("eks.amazonaws.com/role-arn")?),
@@ -107,7 +113,7 @@ impl Identity {
                 ),
                 ("AZURE_FEDERATED_TOKEN_FILE", file),
             ],
-            // An external account of Google (google.aip.dev/auth/4117). Without the annotation, it has roles of its own.
+            // An external account of Google (google.aip.dev/auth/4117). Without the annotation, it uses its own roles.
             _ => {
                 let url = annotations.get("iam.gke.io/gcp-service-account").map(|email| {
                     format!("https://iamcredentials.googleapis.com/v1/projects/-/serviceAccounts/{email}:generateAccessToken")
@@ -117,14 +123,16 @@ impl Identity {
                     "subject_token_type": "urn:ietf:params:oauth:token-type:jwt", "credential_source": {"file": file},
                     "service_account_impersonation_url": url,
                 });
+
                 let key_file = path(&key.to_string());
                 write_json(key_file.as_ref(), &key)?;
                 source.set_for(self.kind, "credentials", "file");
-                // One in `volumes.env` would count more.
+                // A credentials file in `volumes.env` would take precedence.
                 source.env.remove("OSSC_CREDENTIALS_FILE");
                 vec![("AWS_SHARED_CREDENTIALS_FILE", key_file)]
             }
         };
+
         let role = json!(variables).to_string();
         source.env.extend(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
         Ok(role)
@@ -143,7 +151,7 @@ fn cloud_of(url: &str) -> Option<(&'static Kind, &'static str)> {
     Some((kind, cloud))
 }
 
-/// Replaces the token of an account, and deletes the files of those that no pod has had for long.
+/// Replaces the token of an account, and deletes the files of accounts that no pod has used for a long time.
 fn store(folder: &Path, file: &Path, token: &str) -> std::io::Result<()> {
     fs::create_dir_all(folder)?;
     for entry in fs::read_dir(folder)?.flatten() {
@@ -151,6 +159,7 @@ fn store(folder: &Path, file: &Path, token: &str) -> std::io::Result<()> {
             fs::remove_file(entry.path())?;
         }
     }
+
     ossc_sys::file::replace(file, |new| fs::write(new, token))
 }
 

@@ -1,9 +1,10 @@
 //! The CSI node driver, which gives pods the models that they name.
 //!
-//! For each volume, `attributes` decides which source and keys it may use (`identity` for those of its pod), and `admission` lists the model and checks the keys. `cache`
-//! chooses the node's copy of that version, or makes room for a new one. An ordinary agent fills each copy (`agent_process`), and
-//! `publish` mounts it. `preload` does the same ahead of any pod for the models of the chart, and `node_status` reports all of it on
-//! the node's object. The mount table says which pods use a copy (`usage`).
+//! For each volume, `attributes` decides which source and keys it may use (`identity` provides the keys of its pod),
+//! and `admission` lists the model and checks the keys. `cache` chooses the node's copy of that version, or makes room
+//! for a new one. An ordinary agent fills each copy (`agent_process`), and `publish` mounts it. `preload` does the same
+//! ahead of any pod for the models of the chart, and `node_status` reports all of it on the node's object. The mount
+//! table shows which pods use a copy (`usage`).
 
 mod admission;
 mod agent_process;
@@ -50,14 +51,15 @@ use self::publish::Publisher;
 use ossc_base::error_chain;
 use ossc_csi::Plugin;
 
-/// Interval at which the driver looks at its copies and reports them.
+/// How often the driver maintains its copies and reports them.
 const TICK: Duration = Duration::from_secs(2);
-/// The port of the readiness probe. A driver is ready while it waits for its predecessor, and when the kubelet has accepted it.
+/// The port of the readiness probe. A driver is ready while it waits for its predecessor, and once the kubelet accepts
+/// it.
 const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
 pub async fn run(mut settings: Settings) -> Result<(), Error> {
-    // The settings of the agents have keys.
+    // The settings of the agents contain keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
     create_folders(&settings)?;
@@ -66,6 +68,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     settings.shares.iter().try_for_each(shares::Share::start_mount)?;
     let settings = leak(settings);
     let node = leak(NodeStatus::new(settings)?);
+
     let (is_ready, readiness) = watch::channel(false);
     let probe = ossc_csi::readiness::serve((node.address(), READINESS_PORT).into(), readiness);
     tokio::task::spawn_local(async move {
@@ -74,6 +77,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
             tracing::error!(event = "readiness_port_failed", %error, "cannot listen at the port of the readiness probe");
         }
     });
+
     let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
     // A full disk must not keep pods from a model that is there.
@@ -111,16 +115,20 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
+
+    // The next driver replaces a socket that is left behind.
     fs::remove_file(&socket).ok();
     cache.shut_down(node.is_uninstalled()).await;
     result
 }
 
-/// Returns whether the settings are valid. Wrong ones give way to the last that have worked here, unless the node has another driver.
+/// Returns whether the settings are valid. If not, falls back to the last settings that worked here, unless another
+/// driver runs on the node.
 ///
-/// After a reboot it has none: Kubernetes replaces a pod that is not ready, also in an upgrade that has failed.
+/// After a reboot no other driver runs: Kubernetes replaces a pod that is not ready, even in a failed upgrade.
 fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
+
     let is_alone = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
     let (true, Ok(saved)) = (is_alone, Settings::read(&settings.saved_file())) else { return Err(error) };
     tracing::error!(
@@ -142,12 +150,14 @@ fn create_folders(settings: &Settings) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one ends.
+/// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one
+/// exits.
 async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error> {
     let folder = File::open(settings.run_dir()).map_err(Error::io("open", settings.run_dir()))?;
     if folder.try_lock().is_ok() {
         return Ok(folder);
     }
+
     tracing::info!(event = "driver_awaited", "waiting for the earlier driver of this node to end");
     on_wait();
     let locked = tokio::task::spawn_blocking(move || folder.lock().map(|()| folder)).await;
@@ -168,6 +178,7 @@ async fn maintain(
         if let Some(labels) = node.labels().await {
             preloader.update(&labels);
         }
+
         match copies {
             Ok(copies) => node.report(&copies, &preloader.failures()).await,
             Err(error) => {
@@ -200,7 +211,7 @@ pub async fn status(settings: &Settings) -> Result<String, Error> {
     Ok(if texts.is_empty() { "This node has no model.\n".to_owned() } else { texts.join("\n") })
 }
 
-/// Keeps a part of the driver until the process ends, so that all tasks can refer to it.
+/// Keeps a part of the driver until the process exits, so that all tasks can refer to it.
 fn leak<T>(part: T) -> &'static T {
     Box::leak(Box::new(part))
 }

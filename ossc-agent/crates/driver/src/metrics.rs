@@ -27,7 +27,7 @@ impl Mounts {
     }
 }
 
-/// Answers Prometheus, if the settings ask for that. Returns only if the port cannot be had.
+/// Answers Prometheus, if the settings ask for that. Returns only if the port cannot be bound.
 pub(super) async fn serve(
     settings: &Settings,
     node: &NodeStatus,
@@ -37,10 +37,12 @@ pub(super) async fn serve(
     if !settings.metrics {
         return pending().await;
     }
+
     let listener = match TcpListener::bind((node.address(), PORT)).await {
         Ok(listener) => listener,
         Err(source) => return Error::io("listen at", "the port of the metrics")(source),
     };
+
     let node = node.name().to_owned();
     let collect = async move || {
         let mut texts = vec![(node.clone(), text(cache, &mounts))];
@@ -56,12 +58,14 @@ pub(super) async fn serve(
 
 fn text(cache: &Cache, mounts: &Mounts) -> String {
     let mut registry = Registry::with_prefix("ossc_driver");
+
     // An alert on an increase needs the zero before it.
     for result in ["mounted", "mounted_in_outage", "waiting", "failed"] {
         drop(mounts.0.get_or_create(&[("result", result)]));
     }
     registry.register("mounts", "Calls of the kubelet for a new volume", mounts.0.clone());
     registry.register("evicted_copies", "Unused copies that were deleted", cache.evictions().clone());
+
     let [used, unused, budget] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
     for place in cache.places() {
         for (family, bytes) in [(&used, place.used), (&unused, place.unused), (&budget, place.budget)] {
@@ -71,6 +75,7 @@ fn text(cache: &Cache, mounts: &Mounts) -> String {
     registry.register("used_bytes", "Size of the copies that pods or the chart need", used);
     registry.register("unused_bytes", "Size of the copies that may be deleted", unused);
     registry.register("budget_bytes", "Limit for all copies", budget);
+
     let mut text = String::new();
     // Writing to a String cannot fail.
     encode(&mut text, &registry).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! One version of a model on this node: its record, its directory and its links.
 //!
-//! A copy is the model directory `FOLDER/.copies/ID`, with the files in its folder `files`. A directory `FOLDER/NAME` that an
-//! earlier chart has filled is a copy as well, with the files at its top.
+//! A copy is the model directory `FOLDER/.copies/ID`, with the files in its folder `files`. A directory `FOLDER/NAME`
+//! that an earlier chart filled is a copy as well, with the files at its top.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,35 +33,36 @@ pub(super) struct Record {
     /// The model directory.
     pub(super) dir: PathBuf,
     pub(super) in_memory: bool,
-    /// Of a model in memory: the directory of its copy on the disk.
+    /// For a model in memory: the directory of its copy on the disk.
     pub(super) disk_dir: Option<PathBuf>,
     /// The models of the chart of which this is the current version.
     pub(super) models: BTreeSet<String>,
-    /// It is or was one of those, so containers may mount it by a host path.
+    /// The copy is or was a model of the chart, so containers may mount it by a host path.
     pub(super) is_of_chart: bool,
-    /// Share of the bytes that were ready when its agent was last asked.
+    /// Share of the bytes that were ready when its agent was last polled.
     pub(super) percent: u64,
-    /// Target paths of the volumes that it was mounted at. They get it again after a reboot, unless their pod is gone.
+    /// Target paths of the volumes that mounted the copy. They mount it again after a reboot, unless their pod is gone.
     #[serde(default)]
     pub(super) volumes: BTreeSet<PathBuf>,
-    /// The namespaces whose budgets it counts towards, by the target paths of the volumes that have it or wait for it.
+    /// The namespaces whose budgets the copy counts towards, by the target paths of the volumes that use it or wait for
+    /// it.
     #[serde(default)]
     pub(super) namespaces: BTreeMap<PathBuf, String>,
 }
 
-/// The folder that has the files, if this is the model directory of one of the driver's copies.
+/// The folder that contains the files, if this is the model directory of one of the driver's copies.
 #[must_use]
 pub fn subfolder_of(model_dir: &Path) -> Option<&'static str> {
     model_dir.parent()?.ends_with(COPIES).then_some(FILES)
 }
 
 impl Record {
-    /// The folder of the model directory that has the files.
+    /// The folder of the model directory that contains the files.
     pub(super) fn subfolder(&self) -> Option<&'static str> {
         self.dir.starts_with(self.folder.join(COPIES)).then_some(FILES)
     }
 
-    /// The directory that pods get.
+    /// The directory that pods mount.
     pub(super) fn files(&self) -> PathBuf {
         self.subfolder().map_or_else(|| self.dir.clone(), |folder| self.dir.join(folder))
     }
@@ -137,6 +138,7 @@ impl ModelCopy {
             .unwrap_or_else(|| format!("{}-{:.6}", ossc_base::text::escape_control(last), self.id))
     }
 
+    /// Changes the record, and stores it if it differs. Does not count as a use of the copy.
     pub(super) fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {
         let (mut record, last_use) = (self.record(), self.last_use());
         change(&mut record);
@@ -161,7 +163,7 @@ impl ModelCopy {
         File::open(&self.record_file).and_then(|file| file.set_modified(time)).ok();
     }
 
-    /// The source of its last agent since the node has started.
+    /// The source of its last agent since the node booted.
     pub(super) fn source(&self) -> Option<AgentSpec> {
         serde_json::from_slice(&fs::read(&self.source_file).ok()?).ok()
     }
@@ -175,19 +177,21 @@ impl ModelCopy {
         self.source_file.with_extension("config")
     }
 
-    /// The file in which its agent leaves the error that has ended it.
+    /// The file in which its agent leaves its fatal error.
     pub(super) fn error_file(&self) -> PathBuf {
         self.source_file.with_extension("error")
     }
 
-    /// Lets this path in its folder, and the same below /run/ossc, lead to the files. The second link leads through that of the
-    /// agent, so it works only while they are visible. A directory with files stays as it is.
+    /// Links this path in the copy's folder, and the same path below /run/ossc, to the files. The second link leads
+    /// through the agent's link, so it works only while the files are visible. A directory with files is left
+    /// unchanged.
     pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
         let record = self.record();
         let files = record.files();
         let (Some(_), Ok(target)) = (record.subfolder(), files.strip_prefix(&record.folder)) else {
             return Ok(());
         };
+
         for link in [path.to_owned(), in_run_dir(path)] {
             // A container runtime creates an empty directory in place of a missing host path.
             fs::remove_dir(&link).ok();
@@ -203,12 +207,13 @@ impl ModelCopy {
         Ok(())
     }
 
-    /// Deletes the copy, whose agent has ended.
+    /// Deletes the copy, whose agent must have exited.
     pub(super) async fn remove(&self) -> Result<(), Error> {
         let record = self.record();
         for directory in record.clone().directories() {
             remove_model_dir(directory).await?;
         }
+
         let folders = [record.folder.clone(), in_run_dir(&record.folder)];
         let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
         let own = Path::new(COPIES).join(&self.id);
@@ -237,16 +242,18 @@ pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
         ossc_sys::bind_mount::unmount(&directory)?;
         ignore_missing(fs::remove_dir_all(&directory))
     };
+
     tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)
 }
 
-/// Whether the kubelet still has the volume with this target path. It removes the folder above when the pod ends, also without a call.
+/// Whether the kubelet still knows the volume with this target path. The kubelet removes the parent folder when the pod
+/// ends, even without a call.
 pub(super) fn has_pod(target: &Path) -> bool {
     target.parent().is_some_and(Path::exists)
 }
 
-/// Whether the node has the pod of a volume. Unlike [`has_pod`], this holds after a failed call, when the kubelet has removed the
-/// volume's folder. A target is POD/volumes/kubernetes.io~csi/NAME/mount.
+/// Whether the pod of a volume is on this node. Unlike [`has_pod`], this holds after a failed call, when the kubelet
+/// has removed the volume's folder. A target is POD/volumes/kubernetes.io~csi/NAME/mount.
 pub(super) fn is_pod_on_node(target: &Path) -> bool {
     target.ancestors().nth(4).is_some_and(Path::exists)
 }

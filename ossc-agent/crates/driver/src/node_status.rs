@@ -1,8 +1,8 @@
 //! Reports the copies on the node's object, and finds peers on those of other nodes.
 //!
-//! A node announces the address of an agent before it asks for the others. Of two nodes that start at once, at least one
-//! therefore finds the other, and gossip does the rest. In a large cluster, a node that finds enough others announces itself later
-//! (`pacing`). Without the API server, loads run without peers.
+//! A node announces the address of an agent before it asks for the others. Of two nodes that start at once, at least
+//! one therefore finds the other, and gossip does the rest. In a large cluster, a node that finds enough others
+//! announces itself later (`pacing`). Without the API server, loads run without peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,9 +27,9 @@ const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two tries to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause between looks for taints that were written again doubles up to this one, so the last look is after about four minutes.
+/// The interval of polling for restored taints doubles up to this value, so the last poll is after about four minutes.
 const MAX_TAINT_PAUSE: Duration = Duration::from_secs(256);
-/// Peers on so many other nodes are enough to join a load, although some of them may have ended.
+/// Peers on so many other nodes are enough to join a load, although some of them may have exited.
 const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
 const MAX_NAME: usize = 63;
@@ -47,10 +47,11 @@ pub(super) struct CopyStatus {
     pub(super) failure: Option<String>,
 }
 
-/// The value of a model's label. The last one wins: of two versions, the one that still loads is the one that a new pod gets.
+/// The value of a model's label. The last variant wins: of two versions, a new pod mounts the one that is still
+/// loading.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
-    /// The files that the patterns of a volume have chosen are complete.
+    /// The files that the patterns of a volume select are complete.
     Partial,
     Complete,
     Loading,
@@ -73,7 +74,8 @@ pub(super) struct Keys {
     pub(super) models: String,
     /// Annotation with pairs of a cluster of peers and an address, as JSON.
     peers: String,
-    /// Taints with which a new node keeps pods away until the driver is registered. The kubelet would back off for minutes.
+    /// Taints that keep pods off a new node until the driver is registered. Without them, the kubelet would back off
+    /// for minutes.
     taints: [String; 2],
 }
 
@@ -98,6 +100,7 @@ impl Keys {
                     .map(|name| (name.clone(), json!(wanted.get(name))))
                     .collect()
             };
+
         json!({
             "labels": changes(&node.labels, labels, &|name| name.starts_with(&self.label_prefix)),
             "annotations": changes(&node.annotations, annotations, &|name| [&self.models, &self.peers].contains(&name)),
@@ -148,7 +151,7 @@ pub(super) struct NodeStatus {
     pub(super) api: Api,
     keys: Keys,
     name: String,
-    /// Of the driver's pod.
+    /// IP address of the driver's pod.
     address: IpAddr,
     daemon_set: (String, String),
     /// The metadata from the last response, and its time. The lock keeps patches in order.
@@ -177,6 +180,7 @@ impl NodeStatus {
         let (api, keys, daemon_set) = (Api::in_cluster()?, Keys::of(settings), settings.daemon_set.clone());
         let (known, reported, announced, is_failing, counted) = Default::default();
         let name = node_name()?;
+
         Ok(Self {
             api,
             keys,
@@ -209,6 +213,7 @@ impl NodeStatus {
             self.pacing.borrow_mut().set_nodes(nodes);
             self.counted.set(Some(Instant::now()));
         }
+
         if known.as_ref().is_none_or(|(_, time)| time.elapsed() >= LABELS_MAX_AGE)
             && let Some(node) = self.check(self.api.node(&self.name).await)
         {
@@ -217,7 +222,8 @@ impl NodeStatus {
         known.as_ref().map(|(node, _)| node.labels.clone())
     }
 
-    /// Removes the startup taints, with as many tries as that takes. A provisioner may write them again while it registers the node.
+    /// Removes the startup taints, and retries until that succeeds. A provisioner may restore them while it registers
+    /// the node.
     pub(super) async fn admit_pods(&self) {
         let mut pause = TAINT_RETRY_INTERVAL;
         while pause <= MAX_TAINT_PAUSE {
@@ -228,7 +234,7 @@ impl NodeStatus {
         }
     }
 
-    /// An uninstallation also deletes the driver's permissions.
+    /// Whether the chart is uninstalled. A refusal counts, because uninstalling also deletes the driver's permissions.
     pub(super) async fn is_uninstalled(&self) -> bool {
         let size = self.api.daemon_set_size(&self.daemon_set, "").await;
         size.map_or_else(|error| matches!(error.status, Some(401 | 403)), |size| size.is_none())
@@ -251,31 +257,35 @@ impl NodeStatus {
             "type": kind, "reason": reason, "message": message, "count": 1,
             "source": {"component": "ossc", "host": self.name}, "firstTimestamp": now, "lastTimestamp": now,
         });
+
         if let Err(error) = self.api.create_event(namespace, event).await {
             tracing::warn!(event = "pod_event_failed", %error, "cannot add an event to the pod of a volume");
         }
     }
 
-    /// Gives the agent of a copy a port and tells the other nodes. Returns its settings for peers, with those that have the
-    /// same version as seeds.
+    /// Assigns a port to the agent of a copy, and announces it to the other nodes. Returns the agent's settings for
+    /// peers, with the agents of the same version as seeds.
     pub(super) async fn announce(&self, id: &str, record: &Record) -> Value {
         self.withdraw(id);
         let is_free =
             |port: &u16| self.announced.borrow().values().all(|other| other.address.port() != *port);
         let address =
             SocketAddr::new(self.address, (FIRST_PORT..u16::MAX).find(is_free).unwrap_or(FIRST_PORT));
+
         let cluster = short_hash(&[&record.content.origin.0, &record.content.version]);
         let own = Announcement { label: self.keys.label(&record.url), cluster, address };
         self.announced.borrow_mut().insert(id.to_owned(), own.clone());
+
         self.labels().await;
         let seeds = self.join(&own).await;
+
         // A name of a peer is one DNS label.
         let node: String = self.name.chars().take(MAX_NAME / 2).collect();
         let node = format!("{node}-{}", short_hash(&[&self.name, id]));
         json!({"listen": address, "seeds": seeds, "cluster": own.cluster, "node": node})
     }
 
-    /// Frees the port of an agent that has ended. The next report tells the other nodes.
+    /// Frees the port of an agent that exited. The next report tells the other nodes.
     pub(super) fn withdraw(&self, id: &str) {
         self.announced.borrow_mut().remove(id);
     }
@@ -302,14 +312,17 @@ impl NodeStatus {
                 return seeds;
             }
         }
+
         self.synchronize(true).await;
         self.seeds(own).await.0
     }
 
-    /// Patches the node if it differs from the last report and the announcements, and if its slot has come or it `is_forced`.
+    /// Patches the node if it differs from the last report and the announcements. Writes only in the node's slot,
+    /// unless `is_forced` is set.
     async fn synchronize(&self, is_forced: bool) {
         let mut known = self.known.lock().await;
         let Some((node, _)) = &*known else { return };
+
         // Before the first report, the node keeps that of the earlier driver.
         let (mut labels, text) = self.reported.borrow().clone().unwrap_or_else(|| {
             (node.labels.clone(), node.annotations.get(&self.keys.models).cloned().unwrap_or_default())
@@ -318,9 +331,11 @@ impl NodeStatus {
         for agent in &announced {
             labels.entry(agent.label.clone()).or_insert(State::Loading.as_str().to_owned());
         }
+
         let peers = json!(announced.iter().map(|agent| (&agent.cluster, agent.address)).collect::<Vec<_>>());
         let annotations = [(self.keys.models.clone(), text), (self.keys.peers.clone(), peers.to_string())];
         let patch = self.keys.patch(node, &labels, &annotations.into());
+
         let is_urgent = patch["labels"] != json!({}) || patch["annotations"].get(&self.keys.peers).is_some();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || is_forced;
@@ -356,6 +371,7 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
             *pods,
         ),
     };
+
     let texts =
         copies.iter().map(of_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
     // A pod chooses its URL, which must not read as a number of pods.

@@ -1,7 +1,7 @@
 //! Limits the rate at which all drivers of a cluster write to the API server.
 //!
-//! Each patch stores the whole Node object again, and wakes all watchers of nodes. So each node has one slot in a period that grows
-//! with the number of nodes.
+//! Each patch stores the whole Node object again, and wakes all watchers of nodes. Each node therefore writes in one
+//! slot of a period that grows with the number of nodes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(super) struct Pacing {
     period: Duration,
     /// Place of the slot in the period, from 0 to 1.
     phase: f64,
-    /// Unix time of the last question.
+    /// Unix time of the last call of [`Self::allows`].
     asked: Option<Duration>,
 }
 
@@ -32,15 +32,17 @@ impl Pacing {
         self.period = SHORTEST_PERIOD.max(PERIOD_PER_NODE * nodes);
     }
 
-    /// Whether the node may write at this Unix time, because its slot has begun since the last question.
+    /// Whether the node may write at this Unix time, because its slot began since the last call.
     pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
         let (period, offset) = (self.period, self.period.mul_f64(self.phase));
         let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
+
         let is_due = self.asked.replace(now).is_some_and(|asked| slot(asked) != slot(now));
         is_due || is_urgent && period == SHORTEST_PERIOD
     }
 
-    /// How long a node without peers waits for the announcement of another one. None in a small cluster, where each makes its own.
+    /// How long a node without peers waits for another node's announcement. `None` in a small cluster, where each node
+    /// announces itself.
     pub(super) fn announcement_delay(&self) -> Option<Duration> {
         (self.period > SHORTEST_PERIOD).then(|| (self.period / ANNOUNCEMENTS_PER_PERIOD).mul_f64(self.phase))
     }

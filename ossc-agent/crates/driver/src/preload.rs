@@ -1,7 +1,7 @@
 //! Loads the models of the chart ahead of their pods.
 //!
-//! A driver lists each model once, so that all claims get the version that was loaded ahead. It lists again when the keys change, or
-//! while the load fails.
+//! A driver lists each model once, so that all claims mount the version that was preloaded. It lists again when the
+//! keys change, or while the load fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,8 @@ use super::node_status::Labels;
 use super::settings::{Model, Settings};
 use ossc_base::error_chain;
 
-/// Pauses after a failure, which double while the source stays the same. A hub limits the requests of all nodes together.
+/// Backoff after a failure, which doubles while the source stays the same. A hub limits the requests of all nodes
+/// together.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
@@ -32,7 +33,7 @@ struct Failure {
 
 #[derive(Default)]
 struct State {
-    /// The version that claims get, and the source that has listed it.
+    /// The version that claims mount, and the source that listed it.
     chosen: Option<(AgentSpec, Content)>,
     failure: Option<Failure>,
     is_busy: bool,
@@ -47,7 +48,7 @@ pub(super) struct Preloader {
 }
 
 impl Preloader {
-    /// Adopts the directories that agents of an earlier chart have filled. They stay where they are, because pods may have them.
+    /// Adopts the directories that agents of an earlier chart filled. They stay in place, because pods may use them.
     pub(super) fn new(settings: &'static Settings, cache: &'static Cache) -> Self {
         for model in &settings.models {
             if let Err(error) = adopt(model, settings, cache) {
@@ -67,6 +68,7 @@ impl Preloader {
         let models: Vec<_> = self.settings.models.iter().filter(|model| model.is_for(labels)).collect();
         self.cache.set_wanted_models(models.iter().map(|model| model.name.clone()).collect());
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
+
         for model in models {
             if !self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true)) {
                 tokio::task::spawn_local(self.keep_loaded(model.clone()));
@@ -91,7 +93,7 @@ impl Preloader {
         self.acquire_after(name, LONGEST_PAUSE_OF_CLAIM).await
     }
 
-    /// The copy of a model, or its last failure if the pause after that has not ended.
+    /// The copy of a model, or its last failure if the backoff has not elapsed.
     async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
         let source = AgentSpec::of_model(model, self.settings);
@@ -102,6 +104,7 @@ impl Preloader {
         {
             return Err(Error::Model(name.to_owned(), Arc::clone(&failure.error)));
         }
+
         let result = self.choose(model, &source).await.map_err(Arc::new);
         let failure = result.as_ref().err().map(|error| {
             if earlier.is_none() {
@@ -115,11 +118,12 @@ impl Preloader {
             let pause = earlier.map_or(FIRST_PAUSE, |earlier| LONGEST_PAUSE.min(earlier.pause * 2));
             Failure { source, error: Arc::clone(error), time: Instant::now(), pause }
         });
+
         self.with_state(model, |state| state.failure = failure);
         result.map_err(|error| Error::Model(name.to_owned(), error))
     }
 
-    /// The copy of the chosen version, or else of the newest. If that cannot be had, the one that the node has.
+    /// Acquires the copy of the chosen version, or else of the newest. Falls back to the node's cached copy.
     async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
@@ -131,6 +135,7 @@ impl Preloader {
                 )
                 .await
         };
+
         let chosen =
             self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
         let present = self.present(model, &connected);
@@ -140,6 +145,7 @@ impl Preloader {
             (None, Some(_)) => connected.list_in_time().await.map(|(content, _)| content),
             (None, None) => connected.list().await.map(|(content, _)| content),
         };
+
         let newest = match listed {
             Ok(content) => acquire(&content).await,
             Err(error) => Err(error),
@@ -156,11 +162,12 @@ impl Preloader {
             }
             (newest, _) => newest?,
         };
+
         self.with_state(model, |state| state.chosen = Some((source.clone(), lease.record().content)));
         Ok(lease)
     }
 
-    /// The version of the model that the node has, if that is of the same source.
+    /// The node's cached version of the model, if it comes from the same source.
     fn present(&self, model: &Model, connected: &Connected) -> Option<Content> {
         let Content { origin, selection, .. } = connected.content(&[]);
         let mut contents = self
@@ -176,6 +183,7 @@ impl Preloader {
         let source = AgentSpec::of_model(&model, self.settings);
         let is_current = self
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
+
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
             if self.acquire_after(&model.name, LONGEST_PAUSE).await.is_ok() {
@@ -199,6 +207,7 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
     if !is_directory(&dir) && disk_dir.is_none() {
         return Ok(());
     }
+
     let source = AgentSpec::of_model(model, settings);
     let connected = source.connect()?;
     let recorded = [Some(&dir), disk_dir.as_ref()]

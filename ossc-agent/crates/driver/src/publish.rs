@@ -1,7 +1,8 @@
 //! Mounts and unmounts the volumes of pods, when the kubelet asks for that.
 //!
-//! The kubelet doubles its pause after each failed call, up to 2 minutes. So only a failure with a new cause returns at once, to
-//! become an event of the pod. Otherwise the call stays open while the driver tries again, and the pod starts as soon as it can.
+//! The kubelet doubles its backoff after each failed call, up to 2 minutes. So only a failure with a new cause returns
+//! at once, to become an event of the pod. Otherwise the call stays open while the driver retries, and the pod starts
+//! as soon as it can.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -34,14 +35,14 @@ use ossc_status::snapshot::LoadState;
 use ossc_sys::bind_mount::{self, Protection};
 use ossc_sys::file::ignore_missing;
 
-/// Longest call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
+/// Timeout of a call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
-/// How long a refused secret is tried again. A corrected secret only comes with the next call.
+/// How long a refused secret is retried. A corrected secret only comes with the next call.
 const SECRET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two tries, each of which lists the source. A claim only asks the preloader, which has its own pauses.
+/// Pause between retries, each of which lists the source. A claim only asks the preloader, which has its own backoff.
 const RETRY_INTERVAL: Duration = Duration::from_secs(4);
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Intervals of the questions to an agent, until its files are visible and afterwards.
+/// How often to poll an agent, before and after its files become visible.
 const START_POLL: Duration = Duration::from_millis(20);
 const PROGRESS_POLL: Duration = Duration::from_millis(500);
 
@@ -60,7 +61,7 @@ pub(super) struct Publisher {
     volumes: RefCell<HashMap<PathBuf, Known>>,
 }
 
-/// What the earlier calls for a volume have left.
+/// State that is kept between the calls for a volume.
 #[derive(Default)]
 struct Known {
     /// When its keys were last tried while it was mounted.
@@ -82,6 +83,7 @@ impl NodeService for Publisher {
         let volume = self.volume_of(&request).await;
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
+
         if Usage::of_volumes()?.is_mount_point(target) {
             let is_due = |known: &mut Known| {
                 let is_due =
@@ -96,6 +98,7 @@ impl NodeService for Publisher {
             }
             return Ok(());
         }
+
         let Err(error) = async { self.mount_with_retries(&volume?, &request).await }.await else {
             return Ok(());
         };
@@ -129,7 +132,7 @@ impl Publisher {
         &self.mounts
     }
 
-    /// Also passes a new token of the pod to the loads that have its identity.
+    /// Parses the volume. Also passes a new token of the pod to the loads that use its identity.
     async fn volume_of(&self, request: &PublishRequest) -> Result<Volume, Error> {
         let mut volume = Volume::parse(request, self.settings)?;
         if let Volume::Inline(inline) = &mut volume
@@ -158,6 +161,7 @@ impl Publisher {
     async fn mount_with_retries(&self, volume: &Volume, request: &PublishRequest) -> Result<(), Error> {
         let (target, began) = (Path::new(&request.target_path), Instant::now());
         let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
+
         let mut last_error = None;
         loop {
             let state = RefCell::new("the store has not listed the model yet".to_owned());
@@ -166,6 +170,7 @@ impl Publisher {
                 Ok(Err(error)) => error,
                 Err(_) => return Err(last_error.unwrap_or(Error::Waiting(state.take()))),
             };
+
             let limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
             if matches!(error, Error::Volume(_) | Error::Forbidden(_))
@@ -174,12 +179,13 @@ impl Publisher {
             {
                 return Err(error);
             }
+
             last_error = Some(error);
             sleep(pause).await;
         }
     }
 
-    /// Mounts the copy for a volume when it is ready. `state` says meanwhile what is missing.
+    /// Mounts the copy for a volume when it is ready. Meanwhile, `state` describes what is missing.
     async fn mount(
         &self,
         volume: &Volume,
@@ -188,6 +194,7 @@ impl Publisher {
     ) -> Result<(), Error> {
         let target = Path::new(&request.target_path);
         let (lease, basis, content) = self.acquire(volume, request).await?;
+
         let ready = match volume {
             _ if basis != Basis::Current => Ready::Complete,
             Volume::Inline(inline) if inline.awaits_complete => Ready::Complete,
@@ -196,9 +203,11 @@ impl Publisher {
         };
         state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
         await_files(&lease, target, ready, state).await?;
+
         let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
         let fill = layout.map(|layout| || layout.write(target, content.commit_id()));
         let attach = |protection| attach(&lease.record(), target, protection, fill);
+
         // With `readonly`, the kubelet mounts the volume read-only into the containers.
         let mut mounted = attach(if request.readonly { Protection::Flag } else { Protection::Locked });
         if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
@@ -208,18 +217,22 @@ impl Publisher {
             mounted = attach(Protection::Overlay);
         }
         mounted.map_err(Error::io("mount the model at", target))?;
-        // The next turn of the driver's loop does the same.
+
+        // An error does not matter: the next iteration of the driver's loop counts again.
         self.cache.count_users().ok();
         let is_in_outage = basis == Basis::Outage;
         self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
+
         let record = lease.record();
         let version = record.content.version_name();
         tracing::info!(event = "volume_mounted", from = record.url, version, path = %target.display(), "volume mounted");
+
         let remark = if is_in_outage { ", which the node has; the store is not available" } else { "" };
         let report = |kind, reason, message| {
             tokio::task::spawn_local(self.node.add_event(request.clone(), kind, reason, message));
         };
         report("Normal", "ModelMounted", format!("Mounted version {version} of {}{remark}", record.url));
+
         if !content.unmatched.is_empty() {
             let patterns = content.unmatched.join(", ");
             let message =
@@ -229,7 +242,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// The copy for a volume, and what the volume has listed. The copy may have the same files from another commit or pattern.
+    /// Returns the copy for a volume, and the content that the volume listed. The copy may contain the same files from
+    /// another commit or pattern.
     async fn acquire(
         &self,
         volume: &Volume,
@@ -249,6 +263,7 @@ impl Publisher {
                 Admitted { wanted, basis }
             }
         };
+
         let content = wanted.content.clone();
         let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
         let namespace = request.of_kubelet("pod.namespace").filter(|_| is_charged);
@@ -279,6 +294,7 @@ async fn await_files(
             sleep(START_POLL).await;
             continue;
         };
+
         let record = lease.record();
         let refusal = refusal(&status);
         let is_ready = match ready {
@@ -287,13 +303,15 @@ async fn await_files(
             Ready::Complete => status.state == LoadState::Complete,
         };
         lease.set_awaited(target, !is_ready && refusal.is_none());
+
         if is_ready {
             return Ok(());
         }
         if let Some(reason) = refusal {
             return Err(Error::Load { url: record.url, reason });
         }
-        // The kubelet takes the message for a format string, in which a percent sign has a meaning.
+
+        // The kubelet treats the message as a format string, in which a percent sign has a meaning.
         state.replace(format!("{} is {} percent complete", record.url, record.percent));
         sleep(PROGRESS_POLL).await;
     }
@@ -309,9 +327,11 @@ fn attach(
     if Usage::of_volumes().map_err(io::Error::other)?.is_mount_point(target) {
         return Ok(());
     }
+
     if let Err(error) = ossc_sys::selinux::share_with_containers(&record.dir) {
         tracing::warn!(event = "selinux_label_failed", model_dir = %record.dir.display(), %error, "cannot label the model for containers");
     }
+
     fs::create_dir_all(target)?;
     bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection, fill).inspect_err(|_| {
         // After a failed call, the kubelet does not ask to remove it.

@@ -38,7 +38,7 @@ pub struct Settings {
     pub config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
-    /// Most bytes on the disk that the volumes of a namespace use, by its name or else `*`.
+    /// Maximum bytes on the disk that the volumes of a namespace use, by its name or else `*`.
     pub(super) namespace_budgets: BTreeMap<String, Budget>,
     /// Share of a disk of the kubelet that no copy may take.
     pub(super) disk_reserve: Option<Budget>,
@@ -54,7 +54,7 @@ pub struct Settings {
     pub(super) identity_namespaces: Vec<String>,
     /// The clouds at which volumes can have the identity of their pods.
     pub(super) federations: BTreeMap<String, Federation>,
-    /// How long accepted keys get a complete copy during an outage.
+    /// How long accepted keys may mount a complete copy during an outage.
     pub(super) key_grace_hours: Option<u32>,
     /// Certificates of further authorities, in PEM format.
     pub(super) ca_bundle: String,
@@ -103,7 +103,7 @@ impl Settings {
         Ok(Self { text, ..settings })
     }
 
-    /// The file with the settings of the last driver that has served this node.
+    /// The file with the settings of the last driver that served this node.
     pub(super) fn saved_file(&self) -> PathBuf {
         self.state_dir().join("settings")
     }
@@ -124,15 +124,18 @@ impl Settings {
         Duration::from_secs(3600) * self.key_grace_hours.unwrap_or(KEY_GRACE_HOURS)
     }
 
-    /// Writes the certificates to a file, and names it in all configurations. The file of an earlier driver stays as it is.
+    /// Writes the certificates to a file, and names it in all configurations. An earlier driver's file is left
+    /// unchanged.
     pub(super) fn install_ca_bundle(&mut self) -> Result<(), Error> {
         if self.ca_bundle.trim().is_empty() {
             return Ok(());
         }
+
         let file =
             self.run_dir().join(format!("ca-{:.16}.crt", blake3::hash(self.ca_bundle.as_bytes()).to_hex()));
         ossc_sys::file::replace(&file, |new| fs::write(new, &self.ca_bundle))
             .map_err(Error::io("write", &file))?;
+
         for config in self.models.iter_mut().map(|model| &mut model.config).chain([&mut self.config]) {
             config.entry("caFile").or_insert_with(|| file.to_string_lossy().into());
         }
@@ -174,7 +177,7 @@ impl Model {
     }
 }
 
-/// Most bytes of all copies in one place.
+/// Maximum size of all copies in one place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) enum Budget {

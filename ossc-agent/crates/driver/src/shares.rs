@@ -1,6 +1,7 @@
 //! Mounts the directories of `volumes.directories` into the driver's container.
 //!
-//! As a `hostPath`, one that hangs would keep the pod from starting. Here it holds up only a thread, and the volumes that name it.
+//! As a `hostPath`, a directory that hangs would keep the pod from starting. Here it blocks only a thread, and the
+//! volumes that name it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct Share {
 }
 
 impl Share {
-    /// Starts a thread that tries until it succeeds.
+    /// Starts a thread that retries the mount until it succeeds.
     pub(super) fn start_mount(&self) -> Result<(), Error> {
         let Self { path, is_mounted } = self.clone();
         let mount = move || {

@@ -22,10 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The drivers report an unmounted or a new volume within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(8);
 
-/// Fails if pods on running nodes still use volumes after a while. The kubelet could not remove them without the driver.
+/// Fails if pods on running nodes still use volumes after a timeout. The kubelet could not remove them without the
+/// driver.
 pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
     let nodes = await_none(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
+
     let texts = nodes.iter().filter(|(node, models)| is_in_use(node, models));
     let texts: Vec<_> = texts.map(|(node, models)| format!("{}: {models}", node.metadata.name)).collect();
     if texts.is_empty() { Ok(()) } else { Err(Error::InUse(texts.join("; "))) }
@@ -45,7 +47,8 @@ pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
     ))
 }
 
-/// Waits until no node with the driver's annotation is pending, or for the timeout. Returns all that have the annotation, with it.
+/// Polls until no node with the driver's annotation is pending, or until the timeout. Returns each annotated node with
+/// its annotation.
 async fn await_none(
     settings: &Settings,
     timeout: Duration,
@@ -54,6 +57,7 @@ async fn await_none(
     let (api, keys, deadline) = (Api::in_cluster()?, Keys::of(settings), Instant::now() + timeout);
     let annotated =
         |node: Node| node.metadata.annotations.get(&keys.models).cloned().map(|models| (node, models));
+
     loop {
         let nodes =
             api.nodes().await.map(|nodes| nodes.into_iter().filter_map(&annotated).collect::<Vec<_>>());
@@ -66,22 +70,26 @@ async fn await_none(
     }
 }
 
-/// Deletes the copies, the state and the labels of the driver from this node. Then waits for SIGTERM, because the kubelet would start
-/// the container of a DaemonSet again.
+/// Deletes the copies, the state and the labels of the driver from this node. Then waits for SIGTERM, because the
+/// kubelet would restart the container of a DaemonSet.
 ///
-/// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered chart at once.
+/// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered
+/// chart at once.
 pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
     if api.daemon_set_size(&settings.daemon_set, "").await?.is_some() {
         return Err(Error::Installed);
     }
+
     super::create_folders(settings)?;
     let lock = super::lock(settings, || ()).await?;
+
     // The keepers hide files and remove kernel locks when their pod ends.
     let deadline = Instant::now() + UNUSED_TIMEOUT;
     while ossc_keeper::is_service_running() && Instant::now() < deadline {
         sleep(POLL_INTERVAL / 10).await;
     }
+
     let copies = ModelCopy::open_all(settings)?;
     let of_models = settings.models.iter().flat_map(|model| {
         [model.folder.join(&model.name), model.folder.join(format!("{}.memory", model.name))]
@@ -93,6 +101,7 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
             return Err(Error::Mounted(directory));
         }
     }
+
     for copy in copies {
         copy.remove().await?;
     }
@@ -103,6 +112,7 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
         ignore_missing(fs::remove_dir_all(&folder)).map_err(Error::io("remove", &folder))?;
     }
     drop(lock);
+
     remove_shared_files(settings);
     let node = api.node(&name).await?;
     api.patch_node(&name, keys.patch(&node, &Labels::new(), &Labels::new())).await?;
@@ -118,13 +128,16 @@ fn remove_shared_files(settings: &Settings) {
         let is_own = |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
         fs::read_link(&record).is_ok_and(|dir| is_own(&dir)).then(|| fs::remove_file(record));
     }
+
     let is_gone = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
     if is_gone("csi") & is_gone("model-dirs") {
         fs::remove_dir_all(state_dir.join("orders")).ok();
     }
+
     if !ossc_keeper::is_service_running() {
         fs::remove_file(ossc_keeper::SERVICE_SOCKET).ok();
     }
+
     let copies: Vec<_> = settings.folders().map(|folder| folder.join(COPIES)).collect();
     let links: Vec<_> = copies.iter().map(|copies| in_run_dir(copies)).chain([settings.run_dir()]).collect();
     let links =

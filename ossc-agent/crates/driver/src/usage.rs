@@ -10,9 +10,9 @@ use ossc_sys::procfs::{self, Mount, mount_id_in_table, parse_mounts};
 
 /// Mount tables at one moment.
 pub(super) struct Usage {
-    /// That of the driver, which has each volume and `subPath` below the kubelet's `pods`.
+    /// The driver's table, which lists each volume and `subPath` below the kubelet's `pods`.
     own: String,
-    /// Those of other mount namespaces. Only they show the containers that mount a copy by a host path.
+    /// The tables of other mount namespaces. Only they show the containers that mount a copy by a host path.
     others: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Usage {
     pub(super) fn of_node() -> Result<Self, Error> {
         let (mut usage, mut seen) = (Self::of_volumes()?, BTreeSet::new());
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
-            // The name of the namespace needs more rights than its table. The process may have ended.
+            // Reading a namespace's name needs more privileges than reading its table. The process may have exited.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
             if name.as_ref().is_none_or(|name| !seen.contains(name))
                 && let Ok(table) = procfs::mount_table_of(pid)
@@ -64,14 +64,16 @@ impl Usage {
         }))
     }
 
-    /// `directory` is in the mount with this id, and written as in a table.
+    /// Finds the users of `directory`, which is in the mount with this id, and is escaped as in a mount table.
     fn find(&self, id: u32, directory: &str) -> Users {
         let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else {
             return Users::default();
         };
         let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return Users::default() };
         let root = Path::new(above.root).join(below);
-        // The tmpfs of a model in memory propagates to other namespaces, where a symbolic link may give it another path.
+
+        // The tmpfs of a model in memory propagates to other namespaces, where a symbolic link may give it another
+        // path.
         let is_itself = |mount: &Mount<'_>| {
             below.as_os_str().is_empty() && Path::new(mount.mount_point).ends_with(tail(directory))
         };
@@ -79,12 +81,14 @@ impl Usage {
             mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount)
                 || mount.file_system == "overlay" && Path::new(mount.source).starts_with(directory)
         };
+
         let paths: Vec<_> = parse_mounts(&self.own).filter(uses).map(|mount| mount.mount_point).collect();
         let pods: BTreeSet<_> = paths.iter().map(|path| pod_of(path)).collect();
         let targets =
             paths.iter().map(|path| path.trim_end_matches("/..data")).filter(|path| path.ends_with("/mount"));
         let containers =
             || self.others.iter().filter(|table| parse_mounts(table).any(|mount| uses(&mount))).count();
+
         Users {
             pods: if pods.is_empty() { containers() } else { pods.len() },
             volumes: targets.map(|path| path.replace("\\040", " ").into()).collect(),
