@@ -55,7 +55,8 @@ impl Admission {
         pinned: Option<Record>,
     ) -> Result<Admitted, Error> {
         let connected = Rc::new(inline.connect(self.settings)?);
-        let (url, source) = (connected.config.urls(), connected.content(&[]));
+        let url = connected.config.urls();
+        let source = connected.content(&[]);
         // A changed secret may name another server.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
@@ -78,10 +79,14 @@ impl Admission {
                 Basis::Current | Basis::Offline | Basis::Immutable | Basis::IncompleteSource => None,
             })
         };
-        let (rules, silence) = (Rules { accepts_outage: true, ..Rules::default() }, connected.silence());
+
+        let rules = Rules { accepts_outage: true, ..Rules::default() };
+        let silence = connected.silence();
         let Choice { version: content, basis, cause } =
             version::choose(&connected.config, rules, ask, silence, find_copy).await?;
-        if let Some(error) = cause.filter(|_| basis == Basis::Outage) {
+        if let Some(error) = cause
+            && basis == Basis::Outage
+        {
             tracing::warn!(
                 event = "present_version_used",
                 from = url,
@@ -89,8 +94,10 @@ impl Admission {
                 "the store is not available; using the version that the node has"
             );
         }
-        let (source, in_memory) = (inline.source.clone(), inline.in_memory);
-        Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, basis })
+
+        let wanted =
+            Wanted { url, content, source: inline.source.clone(), in_memory: inline.in_memory, model: None };
+        Ok(Admitted { wanted, basis })
     }
 
     /// Checks the keys of a mounted volume, unless they were checked recently, so that its pod can restart during an
@@ -119,11 +126,17 @@ impl Admission {
         id: GrantId,
     ) -> Result<(Content, Vec<Object>), Error> {
         for path in connected.config.sources.iter().filter_map(ossc_origin::Config::path) {
-            self.settings.shares.iter().try_for_each(|share| share.check(&path))?;
+            for share in &self.settings.shares {
+                share.check(&path)?;
+            }
         }
 
         let listed = connected.list().await;
-        listed.inspect(|_| self.grants.accept(&id, None)).inspect_err(|error| self.on_failure(&id, error))
+        match &listed {
+            Ok(_) => self.grants.accept(&id, None),
+            Err(error) => self.on_failure(&id, error),
+        }
+        listed
     }
 
     /// Checks that the keys can read each file. A bucket may grant each object separately, and the node and its peers
@@ -153,7 +166,7 @@ impl Admission {
     /// the source is public.
     fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
         let grace = self.settings.key_grace();
-        let of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
+        let grant_of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
         let complete = |version: &String| {
             let fits = |record: &Record| {
                 (&record.content.origin, &record.content.version) == (&source.origin, version)
@@ -162,7 +175,8 @@ impl Admission {
             };
             self.cache.records().find(fits).map(|record| record.content)
         };
-        of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
+
+        grant_of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;
             pinned.map_or(versions, |record| vec![record.content.version.clone()]).iter().find_map(complete)
         })

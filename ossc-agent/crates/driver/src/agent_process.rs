@@ -137,7 +137,8 @@ impl Launch {
 
     /// Runs one child until it exits, and forwards its log. Returns the child's fatal error.
     async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
-        let (record, file) = (self.copy.record(), self.copy.config_file());
+        let record = self.copy.record();
+        let file = self.copy.config_file();
         write_json(&file, &self.config().await)?;
 
         let mut command = Command::new(std::env::current_exe().map_err(Error::io("find", "this program"))?);
@@ -146,7 +147,9 @@ impl Launch {
             .env_clear()
             .envs(self.source.environment())
             .env(Volume::VERSION_VARIABLE, &record.content.version);
-        command.envs(record.subfolder().map(|folder| (Volume::FOLDER_VARIABLE, folder)));
+        if let Some(folder) = record.subfolder() {
+            command.env(Volume::FOLDER_VARIABLE, folder);
+        }
         let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
         command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
 
@@ -161,7 +164,8 @@ impl Launch {
             .stderr
             .take()
             .ok_or_else(|| Error::io("read", "the agent's log")(std::io::ErrorKind::NotFound.into()))?;
-        let (mut lines, mut is_stopping) = (BufReader::new(log).split(b'\n'), false);
+        let mut lines = BufReader::new(log).split(b'\n');
+        let mut is_stopping = false;
         loop {
             tokio::select! {
                 line = lines.next_segment() => {
@@ -171,7 +175,9 @@ impl Launch {
                 _ = stopped.wait_for(|is_stopped| *is_stopped), if !is_stopping => {
                     is_stopping = true;
                     // The process is not reaped yet, so the id is still its own.
-                    child.id().map(|pid| kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM));
+                    if let Some(pid) = child.id() {
+                        kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).ok();
+                    }
                 }
             }
         }
@@ -183,7 +189,8 @@ impl Launch {
 
     /// The configuration file. The chart's own settings for peers override those of the driver.
     async fn config(&self) -> Value {
-        let (record, mut config) = (self.copy.record(), self.source.config.clone());
+        let record = self.copy.record();
+        let mut config = self.source.config.clone();
         // A copy keeps its version.
         config.remove("onChange");
 
@@ -194,7 +201,8 @@ impl Launch {
             config["copyDir"] = json!(directory);
         }
         if let Some((url, endpoint)) = &record.content.commit {
-            (config["from"], config["endpoint"]) = (json!(url), json!(endpoint));
+            config["from"] = json!(url);
+            config["endpoint"] = json!(endpoint);
         }
 
         if let Some(psk_file) = &self.psk_file {

@@ -22,7 +22,7 @@ const MAX_PARALLEL: usize = 32;
 const NETWORK_VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// Keys of the chart's `config` that choose its own credentials.
-pub(super) const OF_IDENTITY: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
+pub(super) const IDENTITY_KEYS: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
 /// A source of each kind that needs no endpoint, for the check of the settings.
 const SAMPLE_SOURCES: [&str; 3] =
     ["s3://bucket/model/", "hf://org/model", "https://bucket.oss-cn-hangzhou.aliyuncs.com/model/"];
@@ -123,18 +123,15 @@ impl AgentSpec {
     /// Checks all settings but the keys, whose secret may be corrected while the driver runs.
     fn check(&self) -> Result<(), Error> {
         let mut anonymous = self.clone();
-        anonymous.config.retain(|key, _| !OF_IDENTITY.contains(&key.as_str()));
+        anonymous.config.retain(|key, _| !IDENTITY_KEYS.contains(&key.as_str()));
         anonymous.config.insert("credentials".to_owned(), "anonymous".into());
         self.resolve().or_else(|_| anonymous.resolve()).map(drop)
     }
 
     fn resolve(&self) -> Result<Config, Error> {
         // A source without a secret counts as public, and everybody who may list pods would see the SAS.
-        if self
-            .config
-            .get("from")
-            .is_some_and(|from| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig=")))
-        {
+        let has_sas = |from: &Value| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig="));
+        if self.config.get("from").is_some_and(has_sas) {
             let advice = "the URL has a SAS: put that into a secret, as its entry AZURE_STORAGE_SAS_TOKEN";
             return Err(Error::Volume(advice.to_owned()));
         }
@@ -234,7 +231,9 @@ impl Connected {
         if matches!(&self.config.sources[..], [source] if source.is_hub()) {
             return Ok(());
         }
-        let (mut objects, mut requests) = (objects.into_iter(), JoinSet::new());
+
+        let mut objects = objects.into_iter();
+        let mut requests = JoinSet::new();
         loop {
             for object in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
                 let client = self.client.clone();

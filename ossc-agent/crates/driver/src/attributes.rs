@@ -4,13 +4,13 @@
 //! of its own secret or pod, none of the driver's files, and only the public servers of the stores.
 
 use super::Error;
-use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
+use super::agent_spec::{AgentSpec, Connected, IDENTITY_KEYS};
 use super::hub_layout::HubLayout;
 use super::identity::Identity;
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
-use ossc_origin::{DirectoryAccess, KINDS, OSS, S3, origin_of};
+use ossc_origin::{DirectoryAccess, KINDS, Kind, OSS, S3, origin_of};
 
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
@@ -21,8 +21,9 @@ const ATTRIBUTES: [(&str, &str); 5] = [
     ("exclude", "OSSC_EXCLUDE"),
 ];
 /// Keys of the chart's `config` that choose the files of its own models.
-const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
-/// Entries of a secret with the endpoint of its keys for S3: those of AWS's clients, then those of other programs. The first counts.
+const MODEL_KEYS: [&str; 3] = ["include", "exclude", "offline"];
+/// Entries of a secret that name the S3 endpoint of its keys: those of AWS's clients, then those of other programs. The
+/// first one wins.
 const S3_ENDPOINTS: [&str; 6] = [
     "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL",
@@ -65,8 +66,8 @@ impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
         let is_persistent = request.of_kubelet("ephemeral") == Some("false");
         let namespace = request.of_kubelet("pod.namespace");
-        let is_of_pod = request.volume_context.contains_key("identity");
-        let may_use_identity = !is_of_pod
+        let has_pod_identity = request.volume_context.contains_key("identity");
+        let may_use_identity = !has_pod_identity
             && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
 
@@ -130,33 +131,46 @@ impl Volume {
                 "the volume has no source: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
             ));
         };
-        inline.layout = is_hub_cache.then(|| HubLayout::of(&from)).transpose()?;
-        inline.identity = is_of_pod.then(|| Identity::of(&from, request, settings)).transpose()?;
-        // The chart applies its default endpoint to its own models by the same rule.
-        let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
-        for kind in
-            [&OSS].into_iter().chain((!is_of_oss).then_some(&S3)).filter(|_| !settings.endpoint.is_empty())
-        {
-            match from.find(&format!("{}://", kind.scheme)) {
-                Some(0) => drop(
-                    inline.source.config.insert("endpoint".to_owned(), settings.endpoint.as_str().into()),
-                ),
-                Some(_) => inline.source.set_for(kind, "endpoint", &settings.endpoint),
-                None => {}
-            }
+        if is_hub_cache {
+            inline.layout = Some(HubLayout::of(&from)?);
         }
+        if has_pod_identity {
+            inline.identity = Some(Identity::of(&from, request, settings)?);
+        }
+
+        apply_default_endpoint(&mut inline.source, &from, &settings.endpoint);
         inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
         inline.source.config.insert("from".to_owned(), from.into());
         Ok(Self::Inline(inline.into()))
     }
 }
 
+/// Applies the chart's default endpoint to the buckets in `from`, by the same rule as for the chart's own models.
+fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
+    if endpoint.is_empty() {
+        return;
+    }
+
+    let is_oss_endpoint = origin_of(endpoint).is_some_and(|server| server.contains("://oss-"));
+    let kinds: &[&Kind] = if is_oss_endpoint { &[&OSS] } else { &[&OSS, &S3] };
+    for kind in kinds {
+        match from.find(&format!("{}://", kind.scheme)) {
+            Some(0) => {
+                source.config.insert("endpoint".to_owned(), endpoint.into());
+            }
+            Some(_) => source.set_for(kind, "endpoint", endpoint),
+            None => {}
+        }
+    }
+}
+
 /// The settings and keys of a volume, without its attributes.
 fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<AgentSpec, Error> {
     let has_identity = may_use_identity && secret.is_empty();
-    let (mut config, mut env) = (settings.config.clone(), settings.env.clone());
+    let mut config = settings.config.clone();
+    let mut env = settings.env.clone();
     config.retain(|key, _| {
-        !OF_MODELS.contains(&key.as_str()) && (has_identity || !OF_IDENTITY.contains(&key.as_str()))
+        !MODEL_KEYS.contains(&key.as_str()) && (has_identity || !IDENTITY_KEYS.contains(&key.as_str()))
     });
     env.extend(
         settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
@@ -172,8 +186,9 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     }
 
     env.retain(|name, _| has_identity || !is_key(name));
-    let endpoint = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name));
-    env.extend(endpoint.map(|url| (S3_ENDPOINTS[0].to_owned(), url.clone())));
+    if let Some(url) = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name)) {
+        env.insert(S3_ENDPOINTS[0].to_owned(), url.clone());
+    }
     // The secret may have further entries for other programs.
     let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
     env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));

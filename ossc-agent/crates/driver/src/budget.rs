@@ -42,11 +42,12 @@ impl Space {
         // disk: it reports that disk's size but its own device, as a btrfs subvolume does.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
         let is_watched = watched.into_iter().any(|path| sizes(path).is_ok_and(|[size, _]| size == total));
-        Ok(if is_watched {
-            space.with_floor(settings.disk_reserve.unwrap_or(KUBELET_FLOOR).of(total))
-        } else {
-            space
-        })
+        if !is_watched {
+            return Ok(space);
+        }
+
+        let floor = settings.disk_reserve.unwrap_or(KUBELET_FLOOR).of(total);
+        Ok(space.with_floor(floor))
     }
 
     pub(super) fn of_memory(budget: Budget) -> Result<Self, Error> {

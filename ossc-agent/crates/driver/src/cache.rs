@@ -145,7 +145,8 @@ impl Cache {
             if let Some(model) = &wanted.model {
                 self.assign(&lease.0, model)?;
             }
-            self.offer(&lease.0, wanted.source, wanted.model.is_some()).await.map(|()| lease)
+            self.offer(&lease.0, wanted.source, wanted.model.is_some()).await?;
+            Ok(lease)
         });
 
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?
@@ -248,16 +249,22 @@ impl Cache {
                 && record.content.selection == wanted.content.selection;
             self.is_in_place(wanted, &record)
                 && entry.is_idle()
-                && (is_own || is_older && !self.is_wanted(entry))
+                && (is_own || (is_older && !self.is_wanted(entry)))
         };
         let older =
             self.entries().into_iter().filter(is_replaceable).max_by_key(|entry| entry.copy.last_use());
         let lease = older.as_ref().map(Lease::new);
         self.make_room(wanted, older.as_deref()).await?;
-        let (url, content) = (wanted.url.clone(), wanted.content.clone());
+
+        let url = wanted.url.clone();
+        let content = wanted.content.clone();
         if let Some(lease) = lease {
             lease.0.stop_agent().await;
-            lease.0.copy.update(|record| (record.url, record.content, record.percent) = (url, content, 0))?;
+            lease.0.copy.update(|record| {
+                record.url = url;
+                record.content = content;
+                record.percent = 0;
+            })?;
             return Ok(lease);
         }
 
@@ -343,7 +350,10 @@ impl Cache {
             if is_used {
                 entry.copy.set_last_use(SystemTime::now());
             }
-            lingering += usize::from(!is_used && entry.agent().is_some());
+            if !is_used && entry.agent().is_some() {
+                lingering += 1;
+            }
+
             if !is_used && (lingering > MAX_LINGERING || entry.copy.idle_time() >= LINGER) {
                 entry.stop_agent().await;
             } else if entry.agent().is_none()
@@ -356,6 +366,11 @@ impl Cache {
 
         self.trim().await?;
         drop(changes);
+
+        Ok(self.copy_statuses().await)
+    }
+
+    async fn copy_statuses(&self) -> Vec<CopyStatus> {
         let mut copies = Vec::new();
         for entry in self.entries() {
             let failure = match Lease::status_of(&entry).await {
@@ -367,14 +382,18 @@ impl Cache {
             let has_agent = entry.agent().is_some();
             copies.push(CopyStatus { record: entry.copy.record(), pods, has_agent, failure });
         }
-        Ok(copies)
+        copies
     }
 
     /// Stops all agents. Frees unused memory if no driver follows, because nothing else would.
     pub(super) async fn shut_down(&self, is_uninstalled: impl Future<Output = bool>) {
         let mut phase = self.changes.lock().await;
         *phase = Phase::ShuttingDown;
-        self.entries().iter().filter_map(|entry| entry.agent()).for_each(|agent| agent.request_stop());
+
+        // Signal all agents before waiting for any, so that they exit in parallel.
+        for agent in self.entries().iter().filter_map(|entry| entry.agent()) {
+            agent.request_stop();
+        }
         for entry in self.entries() {
             entry.stop_agent().await;
         }
@@ -405,9 +424,20 @@ impl Cache {
             let mut namespaces = record.namespaces;
             namespaces.retain(|target, _| has_pod(target) || entry.waiting.current().contains_key(target));
             // A failed write is tolerated: a full disk must not keep pods from a cached model.
-            entry.copy.update(|record| (record.volumes, record.namespaces) = (targets, namespaces)).ok();
+            entry
+                .copy
+                .update(|record| {
+                    record.volumes = targets;
+                    record.namespaces = namespaces;
+                })
+                .ok();
+
             if pods == 0 && record.is_of_chart {
-                let usage = node.take().map_or_else(Usage::of_node, Ok)?;
+                // The mount tables of all processes are read at most once.
+                let usage = match node.take() {
+                    Some(usage) => usage,
+                    None => Usage::of_node()?,
+                };
                 pods = node.insert(usage).users(&record.dir)?.pods;
             }
             entry.users.set(UserCount { pods, had_lease: entry.leases.get() > 0 });
@@ -457,7 +487,7 @@ impl Cache {
         let disks =
             folders.into_iter().map(|folder| (folder.display().to_string(), Place::Disk(folder.to_owned())));
         let usage = |(name, place)| {
-            let Occupancy { space, kept, unused: (_, sizes) } = self.occupancy(&place).ok()?;
+            let Occupancy { space, kept, unused_sizes: sizes, .. } = self.occupancy(&place).ok()?;
             Some(PlaceUsage { name, used: kept, unused: sum(&sizes), budget: space.budget })
         };
         disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
@@ -467,11 +497,13 @@ impl Cache {
     /// count towards a budget, but are refused only for lack of space.
     async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
-        let Occupancy { mut space, mut kept, unused: (entries, sizes) } = self.occupancy(&place)?;
+        let Occupancy { mut space, mut kept, unused: entries, unused_sizes: sizes } =
+            self.occupancy(&place)?;
         if let Some(record) = replaced.map(|entry| entry.copy.record()) {
             kept = kept.saturating_sub(record.content.bytes);
-            space.available =
-                space.available.saturating_add(if record.is_laid_out() { record.content.bytes } else { 0 });
+            if record.is_laid_out() {
+                space.available = space.available.saturating_add(record.content.bytes);
+            }
         }
 
         // The agents of copies that were admitted a moment ago have not taken their space yet.
@@ -481,7 +513,9 @@ impl Cache {
                 space.available = space.available.saturating_sub(place.bytes_of(&record).unwrap_or(0));
             }
         }
-        let (needed, room) = (wanted.content.bytes, space.room(kept, &sizes, wanted.model.is_none()));
+
+        let needed = wanted.content.bytes;
+        let room = space.room(kept, &sizes, wanted.model.is_none());
         if needed > room {
             let (place, remedy) = match place {
                 Place::Memory => ("memory", "raise volumes.memoryBudget"),
@@ -508,8 +542,8 @@ impl Cache {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
         for place in self.records().map(place_of).collect::<BTreeSet<_>>() {
-            let Occupancy { space, kept, unused: (entries, sizes) } = self.occupancy(&place)?;
-            // The pod that replaces the last one of a copy may be just starting, but copies go before pods do.
+            let Occupancy { space, kept, unused: entries, unused_sizes: sizes } = self.occupancy(&place)?;
+            // The pod that replaces a copy's last pod may be just starting, but copies must be evicted before pods are.
             let needed = entries
                 .iter()
                 .take(space.evictions(kept, &sizes, 0))
@@ -552,7 +586,8 @@ impl Cache {
         unused.sort_by_cached_key(|(entry, _)| entry.copy.last_use());
 
         let kept = sum(&used.iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>());
-        Ok(Occupancy { space, kept, unused: unused.into_iter().unzip() })
+        let (unused, unused_sizes) = unused.into_iter().unzip();
+        Ok(Occupancy { space, kept, unused, unused_sizes })
     }
 
     async fn evict(&self, entries: impl Iterator<Item = &Rc<Entry>>) -> Result<(), Error> {
@@ -575,8 +610,13 @@ impl Cache {
 
 impl Entry {
     fn new(copy: ModelCopy) -> Rc<Self> {
-        let (agent, leases, waiting, users) = Default::default();
-        Rc::new(Self { copy: Rc::new(copy), agent, leases, waiting, users })
+        Rc::new(Self {
+            copy: Rc::new(copy),
+            agent: RefCell::default(),
+            leases: Cell::default(),
+            waiting: WaitingPods::default(),
+            users: Cell::default(),
+        })
     }
 
     fn agent(&self) -> Option<Rc<AgentProcess>> {
@@ -673,7 +713,9 @@ struct Occupancy {
     /// Bytes of those in use.
     kept: u64,
     /// The other copies, the least recently used first.
-    unused: (Vec<Rc<Entry>>, Vec<u64>),
+    unused: Vec<Rc<Entry>>,
+    /// Their sizes in bytes, in the same order.
+    unused_sizes: Vec<u64>,
 }
 
 /// The bytes of a place, for the metrics.

@@ -143,7 +143,7 @@ pub(super) fn with_remedies_of_pods(text: &str) -> String {
         ),
         ("start the agent again", "delete the pod and create it again"),
     ];
-    remedies.iter().fold(text.to_owned(), |text, (of_agent, of_pod)| text.replace(of_agent, of_pod))
+    remedies.iter().fold(text.to_owned(), |text, (for_agent, for_pod)| text.replace(for_agent, for_pod))
 }
 
 #[cfg(test)]

@@ -60,7 +60,9 @@ impl Failover {
                 let is_due = |it: &&mut Candidate| it.source != refused && it.next_check <= Instant::now();
                 let Some(candidate) = candidates.get_mut(&target).filter(is_due) else { continue };
                 candidate.next_check = Instant::now() + CHECK_INTERVAL;
-                let (copy, refused) = (Rc::clone(&copy), refused.clone());
+
+                let copy = Rc::clone(&copy);
+                let refused = refused.clone();
                 let source = candidate.source.clone();
                 tokio::task::spawn_local(async move {
                     if let Err(error) = self.try_keys(&copy, &refused, source).await {

@@ -75,7 +75,9 @@ impl Grants {
     /// Records that the store accepts these keys. `read` is the current version if the keys read each of its files,
     /// with the time of that check.
     pub(super) fn accept(&self, id: &GrantId, read: Option<(String, SystemTime)>) {
-        let (mut grants, accepted) = (self.by_id.borrow_mut(), SystemTime::now());
+        let mut grants = self.by_id.borrow_mut();
+        let accepted = SystemTime::now();
+
         let mut versions = grants.remove(id).map_or_else(Vec::new, |grant| grant.versions);
         if let Some(read) = read {
             versions.retain(|(version, _)| *version != read.0);
@@ -84,7 +86,9 @@ impl Grants {
         }
 
         let oldest = grants.iter().min_by_key(|(_, grant)| grant.accepted).map(|(id, _)| id.clone());
-        if let Some(oldest) = oldest.filter(|_| grants.len() >= MAX_GRANTS) {
+        if let Some(oldest) = oldest
+            && grants.len() >= MAX_GRANTS
+        {
             grants.remove(&oldest);
         }
 

@@ -65,7 +65,10 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
     let is_valid = check_or_restore(&mut settings)?;
-    settings.shares.iter().try_for_each(shares::Share::start_mount)?;
+    for share in &settings.shares {
+        share.start_mount()?;
+    }
+
     let settings = leak(settings);
     let node = leak(NodeStatus::new(settings)?);
 
@@ -80,30 +83,17 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
 
     let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
-    // A full disk must not keep pods from a model that is there.
-    let saved = settings.saved_file();
-    if let Err(error) = ossc_sys::file::replace(&saved, |new| fs::write(new, &settings.text)) {
-        tracing::warn!(
-            event = "settings_not_saved",
-            path = %saved.display(),
-            %error,
-            "cannot save the settings, which would replace wrong values after a reboot; check the disk, and restart the driver"
-        );
-    }
+    save_settings(settings);
+
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+
     let cache = leak(Cache::open(settings, node)?);
     let preloader = leak(Preloader::new(settings, cache));
     let failover = leak(Failover::new(cache));
-    let publisher = Publisher::new(
-        settings,
-        cache,
-        leak(Admission::new(settings, cache)),
-        preloader,
-        failover,
-        node,
-        is_ready,
-    );
+    let admission = leak(Admission::new(settings, cache));
+    let publisher = Publisher::new(settings, cache, admission, preloader, failover, node, is_ready);
     let mounts = publisher.mounts().clone();
 
     let socket = settings.socket();
@@ -137,7 +127,21 @@ fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
         "using the earlier settings of this node; the driver is not ready until the values of the chart are corrected"
     );
     *settings = saved;
-    settings.install_ca_bundle().map(|()| false)
+    settings.install_ca_bundle()?;
+    Ok(false)
+}
+
+/// Saves the settings for [`check_or_restore`]. Only warns on failure: a full disk must not keep pods from a model.
+fn save_settings(settings: &Settings) {
+    let saved = settings.saved_file();
+    if let Err(error) = ossc_sys::file::replace(&saved, |new| fs::write(new, &settings.text)) {
+        tracing::warn!(
+            event = "settings_not_saved",
+            path = %saved.display(),
+            %error,
+            "cannot save the settings, which would replace wrong values after a reboot; check the disk, and restart the driver"
+        );
+    }
 }
 
 fn create_folders(settings: &Settings) -> Result<(), Error> {

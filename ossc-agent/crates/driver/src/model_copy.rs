@@ -91,10 +91,10 @@ impl ModelCopy {
     /// All recorded copies. A damaged record is logged and left out.
     pub(super) fn open_all(settings: &Settings) -> Result<Vec<Self>, Error> {
         let mut copies = Vec::new();
-        for entry in
-            fs::read_dir(settings.state_dir()).map_err(Error::io("list", settings.state_dir()))?.flatten()
-        {
-            let (name, path) = (entry.file_name(), entry.path());
+        let entries = fs::read_dir(settings.state_dir()).map_err(Error::io("list", settings.state_dir()))?;
+        for entry in entries.flatten() {
+            let name = entry.file_name();
+            let path = entry.path();
             let Some(id) = name.to_str().and_then(|name| name.strip_suffix(".json")) else { continue };
             match fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Record>(&text)?)) {
                 Ok(record) => {
@@ -121,7 +121,8 @@ impl ModelCopy {
 
     fn new(settings: &Settings, id: &str, record: Record) -> Self {
         let name = format!("{id}.json");
-        let (record_file, source_file) = (settings.state_dir().join(&name), settings.run_dir().join(&name));
+        let record_file = settings.state_dir().join(&name);
+        let source_file = settings.run_dir().join(&name);
         Self { id: id.to_owned(), record: record.into(), record_file, source_file }
     }
 
@@ -140,7 +141,9 @@ impl ModelCopy {
 
     /// Changes the record, and stores it if it differs. Does not count as a use of the copy.
     pub(super) fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {
-        let (mut record, last_use) = (self.record(), self.last_use());
+        let mut record = self.record();
+        let last_use = self.last_use();
+
         change(&mut record);
         if record != *self.record.borrow() {
             write_json(&self.record_file, &record)?;
@@ -218,12 +221,9 @@ impl ModelCopy {
         let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
         let own = Path::new(COPIES).join(&self.id);
         let links = entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own)));
-        for path in links.chain([
-            self.config_file(),
-            self.error_file(),
-            self.source_file.clone(),
-            self.record_file.clone(),
-        ]) {
+        let state_files =
+            [self.config_file(), self.error_file(), self.source_file.clone(), self.record_file.clone()];
+        for path in links.chain(state_files) {
             ignore_missing(fs::remove_file(&path)).map_err(Error::io("remove", &path))?;
         }
         Ok(())
@@ -234,10 +234,9 @@ impl ModelCopy {
 pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
     let failed = Error::io("remove", directory.clone());
     let remove = move || {
-        ossc_sys::kernel_lock::find(&directory)
-            .unwrap_or_default()
-            .iter()
-            .try_for_each(|lock| lock.remove())?;
+        for lock in &ossc_sys::kernel_lock::find(&directory).unwrap_or_default() {
+            lock.remove()?;
+        }
         model_link::remove_named(&directory);
         ossc_sys::bind_mount::unmount(&directory)?;
         ignore_missing(fs::remove_dir_all(&directory))

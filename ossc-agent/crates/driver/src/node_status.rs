@@ -177,22 +177,21 @@ impl NodeStatus {
             .ok()
             .and_then(|text| text.parse().ok())
             .ok_or(Error::Variable("POD_IP"))?;
-        let (api, keys, daemon_set) = (Api::in_cluster()?, Keys::of(settings), settings.daemon_set.clone());
-        let (known, reported, announced, is_failing, counted) = Default::default();
+        let api = Api::in_cluster()?;
         let name = node_name()?;
 
         Ok(Self {
             api,
-            keys,
+            keys: Keys::of(settings),
             pacing: Pacing::new(&name).into(),
-            counted,
             name,
             address,
-            daemon_set,
-            known,
-            reported,
-            announced,
-            is_failing,
+            daemon_set: settings.daemon_set.clone(),
+            known: Mutex::default(),
+            reported: RefCell::default(),
+            announced: RefCell::default(),
+            is_failing: Cell::default(),
+            counted: Cell::default(),
         })
     }
 
@@ -229,15 +228,21 @@ impl NodeStatus {
         while pause <= MAX_TAINT_PAUSE {
             let is_removed =
                 self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_some();
-            tokio::time::sleep(if is_removed { pause } else { TAINT_RETRY_INTERVAL }).await;
-            pause *= 1 + u32::from(is_removed);
+            if is_removed {
+                tokio::time::sleep(pause).await;
+                pause *= 2;
+            } else {
+                tokio::time::sleep(TAINT_RETRY_INTERVAL).await;
+            }
         }
     }
 
     /// Whether the chart is uninstalled. A refusal counts, because uninstalling also deletes the driver's permissions.
     pub(super) async fn is_uninstalled(&self) -> bool {
-        let size = self.api.daemon_set_size(&self.daemon_set, "").await;
-        size.map_or_else(|error| matches!(error.status, Some(401 | 403)), |size| size.is_none())
+        match self.api.daemon_set_size(&self.daemon_set, "").await {
+            Ok(size) => size.is_none(),
+            Err(error) => matches!(error.status, Some(401 | 403)),
+        }
     }
 
     /// Reports the copies, and the URLs and errors of models that have none.
@@ -292,12 +297,15 @@ impl NodeStatus {
 
     /// The agents of this version, and whether enough of them are on other nodes.
     async fn seeds(&self, own: &Announcement) -> (Vec<SocketAddr>, bool) {
-        let (mut seeds, mut others) = (Vec::new(), 0);
+        let mut seeds = Vec::new();
+        let mut others = 0;
         for node in self.check(self.api.nodes_with(&own.label).await).unwrap_or_default() {
             let list = node.metadata.annotations.get(&self.keys.peers).map_or("", String::as_str);
             let mut peers = serde_json::from_str::<Vec<(String, SocketAddr)>>(list).unwrap_or_default();
             peers.retain(|(cluster, _)| *cluster == own.cluster);
-            others += usize::from(!peers.is_empty() && node.metadata.name != self.name);
+            if !peers.is_empty() && node.metadata.name != self.name {
+                others += 1;
+            }
             seeds.extend(peers.into_iter().map(|(_, address)| address));
         }
         (seeds, others >= MIN_SEEDS)
@@ -349,7 +357,8 @@ impl NodeStatus {
 
     /// Logs the first failure of a series.
     fn check<T>(&self, result: Result<T, ApiError>) -> Option<T> {
-        if let (false, Err(error)) = (self.is_failing.replace(result.is_err()), &result) {
+        let was_failing = self.is_failing.replace(result.is_err());
+        if !was_failing && let Err(error) = &result {
             tracing::warn!(event = "api_request_failed", %error, "the node's labels may be out of date, and new loads find no peers");
         }
         result.ok()
@@ -364,7 +373,7 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
             with_remedies_of_pods(reason).chars().take(MAX_REASON).collect::<String>()
         )
     };
-    let of_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
+    let describe_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
         Some(reason) => (failed(&record.url, reason), *pods),
         None => (
             format!("{} {}% of version {}", record.url, record.percent, record.content.version_name()),
@@ -373,7 +382,8 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     };
 
     let texts =
-        copies.iter().map(of_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
+        copies.iter().map(describe_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
+
     // A pod chooses its URL, which must not read as a number of pods.
     let with_pods = |(text, pods): (String, usize)| {
         text.replace(" pod)", "%20pod)").replace(" pods)", "%20pods)") + &pods_text(pods)

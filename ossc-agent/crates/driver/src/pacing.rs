@@ -34,11 +34,12 @@ impl Pacing {
 
     /// Whether the node may write at this Unix time, because its slot began since the last call.
     pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
-        let (period, offset) = (self.period, self.period.mul_f64(self.phase));
+        let period = self.period;
+        let offset = period.mul_f64(self.phase);
         let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
 
         let is_due = self.asked.replace(now).is_some_and(|asked| slot(asked) != slot(now));
-        is_due || is_urgent && period == SHORTEST_PERIOD
+        is_due || (is_urgent && period == SHORTEST_PERIOD)
     }
 
     /// How long a node without peers waits for another node's announcement. `None` in a small cluster, where each node

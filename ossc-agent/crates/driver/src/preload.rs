@@ -70,7 +70,8 @@ impl Preloader {
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
 
         for model in models {
-            if !self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true)) {
+            let was_busy = self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true));
+            if !was_busy {
                 tokio::task::spawn_local(self.keep_loaded(model.clone()));
             }
         }
@@ -80,10 +81,9 @@ impl Preloader {
     pub(super) fn failures(&self) -> Vec<(String, String)> {
         let states = self.states.borrow();
         let failure = |model: &Model| {
-            Some((
-                model.config.get("from")?.as_str()?.to_owned(),
-                error_chain(&states.get(&model.name)?.failure.as_ref()?.error),
-            ))
+            let url = model.config.get("from")?.as_str()?.to_owned();
+            let failure = states.get(&model.name)?.failure.as_ref()?;
+            Some((url, error_chain(&failure.error)))
         };
         self.settings.models.iter().filter_map(failure).collect()
     }
@@ -99,8 +99,8 @@ impl Preloader {
         let source = AgentSpec::of_model(model, self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
-        if let Some(failure) =
-            earlier.as_ref().filter(|failure| failure.time.elapsed() < failure.pause.min(longest_pause))
+        if let Some(failure) = &earlier
+            && failure.time.elapsed() < failure.pause.min(longest_pause)
         {
             return Err(Error::Model(name.to_owned(), Arc::clone(&failure.error)));
         }
@@ -127,13 +127,14 @@ impl Preloader {
     async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
-            let (url, content, source) = (connected.config.urls(), content.clone(), source.clone());
-            self.cache
-                .acquire(
-                    Wanted { url, content, source, in_memory: model.in_memory, model: Some(model.clone()) },
-                    None,
-                )
-                .await
+            let wanted = Wanted {
+                url: connected.config.urls(),
+                content: content.clone(),
+                source: source.clone(),
+                in_memory: model.in_memory,
+                model: Some(model.clone()),
+            };
+            self.cache.acquire(wanted, None).await
         };
 
         let chosen =
@@ -216,20 +217,17 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
         .flat_map(|dir| ossc_modeldir::recorded_objects(dir));
     let content =
         connected.content(&recorded.into_iter().find(|objects| !objects.is_empty()).unwrap_or_default());
-    let (url, folder, models) = (connected.config.urls(), model.folder.clone(), [model.name.clone()].into());
-    let in_memory = model.in_memory;
-    cache.adopt(
-        Record {
-            url,
-            content,
-            folder,
-            dir,
-            in_memory,
-            disk_dir,
-            models,
-            is_of_chart: true,
-            ..Record::default()
-        },
-        &source,
-    )
+
+    let record = Record {
+        url: connected.config.urls(),
+        content,
+        folder: model.folder.clone(),
+        dir,
+        in_memory: model.in_memory,
+        disk_dir,
+        models: [model.name.clone()].into(),
+        is_of_chart: true,
+        ..Record::default()
+    };
+    cache.adopt(record, &source)
 }

@@ -88,7 +88,9 @@ impl NodeService for Publisher {
             let is_due = |known: &mut Known| {
                 let is_due =
                     has_new_keys || known.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
-                known.refreshed = if is_due { Some(Instant::now()) } else { known.refreshed };
+                if is_due {
+                    known.refreshed = Some(Instant::now());
+                }
                 is_due
             };
             if let Ok(Volume::Inline(inline)) = volume
@@ -124,8 +126,17 @@ impl Publisher {
         node: &'static NodeStatus,
         is_ready: watch::Sender<bool>,
     ) -> Self {
-        let (mounts, volumes) = Default::default();
-        Self { settings, cache, admission, preloader, failover, node, mounts, is_ready, volumes }
+        Self {
+            settings,
+            cache,
+            admission,
+            preloader,
+            failover,
+            node,
+            mounts: Mounts::default(),
+            is_ready,
+            volumes: RefCell::default(),
+        }
     }
 
     pub(super) fn mounts(&self) -> &Mounts {
@@ -159,7 +170,8 @@ impl Publisher {
     }
 
     async fn mount_with_retries(&self, volume: &Volume, request: &PublishRequest) -> Result<(), Error> {
-        let (target, began) = (Path::new(&request.target_path), Instant::now());
+        let target = Path::new(&request.target_path);
+        let began = Instant::now();
         let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
 
         let mut last_error = None;
@@ -220,6 +232,14 @@ impl Publisher {
 
         // An error does not matter: the next iteration of the driver's loop counts again.
         self.cache.count_users().ok();
+
+        self.report_mount(request, &lease, basis, &content);
+        Ok(())
+    }
+
+    /// Reports a successful mount in the metrics, in the log, and as events of the pod.
+    fn report_mount(&self, request: &PublishRequest, lease: &Lease, basis: Basis, content: &Content) {
+        let target = Path::new(&request.target_path);
         let is_in_outage = basis == Basis::Outage;
         self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
 
@@ -239,7 +259,6 @@ impl Publisher {
                 format!("`include` chooses no file of {} with {patterns}: check the spelling", record.url);
             report("Warning", "PatternUnmatched", message);
         }
-        Ok(())
     }
 
     /// Returns the copy for a volume, and the content that the volume listed. The copy may contain the same files from
@@ -266,7 +285,7 @@ impl Publisher {
 
         let content = wanted.content.clone();
         let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
-        let namespace = request.of_kubelet("pod.namespace").filter(|_| is_charged);
+        let namespace = if is_charged { request.of_kubelet("pod.namespace") } else { None };
         let charged = namespace.map(|name| (target.to_owned(), name.to_owned()));
         Ok((self.cache.acquire(wanted, charged).await?, basis, content))
     }

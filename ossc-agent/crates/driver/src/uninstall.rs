@@ -54,7 +54,9 @@ async fn await_none(
     timeout: Duration,
     is_pending: impl Fn(&Node, &str) -> bool,
 ) -> Result<Vec<(Node, String)>, Error> {
-    let (api, keys, deadline) = (Api::in_cluster()?, Keys::of(settings), Instant::now() + timeout);
+    let api = Api::in_cluster()?;
+    let keys = Keys::of(settings);
+    let deadline = Instant::now() + timeout;
     let annotated =
         |node: Node| node.metadata.annotations.get(&keys.models).cloned().map(|models| (node, models));
 
@@ -76,7 +78,9 @@ async fn await_none(
 /// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered
 /// chart at once.
 pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
-    let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
+    let api = Api::in_cluster()?;
+    let name = node_name()?;
+    let keys = Keys::of(settings);
     if api.daemon_set_size(&settings.daemon_set, "").await?.is_some() {
         return Err(Error::Installed);
     }
@@ -91,12 +95,12 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     }
 
     let copies = ModelCopy::open_all(settings)?;
-    let of_models = settings.models.iter().flat_map(|model| {
+    let model_dirs = settings.models.iter().flat_map(|model| {
         [model.folder.join(&model.name), model.folder.join(format!("{}.memory", model.name))]
     });
     // This pod's own mount table has no volume. Without the driver, no new one appears.
     let usage = Usage::of_node()?;
-    for directory in copies.iter().flat_map(|copy| copy.record().directories()).chain(of_models.clone()) {
+    for directory in copies.iter().flat_map(|copy| copy.record().directories()).chain(model_dirs.clone()) {
         if usage.users(&directory)?.pods > 0 {
             return Err(Error::Mounted(directory));
         }
@@ -105,7 +109,7 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     for copy in copies {
         copy.remove().await?;
     }
-    for directory in of_models {
+    for directory in model_dirs {
         remove_model_dir(directory).await?;
     }
     for folder in [settings.state_dir(), settings.run_dir()] {
@@ -126,11 +130,15 @@ fn remove_shared_files(settings: &Settings) {
     for record in fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten().flatten() {
         let record = record.path();
         let is_own = |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
-        fs::read_link(&record).is_ok_and(|dir| is_own(&dir)).then(|| fs::remove_file(record));
+        if fs::read_link(&record).is_ok_and(|dir| is_own(&dir)) {
+            fs::remove_file(record).ok();
+        }
     }
 
     let is_gone = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
-    if is_gone("csi") & is_gone("model-dirs") {
+    let is_csi_gone = is_gone("csi");
+    let are_records_gone = is_gone("model-dirs");
+    if is_csi_gone && are_records_gone {
         fs::remove_dir_all(state_dir.join("orders")).ok();
     }
 

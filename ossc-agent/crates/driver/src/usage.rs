@@ -36,7 +36,9 @@ impl Usage {
 
     /// The mounts of all processes of the node.
     pub(super) fn of_node() -> Result<Self, Error> {
-        let (mut usage, mut seen) = (Self::of_volumes()?, BTreeSet::new());
+        let mut usage = Self::of_volumes()?;
+        let mut seen = BTreeSet::new();
+
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
             // Reading a namespace's name needs more privileges than reading its table. The process may have exited.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
@@ -59,9 +61,9 @@ impl Usage {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             id => id.map_err(Error::io("find the pods of", directory))?,
         };
-        Ok(id.map_or_else(Users::default, |id| {
-            self.find(id, &directory.to_string_lossy().replace(' ', "\\040"))
-        }))
+        let Some(id) = id else { return Ok(Users::default()) };
+
+        Ok(self.find(id, &directory.to_string_lossy().replace(' ', "\\040")))
     }
 
     /// Finds the users of `directory`, which is in the mount with this id, and is escaped as in a mount table.
@@ -78,8 +80,10 @@ impl Usage {
             below.as_os_str().is_empty() && Path::new(mount.mount_point).ends_with(tail(directory))
         };
         let uses = |mount: &Mount<'_>| {
-            mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount)
-                || mount.file_system == "overlay" && Path::new(mount.source).starts_with(directory)
+            let is_bind_mount =
+                mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount);
+            is_bind_mount
+                || (mount.file_system == "overlay" && Path::new(mount.source).starts_with(directory))
         };
 
         let paths: Vec<_> = parse_mounts(&self.own).filter(uses).map(|mount| mount.mount_point).collect();
