@@ -6,25 +6,9 @@ use std::collections::HashSet;
 
 use crate::destination::Destination;
 use crate::error::{Error, Result};
-use crate::listing::{self, Listing};
 use crate::other_users::is_unfinished;
 use crate::plan::Plan;
-use crate::recorded;
-use ossc_modeldir::{NewFiles, all_files, loaded_files, roll_back_update, series_of};
-use ossc_spec::LoadSpec;
-
-/// The objects that earlier loads of this URL have recorded. `None` if the directory is empty, or has another model.
-/// The client of a hub examines its cache by itself.
-pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
-    let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
-    let objects = recorded::objects(spec, model_dir, None).unwrap_or_default();
-    let loaded = loaded_files(model_dir, &listing::locations(spec), &objects).unwrap_or_default();
-    let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
-    // Another program may have filled a directory that has no records.
-    let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
-    let is_superseded = loaded.iter().any(|file| file.is_superseded);
-    (!is_superseded && (has_own_files || is_of_other_program)).then(|| Listing::recorded(objects))
-}
+use ossc_modeldir::{NewFiles, roll_back_update, series_of};
 
 impl Plan<'_> {
     /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles): rolls an unfinished update back.

@@ -13,7 +13,6 @@ use crate::base_model;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
-use crate::local_files;
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
@@ -348,7 +347,7 @@ impl<'a> Planner<'a> {
                     needs_rollback: false,
                 }));
             }
-            (Purpose::LocalFiles, _) => local_files::listing(spec, &destination),
+            (Purpose::LocalFiles, _) => recorded::local_listing(spec, &destination),
             // The other agent has the objects, and its records may be closed to this user.
             (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {

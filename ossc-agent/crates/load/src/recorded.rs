@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::listing::{Listing, locations};
 use ossc_base::{Object, version_of};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, InspectedFile, listed_version};
+use ossc_modeldir::{Completeness, InspectedFile, all_files, listed_version, loaded_files};
 use ossc_spec::{LoadSpec, is_commit};
 use ossc_sys::file::FileSystem;
 
@@ -62,7 +62,7 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     }
     if destination.cache().is_none() {
         // An unfinished update has recorded files of this URL, while programs still find the version of another one.
-        let loaded = ossc_modeldir::loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
+        let loaded = loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
         let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
         if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
             return Ok(None);
@@ -97,6 +97,19 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Some((_, false)) => Ok(Listing::recorded(Vec::new())),
         None => Err(Error::NothingRecorded { model_dir }),
     }
+}
+
+/// The objects that earlier loads of this URL have recorded. `None` if the directory is empty, or has another model.
+/// The client of a hub examines its cache by itself.
+pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
+    let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
+    let objects = objects(spec, model_dir, None).unwrap_or_default();
+    let loaded = loaded_files(model_dir, &locations(spec), &objects).unwrap_or_default();
+    let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
+    // Another program may have filled a directory that has no records.
+    let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
+    let is_superseded = loaded.iter().any(|file| file.is_superseded);
+    (!is_superseded && (has_own_files || is_of_other_program)).then(|| Listing::recorded(objects))
 }
 
 /// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
