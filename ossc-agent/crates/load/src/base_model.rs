@@ -1,8 +1,8 @@
 //! Refuses a source that only extends a model, unless that model is there, too.
 //!
-//! The ModelKit of an adapter refers to its base. ossc does not follow that reference, because the base may be in another registry
-//! with other keys. The user names the base: as a further source, or by loading it into the directory first. It may come from a
-//! mirror, so any other weights count. `plan` calls this.
+//! The ModelKit of an adapter refers to its base. ossc does not follow that reference, because the base may be in
+//! another registry with other credentials. The user names the base as an additional source, or loads it into the
+//! directory first. It may come from a mirror, so any other weights count. `plan` calls this.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -13,7 +13,7 @@ use ossc_modeldir::{all_files, is_weights, loaded_files};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
-/// Fails if the listed files need a base that neither a source nor `model_dir` has. `None` stands for a new directory.
+/// Fails if the listed files need a base that is neither in a source nor in `model_dir`. `None` means a new directory.
 pub(crate) fn check(
     spec: &LoadSpec,
     client: &Client,

@@ -16,26 +16,29 @@ use ossc_sys::memory;
 
 /// A smaller load or file loses only seconds.
 const LARGE: u64 = 16 << 30;
-/// About so many files on a disk take 100 Gbit/s together (docs/bench/large.md).
+/// About this many files on a disk are needed to absorb 100 Gbit/s (docs/bench/large.md).
 const FILES_FOR_LINK: u64 = 8;
 const IN_MEMORY: &str = "if the link is faster than that, load into memory, with --in-memory or on a tmpfs";
 
 /// What was found, and what helps.
 pub type Bottleneck = (String, &'static str);
 
-/// The bottlenecks of a load into `dir`, or else into memory, whose files lack so many bytes. A disk that `is_measured` needs no warning of its speed.
+/// Finds the bottlenecks of a load into `dir`, or into memory if that is `None`. `missing` lists the bytes that each
+/// file lacks. If the disk `is_measured`, there is no warning about its speed.
 #[must_use]
 pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
     if total < LARGE {
         return Vec::new();
     }
+
     let is_on_disk = !spec.in_memory
         && dir.is_some_and(|dir| File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk));
     let mut found = Vec::new();
     if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
         found = of_disk(missing, memory::dirty_limit().filter(|_| !is_measured));
     }
+
     // Bridges, tunnels and the links of containers have no device.
     let is_usable = |nic: &InterfaceAddress| {
         nic.flags.contains(InterfaceFlags::IFF_RUNNING)
@@ -44,6 +47,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
     };
     let nics: BTreeSet<_> =
         getifaddrs().into_iter().flatten().filter(is_usable).map(|nic| nic.interface_name).collect();
+
     if nics.len() > 1 && spec.fetch.nics.is_empty() && spec.sources.iter().any(|it| it.path().is_none()) {
         let seen = format!(
             "the routing table chooses among the NICs {}, usually only one",

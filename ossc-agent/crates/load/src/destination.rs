@@ -1,6 +1,6 @@
 //! The place to which the files of a load go.
 //!
-//! A plan resolves it once, before the load. Each step names every variant.
+//! A plan resolves it once, before the load. Each `match` lists every variant.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -21,7 +21,7 @@ use ossc_modeldir::{ModelFiles, Owner};
 use ossc_spec::{HubCache, LoadSpec};
 use ossc_sys::file::{open_beneath, open_with_flags};
 
-/// Folder of the state directory with the empty model directories of caches that take no load.
+/// Folder in the state directory for the empty model directories of caches that cannot be loaded into.
 const UNUSED_MODEL_DIRS: &str = "complete-models";
 
 /// Where programs find the files of a load.
@@ -30,9 +30,10 @@ const UNUSED_MODEL_DIRS: &str = "complete-models";
 pub enum Destination {
     /// In the model directory itself.
     Directory(PathBuf),
-    /// In the cache of a hub's clients. The model directory is in that cache, and has the files while they are loaded.
+    /// In a hub cache. The model directory is inside that cache, and stages the files while they load.
     HubCache { cache: HubCache, model_dir: PathBuf },
-    /// In such a cache that takes no load, and can serve only a complete model. The model directory is elsewhere, and stays empty.
+    /// In a hub cache that cannot be loaded into, and so serves only a complete model. The model directory is
+    /// elsewhere, and stays empty.
     CompleteCache { cache: HubCache, model_dir: PathBuf },
 }
 
@@ -54,7 +55,8 @@ impl Destination {
         }
     }
 
-    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the caller of sudo.
+    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the
+    /// user who ran sudo.
     pub fn for_readers(spec: &LoadSpec) -> Result<Self> {
         match Self::of(spec) {
             Self::HubCache { cache, .. }
@@ -70,7 +72,7 @@ impl Destination {
         }
     }
 
-    /// Creates a model directory as that of the caller of sudo, if there is one.
+    /// Creates the model directory on behalf of the user who ran sudo, if any.
     pub(super) fn create_for_caller(&self, spec: &LoadSpec) {
         if let (Self::Directory(model_dir), Some(caller)) = (self, spec.caller)
             && let Err(error) = create_for(caller, model_dir)
@@ -79,7 +81,7 @@ impl Destination {
         }
     }
 
-    /// The same destination, whose model directory has this path as well.
+    /// The same destination, with its model directory reached through `path`.
     pub fn by_path(mut self, path: &Path) -> Self {
         let (Self::Directory(model_dir)
         | Self::HubCache { model_dir, .. }
@@ -88,7 +90,7 @@ impl Destination {
         self
     }
 
-    /// The directory that has the state of the load.
+    /// The directory that holds the state of the load.
     pub fn model_dir(&self) -> &Path {
         let (Self::Directory(model_dir)
         | Self::HubCache { model_dir, .. }
@@ -132,7 +134,8 @@ impl Destination {
         ossc_hub_cache::cached_commit(self.target()?)
     }
 
-    /// Returns the place to its user. Without the `model` of a load, does nothing while another process has the model directory.
+    /// Returns the destination to its user. Without a `model`, does nothing while another process holds the model
+    /// directory.
     pub fn release(&self, model: Option<&ModelFiles>) {
         let given = match self {
             Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
@@ -147,7 +150,8 @@ impl Destination {
         }
     }
 
-    /// Undoes the layout of a load that cannot start. `is_takeover`: a keeper holds readers, so the place stays root's.
+    /// Undoes the layout of a load that cannot start. With `is_takeover`, a keeper holds readers, so root keeps the
+    /// destination.
     pub(crate) fn undo(&self, model: &ModelFiles, is_takeover: bool) -> Result<()> {
         model.roll_back(|| ())?;
         if !is_takeover {
@@ -156,7 +160,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Removes what only a running program needs. After a model in memory, shows the `earlier` version again, or none.
+    /// Removes what only a running program needs. After a load into memory, restores the `earlier` version, or none.
     pub fn close(self, spec: &LoadSpec, earlier: Option<&str>) {
         let Some(cache) = self.cache() else { return };
         if spec.in_memory {
@@ -173,19 +177,22 @@ impl Destination {
     }
 }
 
-/// Creates the missing folders of a path as those of this user, as far as the user could have created them.
+/// Creates the missing folders of a path on behalf of `owner`, as far as that user could have created them.
 fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(&path);
     let mut folder = open_with_flags(existing, OFlag::O_DIRECTORY)?;
+
     for part in path.strip_prefix(existing).unwrap_or(Path::new("")) {
         let above = folder.metadata()?;
         if !ossc_hub_cache::may_write(owner.user, &above) {
             break;
         }
+
         let mode = Mode::from_bits_truncate(0o755);
         mkdirat(&folder, part, mode)?;
         folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
+
         let inherited = Mode::from_bits_truncate(above.mode()) & (Mode::S_ISGID | Mode::S_IWGRP);
         let is_team = inherited.contains(Mode::S_ISGID);
         fchmod(&folder, if is_team { mode | inherited } else { mode })?;

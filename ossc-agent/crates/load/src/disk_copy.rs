@@ -1,8 +1,8 @@
-//! Decides whether the disk takes a copy from memory, and records its speed.
+//! Decides whether to copy a model from memory to disk, and records the speed.
 //!
-//! Later starts rely on that copy, so it is made whenever it fits. A pod is the exception: there, the copy must not make
-//! the kubelet evict anything. The record tells a later start that the link would deliver the model sooner than the copy
-//! (`memory_load`).
+//! Later starts rely on that copy, so it is made whenever it fits. The exception is a pod, where the copy must not
+//! make the kubelet evict anything. The record tells a later start that the network would deliver the model faster
+//! than the copy (`memory_load`).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ const MIN_SAMPLE_BYTES: u64 = 32 << 20;
 /// A disk that costs a start less than this is not worth a second download.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a model directory gets no copy.
+/// Why a model is not copied to its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoCopy {
     /// The settings forbid it.
@@ -46,13 +46,14 @@ pub(crate) fn missing_bytes(stored: &ModelFiles) -> u64 {
     stored.files().iter().map(|file| file.size() - file.ready().bytes()).sum()
 }
 
-/// Whether the disk takes the bytes that `stored` lacks, if so many bytes of an earlier version make room.
+/// Checks that the disk can store the bytes that `stored` lacks, once an earlier version frees `replaced_bytes`.
 pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) -> Result<(), NoCopy> {
     let (missing, folder) = (missing_bytes(stored), File::open(stored.model_dir()).ok());
     let is_overlay = || folder.iter().flat_map(FileSystem::of).any(|it| it.name() == "overlayfs");
     let space = folder.iter().flat_map(FreeSpace::of).next();
     let free = space.and_then(|space| space.bytes).unwrap_or(u64::MAX).saturating_add(replaced_bytes);
     let reserve = space.map_or(0, |space| space.total / 100 * RESERVE_PERCENT);
+
     match rule {
         _ if missing == 0 => Ok(()),
         CopyRule::Never => Err(NoCopy::Declined),
@@ -63,7 +64,7 @@ pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) ->
     }
 }
 
-/// So many bytes in so much time.
+/// The size and duration of a transfer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Transfer {
     pub(crate) bytes: u64,

@@ -1,7 +1,7 @@
 //! A load without gate and keeper, which any user may run.
 //!
-//! A file gets its name only when it is complete and its checksum is right (`publisher`). An agent that is started later for the same directory
-//! continues with these files.
+//! A file appears under its name only once it is complete and its checksum matches (`publisher`). An agent that starts
+//! later on the same directory resumes from these files.
 
 mod observer;
 mod publisher;
@@ -29,11 +29,11 @@ use crate::trace::LoadTrace;
 use ossc_modeldir::Error::NoSpace;
 use ossc_spec::LoadSpec;
 
-/// How often a download begins again after the load of another node has replaced its files.
+/// How often a download restarts after a load on another node replaced its files.
 const MAX_RESTARTS: u32 = 8;
 
-/// Fetches the objects of `spec` that are missing at its destination. What was fetched before an interruption or an error
-/// is kept, and the next download or agent continues with it.
+/// Fetches the objects of `spec` that are missing at its destination. Data fetched before an interruption or an error
+/// is kept, and the next download or agent resumes from it.
 ///
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
@@ -45,16 +45,18 @@ pub async fn download<O: DownloadObserver>(
 ) -> Result<Download> {
     let (observers, mut demanded) = (monitor.observers(), Vec::new());
     let trace = LoadTrace::start(&observers);
+
     let policy = spec.wait_mode.policy();
-    // A running program waits for the files of the first layout.
+    // Never restart under a running program: it is waiting for the files that were laid out first.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
+
     loop {
         let planned = trace.step("list", plan(spec, Purpose::Download(target), observers.clone()));
         let Some(planned) = unless_ended(observer, &mut demanded, planned).await else {
             return Ok(Download::default());
         };
         let mut plan = planned.inspect_err(|error| {
-            // The branch of a hub returns to its earlier commit, if a killed load has moved it.
+            // If a killed load moved the hub's branch, this resets the branch to its earlier commit.
             if let Error::IncompleteUpdate { .. } = error {
                 Destination::of(spec).release(None);
             }
@@ -64,6 +66,7 @@ pub async fn download<O: DownloadObserver>(
         let started = trace.step("lay out", Box::pin(start(plan, &readers, monitor)));
         let started = unless_ended(observer, &mut demanded, started).await;
         monitor.fetched();
+
         let error = match started {
             Some(Ok(ControlFlow::Break((download, objects)))) => {
                 objects.iter().for_each(|object| observer.completed(object));
@@ -88,15 +91,17 @@ pub async fn download<O: DownloadObserver>(
             }
             ended => ended.and_then(Result::err),
         };
+
         monitor.ended();
         destination.release(None);
         let Some(error) = error else { return Ok(Download::default()) };
         if let Some(cache) = destination.cache().filter(|_| policy.client.is_online())
             && matches!(error, Error::ModelDir(NoSpace { .. }))
         {
-            // The client reports it if the space is still too small.
+            // Best effort: the hub's client reports the error if space is still short.
             ossc_hub_cache::discard_hidden_files(cache).ok();
         }
+
         let wait = async {
             policy.awaits_other_download
                 && other_users::wait_for_other_download(&error, destination.model_dir(), O::is_served).await
@@ -109,10 +114,11 @@ pub async fn download<O: DownloadObserver>(
     }
 }
 
-/// Shows the plan to the observer, and excludes the objects that it keeps from the download.
+/// Passes the plan to the observer, and marks the objects that the observer removes as excluded.
 async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Result<()> {
     let offered = plan.listing.objects.clone();
     observer.planned(plan).await?;
+
     let Listing { objects, excluded, hub, .. } = &mut plan.listing;
     let claimed: HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
     for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
@@ -122,7 +128,7 @@ async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Res
     Ok(())
 }
 
-/// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.
+/// Runs `work`, unless the observer ends the download first. Meanwhile, appends the observer's demands to `demanded`.
 async fn unless_ended<T>(
     observer: &mut impl DownloadObserver,
     demanded: &mut Vec<String>,

@@ -7,24 +7,24 @@ use ossc_spec::HubClient;
 pub enum End {
     /// Every file is complete.
     Complete,
-    /// The program has succeeded without the incomplete files.
+    /// The program succeeded without the incomplete files.
     Unneeded,
-    /// A signal, an error or the failure of the program has ended it.
+    /// A signal, an error or the program's failure ended the load.
     Stopped,
-    /// The same, and the container or the machine ends, so there is no time for copies.
+    /// Like `Stopped`, but the container or machine is shutting down, so there is no time for copies.
     Shutdown,
-    /// It cannot get the rest, and the client of a program that runs or is about to start fetches it.
+    /// The load cannot fetch the rest, so it falls back to the client of a program that is running or about to start.
     Fallback,
 }
 
 /// What happens to the version that programs find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Version {
-    /// The previous one is removed.
+    /// The previous version is removed.
     Confirm,
     /// Both stay, and the next load continues the update.
     Keep,
-    /// The previous one returns.
+    /// The previous version is restored.
     RollBack,
 }
 
@@ -35,9 +35,9 @@ pub(super) enum Rest {
     Keep,
     /// They stay, without the space of their missing blocks.
     Trim,
-    /// They are trimmed, and the client gets their beginnings as its partial files.
+    /// They are trimmed, and their beginnings become the client's partial files.
     Offer,
-    /// The client gets their beginnings, and their space.
+    /// The client takes over their beginnings and their space.
     HandOver,
 }
 

@@ -17,10 +17,10 @@ pub enum Error {
     /// The source is too slow for a program that waits.
     #[error("the source has not listed {url} within {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
-    /// An operator has cancelled the load before its files were laid out.
+    /// An operator cancelled the load before its files were laid out.
     #[error("the load was cancelled; start again to continue it")]
     Cancelled,
-    /// The disk has lost the room for the copy of a model in memory.
+    /// The disk ran out of room for the copy of a model in memory.
     #[error("{} {reason}", model_dir.display())]
     NoCopy { model_dir: PathBuf, reason: crate::disk_copy::NoCopy },
     /// The model directory cannot be used.
@@ -37,7 +37,8 @@ pub enum Error {
          files loaded so far are kept)"
     )]
     MissingShards { url: String, missing: String },
-    /// The source is provably not a whole model, so it must not replace the loaded one. No other way to load may be tried.
+    /// The source is provably not a whole model, so it must not replace the loaded one. Callers must not fall back to
+    /// another way of loading.
     #[error(
         "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or add \
          --force-update to replace them in any case", model_dir.display()
@@ -123,7 +124,7 @@ pub enum Error {
     System(#[from] ossc_sys::Error),
 }
 
-/// Each kind of error has one variant, so that callers can match it.
+/// Maps each kind of error to one variant, so that callers can match on it.
 impl From<ossc_hub_cache::Error> for Error {
     fn from(error: ossc_hub_cache::Error) -> Self {
         match error {

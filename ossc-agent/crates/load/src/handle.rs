@@ -31,9 +31,9 @@ pub struct Load {
     pub model: Arc<ModelFiles>,
     /// Where the bytes go.
     pub medium: Medium,
-    /// Why files in memory will get no copy on the disk.
+    /// Why the files in memory will not be copied to disk.
     pub no_copy: Option<NoCopy>,
-    /// Puts them into their destination.
+    /// Moves the files to their destination.
     pub placement: Placement,
     /// Fetches their bytes.
     pub fetcher: Fetcher,
@@ -47,7 +47,7 @@ pub struct Load {
     pub source: Option<Client>,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
-    /// Gets the spans of files.
+    /// Records a span for each file.
     pub trace: LoadTrace,
     /// When the load began, before its listing.
     pub started: Instant,
@@ -57,7 +57,7 @@ pub struct Load {
     pub event_sender: UnboundedSender<Event>,
     /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
     pub cancel_sender: UnboundedSender<()>,
-    /// Fetched before the layout.
+    /// Bytes of layers that were fetched before the layout.
     pub(super) layer_bytes: u64,
     pub(super) events: UnboundedReceiver<Event>,
     pub(super) cancellations: UnboundedReceiver<()>,
@@ -69,7 +69,7 @@ pub struct Load {
 pub enum LoadEvent {
     /// The load is cancelled, so the driver ends it.
     Cancelled,
-    /// A file is complete, refused or has failed. The driver passes this to [`PendingFiles::on_event`].
+    /// A file completed, was refused or failed. The driver passes this to [`PendingFiles::on_event`].
     Fetch(Event),
     /// It is time to show the progress.
     Tick,
@@ -93,13 +93,13 @@ impl Load {
         LoadProgress { fetched: progress.fetched + self.layer_bytes, ..progress }
     }
 
-    /// Whether the disk has all files, so that the load only fills memory.
+    /// Whether all files are on disk, so that the load only fills memory.
     #[must_use]
     pub fn is_stored(&self) -> bool {
         self.placement.model.is_complete()
     }
 
-    /// The record of a slow disk, if it makes this load fetch files again that the disk has.
+    /// The path of the slow-disk record, if that record makes this load refetch files that are already on disk.
     #[must_use]
     pub fn slow_disk_record(&self) -> Option<PathBuf> {
         let stored = &self.placement.model;
@@ -115,13 +115,14 @@ impl Load {
                 self.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
             self.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
+
         // Each call puts its file in front of all others.
         for file in names.iter().rev().filter_map(|name| self.model.find(name).or_else(|| identical(name))) {
             self.fetcher.plan_first(file.id());
         }
     }
 
-    /// Makes [`LoadEvent::Cancelled`] the next event. What is fetched stays for the next load.
+    /// Makes [`LoadEvent::Cancelled`] the next event. Fetched data is kept for the next load.
     pub fn cancel(&self) {
         self.cancel_sender.send(()).ok();
     }
@@ -136,7 +137,7 @@ impl Load {
         self.peers.iter().for_each(Peers::drain);
     }
 
-    /// Ends the exchange with peers, after the uploads that have begun.
+    /// Waits for the uploads in flight, and then stops the exchange with peers.
     pub async fn stop_peers(&self) {
         if let Some(peers) = &self.peers {
             peers.finish_uploads().await;
@@ -144,7 +145,8 @@ impl Load {
         }
     }
 
-    /// Ends a load whose files have never been shown, and undoes its layout. `is_takeover`: a keeper holds readers of these files.
+    /// Ends a load whose files were never published, and undoes its layout. `is_takeover` means that a keeper holds
+    /// readers of these files.
     ///
     /// # Errors
     /// If incomplete files cannot be hidden.

@@ -30,8 +30,8 @@ use ossc_spec::LoadSpec;
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
-/// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
-/// must ask the service manager for more time.
+/// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the
+/// agent must ask the service manager to extend its timeout.
 pub(crate) async fn lay_out(
     spec: &LoadSpec,
     destination: &Destination,
@@ -44,6 +44,7 @@ pub(crate) async fn lay_out(
         let reason = "the indexes of its unpacked layers cannot be read from the model directory".to_owned();
         return Err(ossc_origin::Error::Listing { target: spec.urls(), reason }.into());
     }
+
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size, false) <= limit;
@@ -65,6 +66,7 @@ pub(crate) async fn lay_out(
         let mixed = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download).mixed;
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
+
     // Objects that are downloaded one by one belong together.
     let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
@@ -82,8 +84,9 @@ pub(crate) async fn lay_out(
         other_copies: spec.other_copies.clone(),
         ..start
     };
+
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
-    // Peers must not get bytes that a user of this machine has provided.
+    // Peers must not receive bytes that a user of this machine provided.
     let cache = destination.cache().filter(|_| spec.peers.is_none()).cloned();
     let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
@@ -98,6 +101,7 @@ pub(crate) async fn lay_out(
     if replaces_commit {
         model.require_sync();
     }
+
     log_report(model.report(), started);
     if !names_objects {
         log_other_models(&model.report().of_other_urls);
@@ -135,7 +139,7 @@ pub(crate) struct FetchOptions {
     pub(crate) settings: ossc_fetch::Config,
     /// Whether peers take part.
     pub(crate) peers: PeerUse,
-    /// Get the requests among peers, and the spans of files.
+    /// Receive the requests between peers, and the spans of files.
     pub(crate) observers: Observers,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
     pub(crate) is_takeover: bool,
@@ -150,7 +154,8 @@ pub(crate) struct FetchOptions {
 pub(crate) enum PeerUse {
     /// Never.
     Off,
-    /// Not if the exchange cannot start, for example because an agent on this machine has the address.
+    /// The load continues without peers if the exchange cannot start, for example because a local agent uses the
+    /// address.
     Optional,
     /// The load fails if the exchange cannot start.
     Required,
@@ -219,15 +224,18 @@ impl Layout {
                 fetcher: fetcher.clone(),
             }));
         }
+
         if let Some(hub) = &hub {
             hub.withdraw(&stored)?;
         }
+
         let policy = spec.wait_mode.policy();
         let OpenReport { replaced, unlisted, .. } = stored.report();
         let size_of = |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |about| about.len());
         let no_copy =
             disk_copy::check(spec.copy_rule, &stored, replaced.iter().chain(unlisted).map(size_of).sum());
         let placement = Placement { destination, model: stored, hub, policy, locks: None };
+
         let (cancel_sender, cancellations) = unbounded_channel();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -264,12 +272,12 @@ pub(super) fn has_blocks_on_disk(model: &ModelFiles, stored: &ModelFiles) -> boo
         .any(|(file, stored)| file.is_anonymous() && stored.ready().bytes() > 0)
 }
 
-/// Number of complete files that were compared with no checksum of their source.
+/// Number of complete files that were not verified against a checksum from their source.
 pub fn count_unverified(model: &ModelFiles) -> usize {
     model.files().iter().filter(|file| file.is_unverified()).count()
 }
 
-/// What the last line of a load adds if it has such files.
+/// The suffix for the last line of a load with this many unverified files.
 pub fn unverified_note(files: usize) -> String {
     match files {
         0 => String::new(),
@@ -278,7 +286,8 @@ pub fn unverified_note(files: usize) -> String {
     }
 }
 
-/// Descriptors that a load needs: one for each file, one for the journal of each file with several blocks, and one for each anonymous file.
+/// The descriptors that a load needs: one per file, one per journal of a file with several blocks, and one per
+/// anonymous file.
 fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>, in_memory: bool) -> u64 {
     let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
@@ -307,11 +316,13 @@ fn log_report(report: &OpenReport, started: Instant) {
             "the loaded model differs from its source, and is updated"
         );
     }
+
     for (event, names) in [("file_replaced", &report.replaced), ("file_unlisted", removed)] {
         for file in names {
             tracing::info!(event, file, "file is outdated");
         }
     }
+
     for name in &report.edited {
         tracing::warn!(
             event = "edited_file_kept",

@@ -1,11 +1,13 @@
 //! The steps of every load: plan, lay out, fetch and verify.
 //!
-//! A [`LoadSpec`] goes in. [`plan()`] decides which objects a start gets and where they go, and [`start()`] makes a [`Load`] of that
-//! plan: the handle that has progress, priorities, cancellation and the end. [`download::download`] drives it, and shows each file when it
-//! is verified. The agent puts a gate in front of the files, and shows them at once.
+//! The input is a [`LoadSpec`]. [`plan()`] decides which objects to load and where to put them. [`start()`] turns that
+//! plan into a [`Load`], the handle for progress, priorities, cancellation and shutdown. [`download::download`] drives
+//! a load and publishes each file once it is verified. The agent instead puts a gate in front of the files and
+//! publishes them immediately.
 //!
-//! This crate knows no command line, signals, environment or terminal. Its caller provides a tokio runtime, and catches
-//! SIGIO and SIGXFSZ, which operations on files may cause. A load raises the soft limit of open descriptors.
+//! This crate does not use the command line, signals, environment variables or the terminal. The caller provides a
+//! tokio runtime, and catches SIGIO and SIGXFSZ, which file operations may raise. A load raises the soft limit on open
+//! file descriptors.
 
 mod base_model;
 pub mod bottlenecks;

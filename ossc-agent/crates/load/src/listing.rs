@@ -1,6 +1,6 @@
-//! Lists the objects that the sources of a model have.
+//! Lists the objects in the sources of a model.
 //!
-//! `plan` calls this, and decides whether a start gets them.
+//! `plan` calls this, and decides whether a start uses them.
 
 mod checksums;
 
@@ -21,7 +21,7 @@ use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::LoadSpec;
 
-/// Connections that a node with peers opens ahead. The nodes divide those of one node, and may share a NAT.
+/// Connections that a node with peers opens in advance. The nodes split one node's connections, and may share a NAT.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
@@ -31,18 +31,18 @@ pub struct Listing {
     pub objects: Vec<Object>,
     /// Objects that patterns leave out.
     pub excluded: Vec<Object>,
-    /// An earlier load has recorded them, so the bucket may have others now.
+    /// Whether an earlier load recorded the objects, so that the bucket may hold different ones.
     pub is_recorded: bool,
-    /// What the cache of a hub's clients shows of them; None: not in such a cache, or as it is.
+    /// The objects' state in a hub cache. `None` outside such a cache, or if the cache is used as it is.
     pub hub: Option<HubFiles>,
-    /// Bytes of the layers that this load has fetched to learn them.
+    /// Bytes of the layers that this load fetched to find the objects.
     pub layer_bytes: u64,
-    /// The name of this version, if the source has listed layers in place of some files.
+    /// The name of this version, if the source listed layers in place of some files.
     pub(crate) layered_version: Option<String>,
 }
 
 impl Listing {
-    /// Objects that an earlier load has recorded.
+    /// A listing of objects that an earlier load recorded.
     pub(crate) fn recorded(objects: Vec<Object>) -> Self {
         Self { objects, is_recorded: true, ..Self::default() }
     }
@@ -58,6 +58,7 @@ impl Listing {
             ms = millis(started.elapsed()),
             "objects listed"
         );
+
         let is_chosen = spec.weights.is_some() && spec.sources.iter().all(|source| source.exclude.is_empty());
         let has_weights = |objects: &[Object]| objects.iter().any(|it| is_weights(&it.name, it.size));
         if is_chosen && self.hub.is_none() && has_weights(&self.excluded) && !has_weights(&self.objects) {
@@ -74,7 +75,7 @@ impl Listing {
         self.objects.iter().any(Object::is_layer)
     }
 
-    /// The name of its version, whichever of its files the cache of a hub has.
+    /// The name of this version, regardless of which files a hub cache already holds.
     #[must_use]
     pub fn version(&self) -> String {
         ossc_base::version_of(&Vec::from_iter(self.all_objects().cloned()))
@@ -102,7 +103,7 @@ pub enum Preconnect {
 }
 
 impl Preconnect {
-    /// Their number for a near store, and for a distant one.
+    /// The number of connections, from a near store to a distant one.
     fn connections(self, spec: &LoadSpec) -> RangeInclusive<u32> {
         match (self, &spec.peers) {
             (Self::None, _) => 0..=0,
@@ -112,7 +113,7 @@ impl Preconnect {
     }
 }
 
-/// Connections that are opened ahead to a distant store. They leave most descriptors to the files.
+/// Connections to open in advance to a distant store. Leaves most descriptors for the files.
 fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     let most = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
@@ -130,9 +131,11 @@ pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnec
         }
         Ok::<_, Error>((HubFiles::select(spec, client, &mut listing).await?, listing))
     };
+
     let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
     let timed_out = |_| Error::ListingTimeout { url: spec.url(), seconds: timeout.as_secs() };
     let (hub, mut listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
+
     // Small objects need more connections, which are opened while the files are laid out.
     if opened > 0 && spec.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
         let (bytes, count) = (total_size(&listing.objects), listing.objects.len());
@@ -142,6 +145,7 @@ pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnec
             client.on_late_listing(wanted - opened);
         }
     }
+
     if let Some(folder) = spec.volume.as_ref().and_then(|volume| volume.folder.as_ref()) {
         listing.objects.iter_mut().for_each(|object| object.name = format!("{folder}/{}", object.name));
     }
@@ -158,7 +162,7 @@ pub(crate) fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
     Ok(client)
 }
 
-/// The indexes of layers that a model directory has stored.
+/// The layer indexes stored in a model directory.
 #[derive(Debug)]
 struct StoredIndexes(PathBuf);
 
@@ -168,19 +172,19 @@ impl LayerIndexes for StoredIndexes {
     }
 }
 
-/// Lets the listings of this client have the files of the layers that were unpacked into this directory.
+/// Makes this client list the files of the layers that were unpacked into `model_dir`.
 pub(crate) fn use_layer_indexes(client: &Client, model_dir: &Path) {
     client.set_layer_indexes(&(Arc::new(StoredIndexes(model_dir.to_owned())) as _));
 }
 
-/// The places of all sources of the model.
+/// The locations of all sources of the model.
 #[must_use]
 pub fn locations(spec: &LoadSpec) -> Vec<Location> {
     let of = |source: &ossc_origin::Config| Location {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),
-        // `--offline` also opens what a release has loaded that records no URL.
+        // `--offline` also accepts models loaded by a release that recorded no URL.
         needs_url: source.revision.is_some() && !spec.offline,
     };
     spec.sources.iter().map(of).collect()

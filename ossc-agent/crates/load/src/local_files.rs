@@ -23,12 +23,14 @@ impl Plan<'_> {
         let Ok(false) = roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
+
         // A copy of the directory has other inodes, and a user may have edited a file.
         let (there, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
         let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
         let is_begun = |name: &str| series_of(name).is_some_and(|series| begun.contains(&series));
         let Some(&name) = missing.iter().min_by_key(|name| !is_begun(name)) else { return Ok(()) };
+
         let error = Error::MissingOffline {
             name: name.clone(),
             missing: missing.len(),
@@ -38,6 +40,7 @@ impl Plan<'_> {
         if is_begun(name) || there.is_empty() || is_unfinished(model_dir) {
             return Err(error);
         }
+
         // The program may need only the others, and notices a file that is missing.
         tracing::warn!(event = "offline_files_missing", "{error}");
         Ok(())

@@ -1,6 +1,7 @@
 //! Decides whether a model goes to the disk or into memory.
 //!
-//! [`MemoryFacts::choose`] is the rule, and is pure. It holds for a program that starts during the load and that the preloaded library serves.
+//! [`MemoryFacts::choose`] is the rule, and is pure. It applies to a program that starts during the load and that the
+//! preloaded library serves.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -17,13 +18,13 @@ use ossc_sys::numa::Nodes;
 
 /// Space for the directories and the lock, which a load creates before it checks the space for its files.
 const STATE_BYTES: u64 = 256 << 10;
-/// One part in so many of the free memory is left to the load and its program, also with `--in-memory`.
+/// The free memory divided by this is reserved for the load and its program, even with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
-/// Memory that a program takes beside a small model: llama.cpp with its buffers, and Python with PyTorch.
+/// Memory that a program needs besides a small model: llama.cpp with its buffers, and Python with PyTorch.
 const LLAMA_CPP_BYTES: u64 = 256 << 20;
 const PYTORCH_BYTES: u64 = 1 << 30;
 
-/// The free space with which a load of files of these sizes fits.
+/// The free space that a load of files of these sizes needs.
 pub fn space_needed(sizes: impl IntoIterator<Item = u64>) -> u64 {
     ossc_modeldir::space_for_files(sizes).saturating_add(STATE_BYTES)
 }
@@ -69,19 +70,19 @@ pub enum Medium {
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryFacts {
     missing: u64,
-    /// The size of the model, with the files that the disk has already.
+    /// The size of the model, including the files already on disk.
     whole: u64,
     /// The space that the missing files need in the model directory.
     needed: u64,
     in_memory: bool,
     on_disk: bool,
-    /// Of the model directory, with the space of its incomplete files.
+    /// Free space in the model directory, plus the space of its incomplete files.
     free_space: u64,
     /// Bytes that incomplete files already occupy.
     hidden: u64,
     /// `None` for a directory on a tmpfs.
     dirty_limit: Option<u64>,
-    /// Of the machine, or of the cgroup.
+    /// Free memory of the machine or the cgroup.
     free_memory: u64,
     /// What the program's job and its NUMA nodes allow. Neither proves that `--in-memory` would fail.
     program_limit: u64,
@@ -103,7 +104,7 @@ impl MemoryFacts {
         Self { whole, needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
     }
 
-    /// For a load that lacks files of so many bytes.
+    /// For a load that lacks `missing` bytes.
     #[must_use]
     pub fn of(spec: &LoadSpec, missing: u64) -> Self {
         let model_dir = &spec.files.model_dir;
@@ -113,6 +114,7 @@ impl MemoryFacts {
         let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
         let program = &spec.program_memory;
         let limits = [program.job_limit, numa_nodes(spec).and_then(|nodes| nodes.free_memory())];
+
         Self {
             missing,
             whole: missing,
@@ -132,20 +134,21 @@ impl MemoryFacts {
         }
     }
 
-    /// The same load, which also fills memory with so many bytes of complete files. `whole` is the size of the
-    /// model with the files that the cache of a hub has already.
+    /// The same load, which also fills memory with `bytes` of complete files. `whole` is the size of the model,
+    /// including the files already in a hub cache.
     #[must_use]
     pub(crate) fn with_cold_bytes(self, bytes: u64, whole: u64) -> Self {
         Self { missing: self.missing.saturating_add(bytes), whole, ..self }
     }
 
-    /// The same load, for which so many bytes of an earlier version would make room on the disk.
+    /// The same load, for which an earlier version would free `bytes` on disk.
     #[must_use]
     pub(crate) fn with_replaced_bytes(self, bytes: u64) -> Self {
         Self { free_space: self.free_space.saturating_add(bytes), ..self }
     }
 
-    /// A tmpfs may be larger than the limit of the cgroup that its files count against, and the kernel would kill the load.
+    /// Checks that the model fits into memory. A tmpfs may be larger than the limit of the cgroup that its files count
+    /// against, and the kernel would kill the load.
     ///
     /// # Errors
     /// If the model directory is on a tmpfs with room for the model, and the memory is too small.
@@ -156,7 +159,7 @@ impl MemoryFacts {
         if is_too_large { Err(Error::TmpfsBeyondLimit { need, have }) } else { Ok(()) }
     }
 
-    /// The rule.
+    /// Chooses between disk and memory.
     ///
     /// # Errors
     /// If the settings ask for memory, and the model does not fit there.
@@ -165,6 +168,7 @@ impl MemoryFacts {
         let has_room = missing == 0 || self.needed <= self.free_space;
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
         let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit);
+
         if self.in_memory && missing > usable {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
         } else if self.on_disk || !is_wanted {
@@ -194,8 +198,8 @@ impl MemoryFacts {
 
     /// Whether a model for which the disk has no room goes into memory, although its program may need that memory.
     ///
-    /// [`Self::can_spare`] assumes the worst of a program, which is right while there is another way to start it. Here, the
-    /// alternative is a refusal, and many programs only map their weights.
+    /// [`Self::can_spare`] assumes the worst of a program, which is right while there is another way to start it. Here,
+    /// the alternative is a refusal, and many programs only map their weights.
     fn is_worth_trying(self) -> bool {
         let limit = self.program_limit.min(self.free_memory / 2);
         !self.can_stream && self.missing <= limit

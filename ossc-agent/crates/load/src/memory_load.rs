@@ -1,6 +1,6 @@
 //! Finds the missing and the cold files of a plan that go into memory.
 //!
-//! `medium` has the rule, which is the same for a first load, an update and a later start.
+//! `medium` defines the rule, which is the same for a first load, an update and a later start.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -31,6 +31,7 @@ impl Plan<'_> {
             let is_memory = matches!(self.medium(&HashSet::new()), Ok(Medium::Memory));
             is_memory && !self.large_missing_files().is_empty() || !self.cold_files().is_empty()
         };
+
         self.uses_source()
             && is_writable(model_dir)
             && !self.has_fixed_files()
@@ -72,16 +73,18 @@ impl Plan<'_> {
         has_room && (VersionLock::is_any_in_use(model_dir) || has_open_weights(model_dir))
     }
 
-    /// The names of the complete files that the link delivers sooner than their disk, if the rule gives them memory.
+    /// The names of the complete files that the network delivers faster than the disk, if they go into memory.
     pub(crate) fn cold_files(&self) -> HashSet<String> {
         let model_dir = self.destination.model_dir();
         if !self.uses_source() || !disk_copy::is_slow(model_dir) || !is_writable(model_dir) {
             return HashSet::new();
         }
+
         let path_of = |object: &Object| match &self.listing.hub {
             Some(hub) => ossc_hub_cache::path(&hub.cache, &hub.commit, object),
             None => model_dir.join(&object.name),
         };
+
         let missing = self.large_missing_files();
         let cold = self.listing.all_objects().filter(|object| {
             is_large(object) && !missing.contains(&object.name) && is_cold(&path_of(object), object.size)
@@ -90,7 +93,7 @@ impl Plan<'_> {
         if matches!(self.medium(&cold), Ok(Medium::Memory)) { cold } else { HashSet::new() }
     }
 
-    /// The names of the large files that the load is sure to fetch. It compares those of another program first.
+    /// The names of the large files that the load will certainly fetch. Another program's files are compared first.
     fn large_missing_files(&self) -> HashSet<String> {
         let (listing, model_dir) = (&self.listing, self.destination.model_dir());
         let large = listing.objects.iter().filter(|it| is_large(it)).map(|object| object.name.clone());
@@ -115,8 +118,8 @@ impl Plan<'_> {
     }
 }
 
-/// False if the cache of a hub has a version of the model, and the rule would give another one of that size the disk.
-/// The program then need not wait for a listing.
+/// Returns false if the hub cache holds a version of the model, and the rule would put another version of that size on
+/// disk. The program then need not wait for a listing.
 #[must_use]
 pub fn may_need_library(spec: &LoadSpec) -> bool {
     let cached_bytes = |cache| {
@@ -127,6 +130,7 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
             weights.flat_map(|name| snapshot.join(name).metadata()).map(|about| about.len()).sum();
         (bytes > 0 && HubFiles::new(cache, commit).has_whole_version()).then_some(bytes)
     };
+
     let is_for_disk = |bytes| matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { .. }));
     let stays_on_disk = spec.hub_cache.as_ref().and_then(cached_bytes).is_some_and(is_for_disk);
     !spec.on_disk && (!stays_on_disk || has_placeholders(&spec.files.model_dir))
@@ -152,7 +156,7 @@ fn is_large(object: &Object) -> bool {
     object.size >= MIN_ANONYMOUS_BYTES && !object.is_layer() && !object.is_unpacked()
 }
 
-/// Whether the page cache has less than half of a file. False if the kernel does not tell.
+/// Whether less than half of a file is in the page cache. False if the kernel does not report it.
 fn is_cold(path: &Path, size: u64) -> bool {
     let cached = File::open(path).ok().and_then(|file| cached_bytes(&file, ByteRange::new(0, size)));
     cached.is_some_and(|bytes| bytes < size / 2)

@@ -11,12 +11,12 @@ use nix::unistd::{AccessFlags, Uid, eaccess, geteuid};
 use crate::error::Error;
 use ossc_modeldir::{Error as DirError, STATE_DIR, UsageLock};
 
-/// Mode bits of a state directory that other users may enter, which it gets when its load is complete.
+/// Mode bit that lets other users enter a state directory. It is set when the load is complete.
 const OPEN_TO_OTHERS: u32 = 0o001;
-/// Interval of looks at another download.
+/// How often to poll another download.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether a load has begun and has not been completed.
+/// Whether a load started but did not complete.
 pub fn is_unfinished(model_dir: &Path) -> bool {
     fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
 }
@@ -37,14 +37,14 @@ pub fn is_abandoned(model_dir: &Path) -> bool {
     is_unfinished(model_dir) && !UsageLock::is_held(model_dir)
 }
 
-/// Whether the state directory belongs to another user and is closed, which it is from the start of a load until its completion.
-/// Only that user can ask its agent.
+/// Whether the state directory belongs to another user and is closed, as it is from the start of a load until its
+/// completion. Only that user can query its agent.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
 }
 
-/// Whether a load of this user was killed before it had removed its hidden files, and this process could do that.
+/// Whether a load of this user was killed before it removed its hidden files, and this process can remove them.
 pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     is_abandoned(model_dir)
@@ -59,7 +59,7 @@ pub fn is_writable(model_dir: &Path) -> bool {
     is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
 }
 
-/// Whether an unfinished load has the model directory, or a process that has no socket there.
+/// Whether the model directory is held by an unfinished load, or by a process without a socket there.
 fn is_taken(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
@@ -74,22 +74,24 @@ fn is_taken(model_dir: &Path) -> bool {
     is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket()
 }
 
-/// Waits for the end of the download that has caused this error. Returns false if there is none.
+/// Waits until the download that caused this error ends. Returns false if there is none.
 pub(super) async fn wait_for_other_download(
     error: &Error,
     model_dir: &Path,
     is_served: impl AsyncFn(&Path) -> bool,
 ) -> bool {
     let Error::ModelDir(error) = error else { return false };
+
     // The agent of another user cannot be asked, and counts as a download until its load is complete.
     let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
     if !has_other_download().await {
-        // The other one may have ended since. In a hub's cache, it also releases the lock between two of its steps.
+        // The other download may have ended since. In a hub cache, it also releases the lock between two steps.
         let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
             && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
         return has_ended;
     }
+
     tracing::warn!(
         event = "other_download_awaited",
         model_dir = %model_dir.display(),
@@ -101,7 +103,7 @@ pub(super) async fn wait_for_other_download(
     true
 }
 
-/// Replaces the error of a download that the state directory of another user has caused.
+/// Replaces a download's error with a clearer one, if another user's state directory caused it.
 pub fn explain(error: Error, model_dir: &Path) -> Error {
     match error {
         Error::ModelDir(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {

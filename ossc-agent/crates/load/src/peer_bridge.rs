@@ -1,4 +1,4 @@
-//! Starts the block exchange with peers, and lets peers request blocks from the fetcher. Called by `load`.
+//! Starts the block exchange with peers, and lets peers request blocks from the fetcher. `layout` and `seed` call this.
 
 use std::sync::Arc;
 

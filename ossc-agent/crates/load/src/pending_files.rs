@@ -1,6 +1,7 @@
-//! The files that a load waits for, and why some cannot be loaded. `agent` and `download` pass it the events of the fetcher.
+//! Tracks the files that a load waits for, and why some cannot be loaded.
 //!
-//! A download fails when only refused files are left. Any other load continues, and requests them again from time to time.
+//! `agent` and `download` pass in the fetcher's events. A download fails when only refused files are left. Any other
+//! load continues, and retries them periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,32 +16,34 @@ use ossc_spec::LoadSpec;
 /// How long a load waits while no byte arrives.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleTimeouts {
-    /// While the host refuses connections, and no file is partly there.
+    /// While the host refuses connections, and no file is partly fetched.
     refused: Duration,
     /// While it refuses them in the middle of a file.
     refused_within_file: Duration,
-    /// While no file is partly there, so that giving up loses nothing.
+    /// While no file is partly fetched, so that giving up loses nothing.
     at_start: Duration,
     /// In the middle of a file.
     pub within_file: Duration,
 }
 
 impl IdleTimeouts {
-    /// The same time in each case.
+    /// The same timeout in every case.
     #[must_use]
     pub const fn all(timeout: Duration) -> Self {
         Self { refused: timeout, refused_within_file: timeout, at_start: timeout, within_file: timeout }
     }
 
-    /// For the client of this PROGRAM, which may have a way to the hub that this process lacks. In the middle of a file it makes 5 retries
-    /// with pauses of 1 s, and each waits 10 s for a silent link (`http_get` in its `file_download.py`). It would begin that file
-    /// again, so the load waits twice as long for such a link, and for a server that restarts. Only the flag of the reader timeout
-    /// raises these times.
+    /// The timeouts for a program with its own hub client, which may have a route to the hub that this process lacks.
+    ///
+    /// In the middle of a file, that client retries 5 times with pauses of 1 s, and each attempt waits 10 s on a silent
+    /// link (`http_get` in its `file_download.py`). It would restart that file, so the load waits twice as long for
+    /// such a link, and for a server that restarts. Only the reader timeout's flag raises these timeouts.
     #[must_use]
     pub fn for_client(spec: &LoadSpec) -> Self {
         if let Some(timeout) = spec.client_timeout {
             return Self::all(timeout);
         }
+
         let seconds =
             |count| Duration::from_secs(count).min(spec.fetch.reader_timeout.unwrap_or(Duration::MAX));
         Self {
@@ -59,7 +62,7 @@ pub struct PendingFiles {
     incomplete: BTreeSet<FileId>,
     /// Files that the object store refuses or that failed, with the reason.
     refused: BTreeMap<FileId, String>,
-    /// The fetcher's count of steps, and since when it has this value.
+    /// The fetcher's step count, and when it last changed.
     last_activity: (u64, Instant),
 }
 
@@ -75,7 +78,7 @@ impl PendingFiles {
                 .map(|file| file.id())
                 .collect(),
             refused: BTreeMap::new(),
-            // The time counts from the first check, because the set-up before it may be slow.
+            // The timeout starts at the first check, because the setup before it may be slow.
             last_activity: (u64::MAX, Instant::now()),
         }
     }
@@ -107,13 +110,14 @@ impl PendingFiles {
         None
     }
 
-    /// Gives up all files if the fetcher has not advanced for too long. To be called several times a second.
+    /// Gives up on all files if the fetcher made no progress for too long. Call this several times a second.
     pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) {
         let (steps, failure) = fetcher.activity();
         if steps != self.last_activity.0 {
             self.last_activity = (steps, Instant::now());
             return;
         }
+
         let is_refused = failure.refused_at.is_some_and(|time| time > self.last_activity.1);
         let timeout = match (is_refused, self.is_within_file(fetcher)) {
             (true, false) => timeouts.refused,
@@ -137,7 +141,7 @@ impl PendingFiles {
         bytes_ready > complete.map(|file| file.size()).sum() || bytes_in_flight > 0
     }
 
-    /// [`Self::give_up_if_idle`], and returns why the load cannot continue.
+    /// Calls [`Self::give_up_if_idle`], and checks that the load can continue.
     ///
     /// # Errors
     /// If a write has failed, or all files are given up.
@@ -164,10 +168,12 @@ impl PendingFiles {
         if !incomplete.iter().all(|file| refused.contains_key(file)) {
             return None;
         }
+
         // The files usually fail for one reason.
         let reason = refused.get(incomplete.first()?)?;
         let names: Vec<_> = incomplete.iter().filter_map(|file| self.name(*file)).collect();
         let files = ossc_origin::summarize_names(&names, names.len());
+
         let mut missing = incomplete.iter().filter_map(|file| model.file(*file));
         let advice = if missing.any(|file| is_essential(file.name(), file.size())) {
             "fix the cause if it persists, and start again"

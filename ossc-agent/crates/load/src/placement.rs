@@ -29,8 +29,8 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Lets programs find all files, which are visible in the model directory. The incomplete ones are behind a gate, or behind the
-    /// locks of a hub's client.
+    /// Lets programs find all files, which are visible in the model directory. The incomplete ones are behind a gate,
+    /// or behind the locks of a hub's client.
     pub fn show_gated(&mut self) -> Result<()> {
         if let Some(hub) = &self.hub {
             self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
@@ -38,17 +38,18 @@ impl Placement {
         Ok(())
     }
 
-    /// Lets the preloaded library find all files of `load`, which may stand in for these. `program` reads them from here
-    /// on. Returns the files by the names with which the library asks for them.
+    /// Lets the preloaded library find all files of `load`, which may stand in for these, and records `program` as
+    /// their reader. Returns the files by the names under which the library requests them.
     ///
     /// # Errors
-    /// If the folder takes no symbolic link.
+    /// If the folder does not support symbolic links.
     pub fn show_placeholders(
         &self,
         load: &ModelFiles,
         program: u32,
     ) -> io::Result<HashMap<Vec<u8>, Arc<File>>> {
         self.destination.add_readers(&self.model, &[program]);
+
         let mut ids = self.model.show_placeholders()?;
         for file in self.model.files().iter().filter(|file| file.is_visible() && file.keeps_descriptor()) {
             let about = file.open()?.metadata()?;
@@ -58,9 +59,11 @@ impl Placement {
                 file.id(),
             );
         }
+
         if let Some(hub) = &self.hub {
             hub.show_all(&self.model, false).map_err(io::Error::other)?;
         }
+
         let of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));
         let is_needed = |(_, file): &(_, Arc<File>)| !file.is_visible();
         Ok(ids.into_iter().filter_map(of_load).filter(is_needed).collect())
@@ -76,17 +79,17 @@ impl Placement {
         self.locks.iter_mut().flat_map(BlobLocks::new_demands).collect()
     }
 
-    /// Gives a complete file to that client. After an error, the client fetches the file.
+    /// Releases a complete file to that client. After an error, the client fetches the file itself.
     pub fn unlock(&mut self, file: &File) -> Result<()> {
         Ok(self.locks.as_mut().map_or(Ok(()), |locks| locks.release_file(file))?)
     }
 
-    /// Opens the files of the model that the destination has outside of the load. Returns them with their names and sizes.
+    /// Opens the model's files that are at the destination but not in the load. Returns their names and sizes, too.
     pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
         self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
     }
 
-    /// Gives a complete, visible file its place.
+    /// Puts a complete, visible file into the hub cache, if that is its destination.
     pub fn place(&self, file: &File) -> Result<()> {
         Ok(self
             .destination
@@ -94,7 +97,7 @@ impl Placement {
             .map_or(Ok(()), |cache| ossc_hub_cache::place_file(cache, file).map(drop))?)
     }
 
-    /// Removes the name in the model directory of a file that has its place elsewhere.
+    /// Removes a file's name from the model directory, if its destination is elsewhere.
     pub fn unstage(&self, file: &File) -> Result<()> {
         Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
     }
@@ -104,7 +107,7 @@ impl Placement {
         Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
-    /// Makes a version final whose files are all complete. After a failure, the end of the load tries again.
+    /// Finalizes a version whose files are all complete. After a failure, the end of the load retries.
     pub fn confirm(&self) {
         let confirmed = match (&self.destination, &self.hub) {
             (Destination::HubCache { .. }, Some(hub)) if !self.model.files().is_empty() => {
@@ -123,7 +126,7 @@ impl Placement {
         }
     }
 
-    /// Does with the files what this end asks for. The locks of a hub's client are released last.
+    /// Handles the files as `end` requires. The locks of a hub's client are released last.
     pub(super) fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         let (Self { destination, model, .. }, (version, rest)) = (&self, end.steps(self.policy.client));
         let saved = model.persist();
@@ -133,6 +136,7 @@ impl Placement {
             Version::RollBack => destination.roll_back(model, readers),
         }
         destination.release(Some(model));
+
         match (destination.target(), rest) {
             (None, _) | (_, Rest::Keep) => {}
             (Some(_), Rest::Trim) => ossc_hub_cache::free_missing_blocks(model),

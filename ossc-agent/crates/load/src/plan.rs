@@ -1,7 +1,8 @@
 //! Plans a start: which objects, on what basis, in which place and medium.
 //!
-//! [`plan`] asks the source, reads the records of earlier loads, and writes nothing. `version` decides among what it finds, and `start`
-//! carries the plan out. Further processes of a start get the version of its first plan ([`LoadSpec::version`]), and load no other.
+//! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. `version` chooses among the
+//! results, and `start` carries out the plan. Later processes of the same start are pinned to the version of its first
+//! plan ([`LoadSpec::version`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -36,9 +37,9 @@ pub enum Purpose<'a> {
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
-    /// A launcher asks whether a hub's model goes into memory, before it starts the process that loads it.
+    /// A launcher checks whether a hub's model goes into memory, before it starts the process that loads it.
     Medium,
-    /// A program reads the files that its directory has, offline and without an agent.
+    /// A program reads the files already in its directory, offline and without an agent.
     LocalFiles,
 }
 
@@ -51,15 +52,15 @@ pub struct Agent<'a> {
     pub is_takeover: bool,
     /// A service manager runs the agent, so no user would see its error.
     pub is_service: bool,
-    /// The agent ends with its load, so its status tells whether the source's version is loaded.
+    /// The agent exits when its load ends, so its exit status tells whether the source's version is loaded.
     pub is_one_shot: bool,
 }
 
-/// The model directories that a cache has for one URL.
+/// The model directories that a cache holds for one URL.
 pub trait CachedVersions: std::fmt::Debug {
-    /// The newest directory whose files are all complete, and its objects, if a start may get it on this basis.
+    /// The newest directory whose files are all complete, and its objects, if a start may use it on this basis.
     fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)>;
-    /// The directories whose place a new version would take.
+    /// The directories that a new version would replace.
     fn replaced(&self) -> Vec<PathBuf>;
 }
 
@@ -74,7 +75,7 @@ pub struct Plan<'a> {
     pub destination: Destination,
     /// Complete files that also go into memory. The start chooses them.
     pub(crate) cold_files: HashSet<String>,
-    /// The rest of the plan is that of the version before an abandoned update, which is still hidden.
+    /// If set, the plan describes the version before an abandoned update. That version is still hidden.
     pub(crate) rollback: Option<Rollback>,
     pub(crate) planner: Planner<'a>,
 }
@@ -82,7 +83,7 @@ pub struct Plan<'a> {
 /// The rollback that a plan needs.
 #[derive(Debug)]
 pub(crate) struct Rollback {
-    /// The failure of the source. It ends the start if the rollback gives no complete model.
+    /// The source's error. The start fails with it unless the rollback restores a complete model.
     cause: Option<Error>,
 }
 
@@ -96,7 +97,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) started: Instant,
 }
 
-/// A version that a start could get.
+/// A version that a start could use.
 #[derive(Debug)]
 struct Candidate {
     listing: Listing,
@@ -104,10 +105,10 @@ struct Candidate {
     needs_rollback: bool,
 }
 
-/// Plans a start. The `observers` get its requests, and those of its load.
+/// Plans a start. The `observers` receive the requests of the plan and of its load.
 ///
 /// # Errors
-/// If the source gives no version that the purpose accepts, and no copy can take its place.
+/// If the source offers no version that the purpose accepts, and there is no copy to fall back to.
 pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Observers) -> Result<Plan<'a>> {
     let started = Instant::now();
     let client = match purpose {
@@ -131,6 +132,7 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
         if is_listed.get() { pending().await } else { time }
     };
     let find_copy = |basis| planner.find_copy(basis, &excluded.borrow());
+
     let choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
     let plan = planner.adopt(choice);
     if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
@@ -146,7 +148,7 @@ impl<'a> Plan<'a> {
         self.planner.spec
     }
 
-    /// The client that has listed the source.
+    /// The client that listed the source.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.planner.client
@@ -162,11 +164,12 @@ impl<'a> Plan<'a> {
         matches!(self.basis, Basis::Current | Basis::Pinned) && !self.listing.is_recorded
     }
 
-    /// Carries out the rollback of the plan, if it has one. Returns the plan for the files that are visible then.
+    /// Carries out the plan's rollback, if any. Returns the plan for the files that are visible afterwards.
     pub(crate) fn roll_back(mut self) -> Result<Self> {
         let Some(Rollback { cause }) = self.rollback.take() else { return Ok(self) };
         let (spec, destination) = (self.planner.spec, &self.destination);
         destination.roll_back_abandoned(spec);
+
         let listing = match cause {
             None => recorded::listing(spec, destination)?,
             Some(cause) => {
@@ -180,7 +183,8 @@ impl<'a> Plan<'a> {
         Ok(Self { listing, ..self })
     }
 
-    /// The plan for the files that `unpack` finds in the layers of this one. Only these tell whether the source has a whole model.
+    /// Returns the plan for the files that `unpack` finds in this plan's layers. Only those files tell whether the
+    /// source holds a whole model.
     pub(crate) async fn with_files(
         self,
         unpack: impl AsyncFnOnce(Listing) -> Result<Listing>,
@@ -190,6 +194,7 @@ impl<'a> Plan<'a> {
             let listing = unpack(listing).await?;
             planner.check_update(Candidate { listing, destination, needs_rollback: false }).await
         });
+
         // The pinned version is the one that cannot be unpacked.
         let rules = Rules { is_in_use: false, ..planner.rules() };
         let find_copy = |basis| planner.find_copy(basis, &[]);
@@ -202,7 +207,7 @@ impl<'a> Plan<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// The table of the copies that each entrance accepts.
+    /// Which copies each entry point may fall back to.
     fn rules(&self) -> Rules {
         let (spec, policy, strict) = (self.spec, self.spec.wait_mode.policy(), Rules::default());
         let lenient = Rules {
@@ -211,6 +216,7 @@ impl<'a> Planner<'a> {
             accepts_incomplete_source: true,
             ..strict
         };
+
         let rules = match self.purpose {
             Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium => return strict,
             Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
@@ -239,12 +245,13 @@ impl<'a> Planner<'a> {
                 ..strict
             },
         };
+
         // The configuration file of the node's agent may be offline, and `download` has no such mode.
         Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
     }
 
-    /// Whether an agent starts on its complete copy after any error that a retry might mend. No user would see the error of
-    /// a service, and `--copy-dir` and a hub's cache exist to keep a model for later starts.
+    /// Whether an agent falls back to its complete copy after any retryable error. No user would see the error of a
+    /// service, and `--copy-dir` and a hub cache exist to keep a model for later starts.
     fn relies_on_copy(&self, agent: Agent<'_>) -> bool {
         agent.is_service || self.spec.copy_dir.is_some() || self.spec.hub_cache.is_some()
     }
@@ -256,7 +263,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The destination, unless a target or a cache gives the objects another one.
+    /// The default destination. A target or a cache may override it.
     fn destination(&self) -> Destination {
         match self.purpose {
             Purpose::Agent(agent) => agent.destination.clone(),
@@ -264,7 +271,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Fails if the start is bound to another version than the listed one.
+    /// Fails if the start is pinned to a version other than the listed one.
     fn check_pinned(&self, listing: &Listing) -> Result<()> {
         let (spec, Listing { objects, excluded, hub, .. }) = (self.spec, listing);
         // Without ossc, an offline program reads the version that the cache has.
@@ -281,7 +288,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Finds the destination of a listing. Layers that were unpacked there before give way to their files.
+    /// Finds the destination of a listing. Layers that were already unpacked there are replaced by their files.
     async fn place(&self, mut listing: Listing) -> Result<Candidate> {
         let (spec, client) = (self.spec, &self.client);
         let destination = match self.purpose {
@@ -294,6 +301,7 @@ impl<'a> Planner<'a> {
             }
             _ => self.destination(),
         };
+
         // A cache names a version by its layers.
         if listing.has_layers() && !matches!(self.purpose, Purpose::Cache(_)) {
             let layered_version = Some(version_of(&listing.objects));
@@ -323,6 +331,7 @@ impl<'a> Planner<'a> {
             update::check(self.spec, destination, &self.client, listing, loader).await?;
             return Ok(candidate);
         };
+
         // The weights of a side folder, such as `original`, are no model for the engine.
         let side_files: Vec<_> = listing.excluded.extract_if(.., |it| it.name.contains('/')).collect();
         for earlier in cache.replaced() {
@@ -332,10 +341,11 @@ impl<'a> Planner<'a> {
         Ok(candidate)
     }
 
-    /// The version that this machine can give on a basis. `excluded` has what patterns leave out of the source.
+    /// Finds the local version that fits `basis`. `excluded` lists the source's objects that patterns leave out.
     fn find_copy(&self, basis: Basis, excluded: &[Object]) -> Result<Option<Candidate>> {
         let (spec, destination) = (self.spec, self.destination());
         let is_takeover = matches!(self.purpose, Purpose::Agent(Agent { is_takeover: true, .. }));
+
         let listing = match (self.purpose, basis) {
             // A download lists even a commit, because its patterns may differ from those of the earlier load.
             (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
@@ -348,7 +358,7 @@ impl<'a> Planner<'a> {
                 }));
             }
             (Purpose::LocalFiles, _) => recorded::local_listing(spec, &destination),
-            // The other agent has the objects, and its records may be closed to this user.
+            // The other agent knows the objects, and this user may be unable to read its records.
             (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
                 recorded::complete_listing(spec, &destination)?
@@ -363,7 +373,7 @@ impl<'a> Planner<'a> {
                     needs_rollback: true,
                 }));
             }
-            // No record tells whether a snapshot is whole that the hub's client has fetched.
+            // No record tells whether a snapshot that the hub's client fetched is whole.
             (Purpose::Download(Target::Cache), _) => {
                 recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
             }
@@ -374,12 +384,13 @@ impl<'a> Planner<'a> {
         Ok(listing.map(|listing| Candidate { listing, destination, needs_rollback: false }))
     }
 
-    /// Makes a plan of a choice.
+    /// Turns a choice into a plan.
     fn adopt(self, Choice { version, basis, cause }: Choice<Candidate, Error>) -> Plan<'a> {
         let Candidate { listing, destination, needs_rollback } = version;
         if let Some(cause) = cause.as_ref().filter(|_| !needs_rollback) {
             self.log_copy(basis, cause);
         }
+
         Plan {
             listing,
             basis,
@@ -390,11 +401,11 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Says why the start gets another version than that of the source.
+    /// Logs why the start uses a version other than the source's.
     fn log_copy(&self, basis: Basis, cause: &Error) {
         let (spec, error) = (self.spec, error_chain(cause));
         match basis {
-            // That agent may have keys or a route that this process lacks.
+            // The other agent may have credentials or a route that this process lacks.
             Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
                 event = "recorded_model_used",
                 "using the model that is already loaded, without a comparison with its source: {error}"

@@ -1,6 +1,7 @@
 //! Finds the versions of a model that earlier loads have recorded.
 //!
-//! A start without its source needs one of them, in the model directory or in its copy on a disk. `plan` asks for them. Nothing is written.
+//! A start without its source needs one of them, in the model directory or in its disk copy. `plan` calls this module,
+//! which writes nothing.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -15,14 +16,14 @@ use ossc_modeldir::{Completeness, InspectedFile, all_files, listed_version, load
 use ossc_spec::{LoadSpec, is_commit};
 use ossc_sys::file::FileSystem;
 
-/// Whether these objects are the version to which the load is bound. True for a load that may get any version.
+/// Whether these objects are the load's pinned version. True if the load is not pinned.
 pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
     spec.version.as_ref().is_none_or(|pinned| {
         version_of(objects) == *pinned || listed_version(&spec.files.model_dir, objects) == *pinned
     })
 }
 
-/// The version to which the load is bound, if an earlier load has laid it out. Its missing bytes still come from the source.
+/// The load's pinned version, if an earlier load laid it out. Its missing bytes still come from the source.
 pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     let model_dir = &spec.files.model_dir;
     let objects = match spec.volume {
@@ -34,13 +35,13 @@ pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
         .then(|| Listing { objects, ..Listing::default() })
 }
 
-/// The version to which the load is bound, if its copy on a disk is complete. A reboot leaves nothing else of a model in memory.
+/// The load's pinned version, if its disk copy is complete. A reboot leaves nothing else of a model in memory.
 pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
     let copy = complete_listing(spec, destination).ok()??;
     (spec.version.is_some() && is_pinned_version(spec, &copy.objects)).then_some(copy)
 }
 
-/// The complete model of an earlier load, if the load names a version that cannot change: that of a volume, or a commit of a hub.
+/// The complete model of an earlier load, if the load names an immutable version: a volume's, or a commit of a hub.
 pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     if spec.volume.is_some() {
         let is_complete = |it: &Listing| {
@@ -60,14 +61,16 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     if listing.objects.is_empty() {
         return Ok(Some(listing));
     }
+
     if destination.cache().is_none() {
-        // An unfinished update has recorded files of this URL, while programs still find the version of another one.
+        // An unfinished update recorded files of this URL, while programs still see the version of another one.
         let loaded = loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
         let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
         if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
             return Ok(None);
         }
     }
+
     let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
     // After a reboot, only their checksums prove files that were not flushed.
     let are_intact = || {
@@ -77,7 +80,7 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     Ok((is_copied(spec, destination, missing.clone())? || are_intact()).then_some(listing))
 }
 
-/// The model as an earlier load has recorded it.
+/// The model as an earlier load recorded it.
 pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<Listing> {
     let copy_dir = copy_dir(spec, destination);
     let Some(cache) = destination.cache() else {
@@ -89,9 +92,10 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Some(objects) => objects?,
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
-        // Only a download has them, and the learned order belongs to the model without them.
+        // Only a download fetches these files, and the learned order belongs to the model without them.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
+
     match HubFiles::select_recorded(cache, &mut objects, &mut excluded) {
         Some((hub, true)) => Ok(Listing { excluded, hub: Some(hub), ..Listing::recorded(objects) }),
         Some((_, false)) => Ok(Listing::recorded(Vec::new())),
@@ -112,7 +116,7 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     (!is_superseded && (has_own_files || is_of_other_program)).then(|| Listing::recorded(objects))
 }
 
-/// The objects that an earlier load of the same URL has recorded, in the model directory or else in its copy on a disk.
+/// The objects that an earlier load of the same URL recorded, in the model directory or else in its disk copy.
 pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = match spec.hub_cache {
@@ -128,7 +132,7 @@ pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Re
     Err(Error::NothingRecorded { model_dir: model_dir.to_owned() })
 }
 
-/// The objects of which a model directory has no complete file.
+/// The objects without a complete file in `model_dir`.
 pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>> {
     let is_complete = |object: &Object, file: &InspectedFile| {
         matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag

@@ -1,8 +1,8 @@
-//! Shows the previous version again when an update stays incomplete.
+//! Restores the previous version when an update stays incomplete.
 //!
-//! An agent shows a new version before it has its bytes. A branch of Hugging Face returns to its earlier commit after any end
-//! ([`Destination::release`]). A directory has both versions under the same names, so a program that is still reading the new one would get
-//! a mixture. A snapshot of ModelScope has no rollback.
+//! An agent publishes a new version before its bytes arrive. A Hugging Face branch returns to its earlier commit
+//! however the load ends ([`Destination::release`]). In a directory, both versions use the same names, so a program
+//! that is still reading the new one would read a mixture. A ModelScope snapshot cannot be rolled back.
 
 use ossc_base::{Object, error_chain};
 use ossc_modeldir::{ModelFiles, NewFiles, has_placeholders, loaded_files, roll_back_update};
@@ -12,7 +12,7 @@ use crate::destination::Destination;
 use crate::listing;
 
 impl Destination {
-    /// A living process among these, or among those that have read an earlier attempt at the update.
+    /// Finds a running process among `readers`, or among those that read an earlier attempt at the update.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
         // A reader in another pid namespace has the number 0.
         let own = readers.iter().copied().find(|pid| *pid == 0 || ossc_sys::procfs::is_alive(*pid));
@@ -43,13 +43,14 @@ impl Destination {
         log_failure(model.roll_back_update());
     }
 
-    /// The objects that a rollback would show, if an earlier load has abandoned an update of this URL. Only `--offline` returns to them
-    /// while a program that has read the update is alive. Writes nothing.
+    /// The objects that a rollback would restore, if an earlier load abandoned an update of this URL. While a program
+    /// that read the update is alive, only `--offline` returns to them. Writes nothing.
     pub(crate) fn version_before_abandoned_update(&self, spec: &LoadSpec) -> Option<Vec<Object>> {
         if let Some(pid) = self.living_reader(&[]).filter(|_| !spec.offline) {
             log_reader(pid);
             return None;
         }
+
         let loaded = loaded_files(self.model_dir(), &listing::locations(spec), &[]).ok()?;
         let is_abandoned =
             loaded.iter().any(|it| it.is_previous && it.object.key.starts_with(spec.key_prefix()))
@@ -58,7 +59,7 @@ impl Destination {
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
     }
 
-    /// Whether a load for the preloaded library has ended, and has left placeholders that [`Self::withdraw_load`] removes.
+    /// Whether a load for the preloaded library ended and left placeholders that [`Self::withdraw_load`] removes.
     #[must_use]
     pub fn has_load_to_withdraw(&self, spec: &LoadSpec) -> bool {
         let loaded = || loaded_files(self.model_dir(), &listing::locations(spec), &[]).unwrap_or_default();
@@ -68,15 +69,17 @@ impl Destination {
     /// Shows the earlier version again when the program of an incomplete load has ended. `commit` is that of a hub's
     /// branch before the load.
     pub fn withdraw_load(&self, spec: &LoadSpec, commit: Option<&str>) {
-        // The threads of the load may still have the lock. Another load withdraws its files itself.
+        // The load's threads may still hold the lock. Another load withdraws its files itself.
         if ossc_modeldir::check_unlocked(self.model_dir(), ossc_modeldir::LOCK_TIMEOUT).is_err() {
             return;
         }
+
         match self.target() {
             Some(cache) => {
                 ossc_modeldir::remove_placeholders(self.model_dir());
                 self.release(None);
-                // The client has moved the branch to a snapshot without weights, and `hf cache prune` would take the other.
+                // The client moved the branch to a snapshot without weights, and `hf cache prune` would remove the
+                // other one.
                 if let Some(commit) = commit {
                     ossc_hub_cache::return_to_commit(cache, commit).ok();
                 }
@@ -88,7 +91,7 @@ impl Destination {
         }
     }
 
-    /// Shows that version again, and discards the files of the update.
+    /// Restores the version before an abandoned update, and discards the files of the update.
     pub(crate) fn roll_back_abandoned(&self, spec: &LoadSpec) {
         log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Discard).map(drop));
     }

@@ -13,12 +13,12 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// How long a download without a reader timeout waits while no byte arrives.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The event loop of a command that has no readers.
+/// Builds the tokio runtime for a command without readers.
 pub fn runtime() -> Result<Runtime> {
     Ok(ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?)
 }
 
-/// Does work that may read all files, on a thread that the end of the process does not wait for.
+/// Runs blocking work, which may read all files, on a detached thread that does not delay the process's exit.
 pub(crate) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let (sender, done) = oneshot::channel();
     let run = async {

@@ -1,7 +1,7 @@
 //! Serves a complete model to peers, without a lock and without a write.
 //!
-//! A block is sent with the checksum that its load has recorded, so a peer notices a file that has changed since. A file that a hub's client
-//! has fetched has no record, and a peer compares it with the hub's checksum as a whole.
+//! Each block is sent with the checksum that its load recorded, so a peer detects a file that changed since. A file
+//! that a hub's client fetched has no record, so the peer verifies the whole file against the hub's checksum.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -21,7 +21,7 @@ use ossc_spec::LoadSpec;
 #[derive(Debug)]
 pub struct Seed<'a> {
     spec: &'a LoadSpec,
-    /// Of a hub's cache, whose records may lack files. Its objects are the missing ones.
+    /// The listing of a hub cache, whose records may omit files. Its `objects` are the missing ones.
     listing: Option<Listing>,
 }
 
@@ -31,6 +31,7 @@ impl<'a> Seed<'a> {
         if spec.hub_cache.is_none() {
             return Ok(Self { spec, listing: None });
         }
+
         let planned = if spec.offline {
             None
         } else {
@@ -41,7 +42,7 @@ impl<'a> Seed<'a> {
         Ok(Self { spec, listing: Some(listing) })
     }
 
-    /// Starts to serve. `None` while a load has the model directory, or a file is missing.
+    /// Starts serving. Returns `None` while a load holds the model directory, or a file is missing.
     pub fn start(&mut self) -> Result<Option<Peers>> {
         let (spec, model_dir) = (self.spec, &self.spec.files.model_dir);
         let is_loading = UsageLock::is_held(model_dir) || ossc_modeldir::is_locked(model_dir);
@@ -80,10 +81,12 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
     if !objects.is_empty() {
         return None;
     }
-    // That of a node whose cache is empty.
+
+    // Use the block size that a node with an empty cache would choose.
     let block_size =
         spec.files.block_size.unwrap_or_else(|| BlockSize::for_model(total_size(&hub.downloaded)));
     let objects: HashMap<_, _> = hub.downloaded.iter().map(|object| (&object.name, object)).collect();
+
     let complete = |(name, size, file): (String, u64, File)| {
         let object: &Object = objects.get(&name).filter(|object| object.size == size)?;
         let layout = Layout::new(size, block_size)?;
@@ -97,7 +100,7 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
     Some(hub.open_downloaded().into_iter().filter_map(complete).collect())
 }
 
-/// A copy of a directory, as in an image, has other inodes than its records.
+/// Whether a file still matches its record. A copied directory, as in an image, has other inodes than were recorded.
 fn is_unchanged(record: &FileRecord, file: &File) -> bool {
     file.metadata().is_ok_and(|about| about.len() == record.object().size)
         && !matches!(record.condition_of(file), Condition::Edited | Condition::Damaged)

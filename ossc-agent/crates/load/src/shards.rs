@@ -1,7 +1,8 @@
-//! Finds the shards that an index or a numbered series has and the source lacks.
+//! Finds the shards that an index or a numbered series names, but the source lacks.
 //!
-//! A first load has nothing to lose, so it does not wait for the indexes: [`ShardCheck`] reads them when they are loaded. `update` reads
-//! them from the source. Neither applies to a program whose own client asks Hugging Face for the newest commit.
+//! A first load has nothing to lose, so it does not wait for the indexes: [`ShardCheck`] reads them once they are
+//! loaded. `update` reads them from the source. Neither applies to a program whose own client asks Hugging Face for the
+//! newest commit.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -18,7 +19,7 @@ use ossc_modeldir::{FileRole, ModelFiles, is_weights, series_of, split_folder};
 use ossc_origin::summarize_names;
 use ossc_spec::{Hub, LoadSpec};
 
-/// Largest index that is read. That of DeepSeek-V3 has 9 MB.
+/// Size limit for an index. DeepSeek-V3's is 9 MB.
 pub(super) const MAX_INDEX_BYTES: u64 = 40 << 20;
 
 /// Paths of files.
@@ -49,7 +50,7 @@ pub struct ShardCheck {
     listed: Names,
     /// All files of the source.
     names: Names,
-    /// The client of a hub takes such a commit, too.
+    /// Set for a hub, whose client accepts such a commit, too.
     only_warns: bool,
 }
 
@@ -58,6 +59,7 @@ impl ShardCheck {
         if !applies(spec, listing) || names_objects(spec, listing) {
             return Self::default();
         }
+
         let name = |object: &Object| object.name.clone();
         Self {
             url: spec.urls(),
@@ -69,8 +71,8 @@ impl ShardCheck {
         }
     }
 
-    /// Fails if an index of the complete load names a shard that neither the source nor the directory has, and warns of a gap in
-    /// other numbered shards. With a `model`, reads through its descriptors, which no gate holds.
+    /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory. Warns
+    /// about a gap in other numbered shards. With a `model`, reads through its descriptors, which no gate holds.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let read = |name: &str| {
             let Some(file) = model.and_then(|model| model.find(name)) else {
@@ -110,6 +112,7 @@ impl ShardCheck {
                 None => {}
             }
         }
+
         if let Some(missing) = find_numbering_gap(self.listed.iter(), &self.names, &indexed) {
             tracing::warn!(
                 event = "shards_missing",
@@ -163,6 +166,7 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     if missing.is_empty() || has_unsplit_file(index, names) {
         return None;
     }
+
     let description =
         format!("{index} names shards that are absent: {}", summarize_names(&missing, missing.len()));
     let has_weights =
@@ -173,8 +177,8 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     })
 }
 
-/// Describes `listed` weights whose name, such as `model-00001-of-00003.gguf`, counts more shards than `names` has. For the `indexed`
-/// ones, their index decides.
+/// Describes `listed` weights whose name, such as `model-00001-of-00003.gguf`, counts more shards than `names`
+/// contains. Skips the `indexed` ones, for which their index decides.
 pub(super) fn find_numbering_gap<'a>(
     listed: impl Iterator<Item = &'a String>,
     names: &Names,
@@ -184,6 +188,7 @@ pub(super) fn find_numbering_gap<'a>(
     for series in names.iter().filter_map(|name| series_of(name)) {
         *sizes.entry(series).or_default() += 1;
     }
+
     listed.filter(|name| is_weights(name, 0) && !indexed.contains(*name)).find_map(|name| {
         let series @ (_, count) = series_of(name)?;
         let found = sizes.get(&series).filter(|found| **found < count)?;

@@ -1,7 +1,7 @@
 //! Carries out a plan, up to a load whose fetch threads run.
 //!
-//! The order is the same for every entrance: roll back, unpack, prepare the destination, lay out, fetch. What differs is who waits for
-//! the files, and [`Readers`] has that part.
+//! Every entry point uses the same order: roll back, unpack, prepare the destination, lay out, fetch. They differ in
+//! who waits for the files, and [`Readers`] covers that part.
 
 use std::ops::ControlFlow;
 
@@ -33,7 +33,8 @@ pub trait Readers {
 /// `monitor` reports the layers, which are unpacked first.
 ///
 /// # Errors
-/// If layers cannot be unpacked, or the destination cannot take the files. The destination is then as before, except for verified layers.
+/// If layers cannot be unpacked, or the destination cannot store the files. The destination is then unchanged, except
+/// for verified layers.
 pub async fn start<R: Readers>(
     plan: Plan<'_>,
     readers: &R,
@@ -43,10 +44,12 @@ pub async fn start<R: Readers>(
     if let WaitMode::Preload(_) = plan.spec().wait_mode {
         plan.cold_files = plan.cold_files();
     }
+
     let options = match readers.prepare(&mut plan).await? {
         ControlFlow::Continue(options) => options,
         ControlFlow::Break(complete) => return Ok(ControlFlow::Break(complete)),
     };
+
     let Planner { spec, purpose, client, observers, started } = plan.planner.clone();
     plan.destination.create_for_caller(spec);
     if plan.uses_source() {
@@ -55,6 +58,7 @@ pub async fn start<R: Readers>(
     let (gating, medium) = (gating_of(purpose), choose_medium(&plan)?);
     let in_memory = medium == Medium::Memory;
     let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
+
     let Plan { listing, destination, cold_files, .. } = plan;
     let is_recorded = listing.is_recorded;
     let layout = lay_out(spec, &destination, listing, options, &cold_files, started).await.inspect_err(|error| {
@@ -85,11 +89,11 @@ pub async fn start<R: Readers>(
 }
 
 impl Plan<'_> {
-    /// Gives the model directory the files of earlier loads that the listing needs. Files that have left that directory join the load
-    /// again if their condition is `wanted`. Returns whether anything was written.
+    /// Provides the model directory with the files of earlier loads that the listing needs. Files that left that
+    /// directory rejoin the load if their condition is `wanted`. Returns whether anything was written.
     ///
     /// # Errors
-    /// If the cache of a hub takes no load.
+    /// If the hub cache cannot be loaded into.
     pub fn prepare_destination(&mut self, wanted: impl Fn(Condition) -> bool) -> Result<bool> {
         let Listing { objects, excluded, is_recorded, hub, .. } = &mut self.listing;
         Ok(match (&self.destination, hub) {
@@ -125,18 +129,20 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
             destination.model_dir().display()
         );
     }
+
     destination.create_for_caller(spec);
     let unpacker =
         Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(purpose) };
     plan.with_files(async |listing| unpacker.expand(listing, monitor).await).await
 }
 
-/// Only the preloaded library can give a program anonymous files.
+/// Chooses between disk and memory. Only the preloaded library can serve anonymous files to a program.
 fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     let Planner { spec, purpose, .. } = plan.planner;
     if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
         MemoryFacts::of_objects(spec, &plan.listing.objects).check_tmpfs()?;
     }
+
     if let WaitMode::Preload(_) = spec.wait_mode {
         plan.medium(&plan.cold_files)
     } else {
@@ -144,13 +150,15 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     }
 }
 
-/// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.
+/// Whether a start without the store must restore incomplete files from the disk copy. If that copy lacks any of them,
+/// undoes the layout and fails.
 fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();
     if recorded::is_copied(spec, destination, objects).unwrap_or(false) {
         return Ok(!incomplete.is_empty());
     }
+
     for file in &incomplete {
         tracing::error!(
             event = "offline_file_incomplete",

@@ -11,15 +11,16 @@ use ossc_spec::LoadSpec;
 pub enum Target {
     /// The model directory of the settings.
     ModelDir,
-    /// The same, which is in a cache where `run` finds the model.
+    /// The model directory of the settings, inside a cache where `run` finds the model.
     Cache,
-    /// That path, which for a single object may name a file.
+    /// A path that, for a single object, may name a file.
     Path,
-    /// Nothing: a folder with the name of the model in the current one, which itself gets a single object.
+    /// No target: a folder named after the model in the current directory. A single object goes directly into the
+    /// current directory.
     Unnamed,
 }
 
-/// The destination of a download. A single object gets the name of a target that is a file.
+/// Resolves the destination of a download. If the target is a file, renames the single object to match it.
 pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> Destination {
     let (Some(source), target) = (spec.sources.first(), &spec.files.model_dir) else {
         return Destination::of(spec);
@@ -28,6 +29,7 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
         [object] if object.key == source.prefix => Some(object),
         _ => None,
     };
+
     if kind == Target::Unnamed && !source.is_hub() {
         let folder = default_dir(&source.bucket, &source.prefix, source.revision.as_deref());
         return Destination::Directory(if single.is_some() { ".".into() } else { folder.into() });
@@ -39,10 +41,11 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
         let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
         return Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned());
     }
+
     Destination::of(spec)
 }
 
-/// The last part of a target that stands for a file: it is one, or it does not exist and has the extension of the object.
+/// The file name of a target that is an existing file, or that does not exist and has the object's extension.
 fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     let has_extension = target.extension().is_some_and(|own| Some(own) == Path::new(object).extension());
     let has_slash = target.as_os_str().as_encoded_bytes().ends_with(b"/");
@@ -50,9 +53,9 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     target.file_name()?.to_str().filter(|_| is_file)
 }
 
-/// The directory of a download that names none, as `git clone` chooses it. Each tag or digest of a registry has its own.
+/// The default directory of a download, chosen as `git clone` does. Each tag or digest of a registry uses its own.
 fn default_dir(bucket: &str, prefix: &str, revision: Option<&str>) -> String {
-    // Without a name, if the path ends in `..`.
+    // The prefix has no file name if it ends in `..`.
     let name = Path::new(prefix).file_name().or(Path::new(bucket).file_name()).unwrap_or_default().display();
     match revision {
         None | Some("latest") => name.to_string(),

@@ -7,7 +7,7 @@ use ossc_modeldir::File;
 use ossc_origin::Observers;
 use ossc_telemetry::spans::{TraceExporter, int_value};
 
-/// The trace of a load. It records nothing unless the load has a collector.
+/// The trace of a load. Records nothing unless a collector is configured.
 #[derive(Debug)]
 pub struct LoadTrace {
     spans: Option<TraceExporter>,
@@ -22,7 +22,7 @@ impl LoadTrace {
         Self { spans: observers.spans.clone(), since: SystemTime::now() }
     }
 
-    /// Does one step of the start.
+    /// Runs one step of the start, and records its span.
     pub async fn step<T>(&self, name: &'static str, work: impl Future<Output = T>) -> T {
         let started = SystemTime::now();
         let result = work.await;
@@ -51,7 +51,7 @@ impl LoadTrace {
         self.record_step("complete", self.since);
     }
 
-    /// Ends the span of the load, which lacks so many files. Only the first call counts.
+    /// Ends the span of the load, with `incomplete` files still missing. Only the first call counts.
     pub fn end(&self, progress: &LoadProgress, incomplete: usize) {
         if let Some(spans) = &self.spans {
             spans.end_load(progress.files.total, incomplete, progress.fetched);

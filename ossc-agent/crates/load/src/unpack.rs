@@ -1,8 +1,8 @@
 //! Turns the layers of a listing into their files, before the layout.
 //!
-//! The fetcher of any load brings the blocks of the layers (`stream`). Each layer has two threads: one hashes its
-//! blocks, and the other decodes them and writes the files (`archive`). No layer is stored. The files of a layer count
-//! only when it has its digest, and the layout adopts them (`ossc_modeldir::UnpackedFiles`).
+//! An ordinary fetcher downloads the blocks of the layers (`stream`). Each layer uses two threads: one hashes its
+//! blocks, and the other decodes them and writes the files (`archive`). No layer is stored. A layer's files count only
+//! once its digest matches, and the layout then adopts them (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
@@ -29,18 +29,20 @@ use ossc_modeldir::{File, Gating, UnpackedFiles, compare_read_only, layer_index,
 use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// Tries of a layer whose bytes are wrong in another way each time.
+/// Maximum attempts at a layer whose bytes are wrong in a different way each time.
 const TRIES: u32 = 3;
 
 /// Reports the unpacking of layers to an operator. The monitor `()` reports nothing.
 pub trait UnpackMonitor {
-    /// The fetch threads run. A load may unpack several times, each time other layers.
+    /// Called once the fetch threads run. A load may unpack several times, with different layers each time.
     fn unpacking_started(&mut self, _layers: &LayerStreams) {}
+
     /// Called several times a second. `Break` ends the load with [`Error::Cancelled`].
     fn unpacking_progressed(&mut self, _progress: &LoadProgress) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
-    /// No further byte of these layers is fetched. The monitor may keep their parts until the files are laid out.
+
+    /// Called when fetching these layers stops. The monitor may keep their parts until the files are laid out.
     fn unpacking_ended(&mut self) {}
 }
 
@@ -59,9 +61,9 @@ struct Job {
 pub(crate) struct Unpacker<'a> {
     /// The load.
     pub(crate) spec: &'a LoadSpec,
-    /// The client that has made the listing.
+    /// The client that made the listing.
     pub(crate) client: &'a Client,
-    /// Gets the files.
+    /// Receives the files.
     pub(crate) model_dir: &'a Path,
     /// Whether incomplete files will be visible.
     pub(crate) gating: Gating,
@@ -91,6 +93,7 @@ impl Unpacker<'_> {
         if files.is_some() {
             listing = list().await?;
         }
+
         // A known layer can show that an image needs its other layers as streams, too.
         for _ in 0..2 {
             let layers =
@@ -102,6 +105,7 @@ impl Unpacker<'_> {
                 listing = list().await?;
             }
         }
+
         let missing = self.missing_files(&listing).await?;
         if !missing.is_empty() {
             let (files, mut jobs) = (self.lock(&mut files).await?, BTreeMap::new());
@@ -120,7 +124,7 @@ impl Unpacker<'_> {
         Ok(Listing { layer_bytes: fetched, ..listing })
     }
 
-    /// Locks the directory, unless that is done. A complete model needs no lock, and may be read-only.
+    /// Locks the directory, unless it is already locked. A complete model needs no lock, and may be read-only.
     async fn lock(self, files: &mut Option<Arc<UnpackedFiles>>) -> Result<Arc<UnpackedFiles>> {
         if let Some(files) = files {
             return Ok(Arc::clone(files));
@@ -130,7 +134,8 @@ impl Unpacker<'_> {
         Ok(Arc::clone(files.insert(Arc::new(opened))))
     }
 
-    /// The files of layers that neither the directory nor another copy has. After a reboot, this reads those that were not flushed.
+    /// The files of layers that are neither in the directory nor in another copy. After a reboot, this reads those that
+    /// were not flushed.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> =
             listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
@@ -161,12 +166,15 @@ impl Unpacker<'_> {
         if jobs.is_empty() {
             return Ok(0);
         }
+
         jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.object.size));
         let objects: Vec<_> = jobs.iter().map(|job| job.layer.object.clone()).collect();
         self.announce(total_size(&objects));
+
         let layers = Arc::new(LayerStreams::start(self.spec, self.client, &files, objects)?);
         let fetcher = AbortOnDrop(&layers.fetcher);
         monitor.unpacking_started(&layers);
+
         let start = |(job, layer): (Job, &Arc<File>)| {
             let (layer, layers, files) = (Arc::clone(layer), Arc::clone(&layers), Arc::clone(&files));
             let client = self.client.clone();
@@ -182,17 +190,18 @@ impl Unpacker<'_> {
                     None => break,
                 },
                 _ = tick.tick(), if failure.is_none() => {
-                    // The decoders are no readers of the model.
+                    // The decoders do not count as readers of the model.
                     let progress = LoadProgress { held: 0, ..fetcher.0.load_progress() };
                     monitor.unpacking_progressed(&progress).is_break().then_some(Error::Cancelled)
                 }
             };
-            // The loop goes on until the other threads have removed their files.
+            // Keep looping until the other threads have removed their files.
             if let Some(error) = error {
                 failure.get_or_insert(error);
                 fetcher.0.abort();
             }
         }
+
         monitor.unpacking_ended();
         failure.map_or(Ok(fetcher.0.load_progress().fetched), Err)
     }
@@ -211,7 +220,7 @@ impl Unpacker<'_> {
     }
 }
 
-/// Stops a fetcher, which decoders and the monitor share, and so fails the reads of the decoders.
+/// Aborts the fetcher that the decoders and the monitor share, which fails the decoders' reads.
 struct AbortOnDrop<'a>(&'a Fetcher);
 
 impl Drop for AbortOnDrop<'_> {
@@ -220,7 +229,7 @@ impl Drop for AbortOnDrop<'_> {
     }
 }
 
-/// Unpacks one layer from its `stream`. Its bytes may have changed on the way, so a fault is final only when it
+/// Unpacks one layer from its `stream`. Its bytes may be corrupted in transit, so a fault is final only when it
 /// repeats.
 fn unpack_layer(
     job: &Job,
@@ -234,6 +243,7 @@ fn unpack_layer(
         Some(wanted) => wanted.contains(etag),
         None => layer.folder.is_none() || client.admits(layer, name),
     };
+
     for _ in 0..TRIES {
         let (has_digest, unpacked) =
             layers.read(stream, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
@@ -248,6 +258,7 @@ fn unpack_layer(
                 return Ok(());
             }
         };
+
         if reason == last_reason {
             break;
         }
@@ -259,6 +270,7 @@ fn unpack_layer(
         );
         last_reason = reason;
     }
+
     let reason = format!("{} cannot be unpacked: {}", layer.object.name, escape_control(&last_reason));
     Err(Error::Origin(ossc_origin::Error::Listing { target: layers.url.clone(), reason }))
 }

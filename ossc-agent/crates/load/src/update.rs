@@ -1,7 +1,7 @@
 //! Compares a listing with the loaded version, before a load changes anything.
 //!
-//! A bucket has no commits, so a listing may fall into an upload. This module collects the facts from the destination and the source, and
-//! `rules` decides.
+//! A bucket has no commits, so a listing may catch an upload halfway. This module collects the facts from the
+//! destination and the source, and `rules` decides.
 
 mod rules;
 mod truncated;
@@ -27,10 +27,10 @@ use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::small_file;
 
-/// Sizes of the text that git has in place of a large file (the specification of Git LFS): 124 bytes, and the digits of the size.
+/// Sizes of a Git LFS pointer file (see its specification): 124 bytes, plus the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 
-/// How long an agent waits for its second listing. It handles no signal meanwhile, and container runtimes kill it after 10 s.
+/// Timeout of an agent's second listing. It handles no signal meanwhile, and container runtimes kill it after 10 s.
 const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of load, which decides what it may cost.
@@ -50,11 +50,11 @@ pub(super) struct Comparison {
     directory: PathBuf,
     /// The folder with the loaded files, if they are in the cache of a hub.
     snapshot: Option<PathBuf>,
-    /// The paths at which this machine has the bytes of listed files.
+    /// The local paths of the listed files whose bytes are on this machine.
     intact: HashMap<String, PathBuf>,
     /// Files that patterns leave out, and that stay at an earlier version.
     outdated: Vec<String>,
-    /// Such shards of which the load replaces others in their series. They have to go with those.
+    /// Excluded shards whose series the load partly replaces. They must be removed with the rest of it.
     pub(super) mixed: Vec<String>,
 }
 
@@ -134,8 +134,8 @@ impl Comparison {
     }
 }
 
-/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A truncated file of a
-/// share also ends a first load.
+/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A
+/// truncated file on a share also fails a first load.
 pub(crate) async fn check(
     spec: &LoadSpec,
     destination: &Destination,
@@ -147,7 +147,8 @@ pub(crate) async fn check(
     if listing.has_layers() {
         return Ok(());
     }
-    // A share lists a file while it is written, and its headers are near.
+
+    // A share lists a file while it is still being written, and its headers are cheap to read.
     let is_share = spec.sources.iter().any(|source| source.path().is_some());
     if is_share
         && !spec.force_update
@@ -155,6 +156,7 @@ pub(crate) async fn check(
     {
         return Err(refusal(spec, &fault, destination.model_dir()));
     }
+
     if !shards::applies(spec, listing) || listing.hub.is_some() && !replaces_commit(spec, listing) {
         return Ok(());
     }
@@ -180,9 +182,11 @@ pub(crate) async fn check(
             return Err(refusal(spec, &fault, &directory));
         }
     }
+
     if !is_replacement || listing.hub.is_some() {
         return Ok(());
     }
+
     // A listing does not prove the permission to read, and the old version may have to make room.
     let fetched = listing.objects.iter().filter(|it| update.fetched.contains(&it.name) && !it.is_unpacked());
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
@@ -190,6 +194,7 @@ pub(crate) async fn check(
     {
         client.check_readable(largest).await?;
     }
+
     if !outdated.is_empty() {
         tracing::warn!(
             event = "excluded_file_outdated",
@@ -200,26 +205,28 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Lists the source again, before the old version goes. Fails if an upload has changed weights, an index or a configuration
-/// meanwhile, because those that it had not reached at the first listing are of the version before.
+/// Lists the source again before the old version is removed. Fails if an upload changed weights, an index or a
+/// configuration meanwhile: the files that it had not reached at the first listing belong to the previous version.
 pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     // A hub lists one commit.
     if spec.force_update || spec.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
     }
+
     let listing = client.list_with_archived().await?;
     let current: HashMap<_, _> = listing.objects.iter().map(|it| (&it.key, &it.etag)).collect();
     let is_changed =
         |it: &&Object| is_essential(&it.name, it.size) && current.get(&it.key) != Some(&&it.etag);
-    // A version in a directory of its own stays as it is, unless a file that it has taken from the one before was outdated.
+
+    // A version in its own directory stays as it is, unless a file that it took from the previous one was outdated.
     let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
     files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
         Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
     })
 }
 
-/// Lists the source again, if an agent has completed an update that it already shows. After a refusal the update is unfinished. A source
-/// that does not answer ends no program.
+/// Lists the source again after an agent completed an update that is already visible. After a refusal, the update
+/// counts as unfinished. A source that does not respond stops no program.
 pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
         && (model.has_previous_version() || shares_files(spec, model))
@@ -232,7 +239,8 @@ pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -
     Ok(())
 }
 
-/// Whether the version of a program has files of an earlier one, which an upload may not have reached at the time of the listing.
+/// Whether a program's version shares files with an earlier one. An upload may not have reached them by the time of
+/// the listing.
 pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
     spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
@@ -298,6 +306,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
         if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
             update.kept.insert(name(&object));
         }
+
         if successor.is_some_and(|it| it.etag == object.etag) {
             update.fetched.remove(&object.name);
             intact.extend(is_intact.then(|| (name(&object), model_dir.join(&object.name))));
@@ -306,6 +315,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
         }
         update.loaded.insert(object.name, object.size);
     }
+
     let fetched = listing
         .objects
         .iter()
@@ -316,6 +326,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     for name in &mixed {
         update.kept.remove(name);
     }
+
     Comparison { update, directory: model_dir.to_owned(), snapshot: None, intact, outdated, mixed }
 }
 
@@ -352,6 +363,7 @@ pub(super) async fn preview(
         let fetched = layers.map(|layer| (layer.name.clone(), layer.size)).collect();
         return Preview { fetched, removed: None, refusal: None };
     }
+
     let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
     let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
     let removes = listing.hub.is_none() || replaces_commit(spec, listing);

@@ -1,10 +1,11 @@
-//! Chooses the version of a model that a start gets.
+//! Chooses the version of a model that a start loads.
 //!
-//! A start gets the version that its source has. [`choose`] knows every exception, and each entrance calls it: `plan` for directories and
-//! caches, and the CSI driver for its copies. The caller asks the source, finds its copies, and logs the result.
+//! A start loads the source's current version. [`choose`] implements every exception, and each entry point calls it:
+//! `plan` for directories and caches, and the CSI driver for its copies. The caller queries the source, finds its
+//! copies, and logs the result.
 //!
-//! A refusal is no outage: keys that the store rejects get no model, unless programs have been given its version before. The
-//! exception is a refusal that may pass, such as status 401, for an agent whose [`Rules`] accept it.
+//! A refusal is not an outage: with credentials that the store rejects, a start fails unless programs already use its
+//! version. The exception is a temporary refusal, such as status 401, for an agent whose [`Rules`] accept it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -15,20 +16,20 @@ use crate::error::Error;
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
-/// How long a source may give no answer while a copy is there. The program starts within 10 s, and a resolver has had its second try,
-/// which comes after 5 s (resolv.conf(5)).
+/// How long a source may stay silent before a start falls back to a copy. The program starts within 10 s, and the
+/// resolver has time for its retry, which comes after 5 s (resolv.conf(5)).
 const SILENCE: Duration = Duration::from_secs(7);
 
-/// The reason for the version that a start gets.
+/// Why a start uses its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Basis {
     /// The source has this version.
     Current,
-    /// The settings forbid a request, so the start gets what an earlier load has recorded.
+    /// The settings forbid a request, so the start uses what an earlier load recorded.
     Offline,
     /// The start names a version that cannot change, and that version is complete here. The source is not asked.
     Immutable,
-    /// Programs have been given this version, and the source has another one or has not confirmed it.
+    /// Programs already use this version, and the source holds another one or did not confirm it.
     Pinned,
     /// The source is down, empty or refuses for the moment, and this version is complete here.
     Outage,
@@ -36,7 +37,7 @@ pub enum Basis {
     IncompleteSource,
 }
 
-/// Why a source has not given a start its version.
+/// Why a source did not provide a start with its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     /// The source has another version than the pinned one.
@@ -72,7 +73,8 @@ impl SourceError for Error {
     }
 }
 
-/// When a start accepts a version that its source has not confirmed. By default, only a pinned version that the source has replaced.
+/// When a start accepts a version that its source did not confirm. By default, it accepts only a pinned version that
+/// the source replaced.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rules {
     /// The source must not be asked.
@@ -120,18 +122,18 @@ impl Rules {
 /// The result of [`choose`].
 #[derive(Debug)]
 pub struct Choice<V, E> {
-    /// What the start gets.
+    /// The chosen version.
     pub version: V,
     /// The reason for it.
     pub basis: Basis,
-    /// The failure of the source, if that is why the start gets a copy.
+    /// The source's error, if that is why the start falls back to a copy.
     pub cause: Option<E>,
 }
 
 /// Chooses the version of a start.
 ///
-/// `ask` gets the version of the source. `silence` returns the time after which a silent source counts as down.
-/// `find_copy` returns the version that this machine can give on a basis.
+/// `ask` requests the source's version. `silence` returns the time after which a silent source counts as down.
+/// `find_copy` returns the local version that fits a basis.
 ///
 /// # Errors
 /// That of `ask`, if the rules accept no copy or none exists. Before the source is asked, also those of `find_copy`.
@@ -148,6 +150,7 @@ pub async fn choose<V, E: SourceError>(
     } else if rules.is_offline {
         return Err(Error::NothingRecorded { model_dir: spec.folder().to_owned() }.into());
     }
+
     let fall_back = |failure, cause| {
         let copy = rules.basis_after(failure).and_then(|basis| Some((find_copy(basis).ok()??, basis)));
         let Some((version, basis)) = copy else { return Err(cause) };
@@ -158,6 +161,7 @@ pub async fn choose<V, E: SourceError>(
         let Ok(choice) = fall_back(Failure::Outage, cause.into()) else { return pending().await };
         choice
     };
+
     tokio::select! {
         biased;
         answer = ask => match answer {
@@ -168,7 +172,7 @@ pub async fn choose<V, E: SourceError>(
     }
 }
 
-/// Returns when the sources have been silent for so long that a copy takes their place. A directory has its own timeout.
+/// Returns once the sources are silent for long enough to fall back to a copy. A directory has its own timeout.
 pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimit) -> Duration {
     if spec.sources.iter().any(|source| source.path().is_some()) {
         return pending().await;
@@ -182,7 +186,7 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
     silence_for(client, time).await
 }
 
-/// Returns `time` when the sources of the client have given no answer for so long. The responses of an outage count as none.
+/// Returns `time` once the client's sources are silent for that long. Responses that indicate an outage do not count.
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
     let (mut answers, mut since) = (client.answers(), Instant::now());
     while since.elapsed() < time {

@@ -12,27 +12,33 @@ use ossc_origin::Observers;
 /// Takes part in a download, for programs that wait for its files.
 #[expect(async_fn_in_trait, reason = "a download stays on one thread")]
 pub trait DownloadObserver {
-    /// After the plan and before anything is written: may remove objects that this download must not fetch. In the cache of
-    /// a hub's clients, the plan has the objects that the cache lacks, one for each blob.
+    /// Called after planning, before anything is written. May remove objects that this download must not fetch. For a
+    /// hub cache, the plan lists only the objects that the cache lacks, one per blob.
     async fn planned(&mut self, _plan: &mut Plan<'_>) -> Result<()> {
         Ok(())
     }
-    /// The files are laid out. An update shows none of them before all are complete.
+
+    /// Called once the files are laid out. An update publishes none of them until all are complete.
     fn started(&mut self, _load: &Load, _is_update: bool) {}
-    /// The file is complete, and clients find it.
+
+    /// Called once a file is complete and visible to clients.
     fn completed(&mut self, _object: &Object) {}
+
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
-    /// Returns when the copying of a model from memory to the disk has to stop. That copying may outlast the program.
+
+    /// Returns when copying a model from memory to disk must stop. The copy may outlast the program.
     /// Cancel safe.
     async fn stopped(&mut self) {
         while self.next_demand().await.is_some() {}
     }
-    /// Whether a program is alive that may have read files of the download. No rollback then changes its version.
+
+    /// Whether a running program may have read files of the download. If so, no rollback changes the version.
     fn has_readers(&self) -> bool {
         false
     }
-    /// Whether an agent serves this model directory. An agent may stay for ever, so a download does not wait for it.
+
+    /// Whether an agent serves this model directory. An agent may never exit, so a download does not wait for it.
     async fn is_served(_model_dir: &Path) -> bool {
         false
     }
@@ -44,12 +50,16 @@ pub trait DownloadMonitor: UnpackMonitor {
     fn observers(&self) -> Observers {
         Observers::default()
     }
-    /// The files are laid out. A download may begin again after [`Self::ended`].
+
+    /// Called once the files are laid out. A download may restart after [`Self::ended`].
     fn started(&mut self, _load: &Load) {}
+
     /// Called several times a second while files are fetched.
     fn progressed(&mut self, _load: &Load) {}
-    /// No further byte is fetched.
+
+    /// Called when fetching stops.
     fn fetched(&mut self) {}
+
     /// The load is over. The model directory stays locked until the monitor drops its parts of the load.
     fn ended(&mut self) {}
 }

@@ -1,7 +1,8 @@
-//! Decides when the complete files of a download get their names.
+//! Decides when the complete files of a download become visible under their names.
 //!
-//! An update on the disk shows nothing until all of its files are complete, so programs find the old version until then. Any other load
-//! shows each file at once, but in a directory only after the indexes: an engine that finds shards without their index takes them for the model.
+//! An update on disk publishes nothing until all of its files are complete, so programs see the old version until then.
+//! Any other load publishes each file immediately. In a directory the indexes come first, because an engine that finds
+//! shards without their index takes them for the whole model.
 
 use std::sync::Arc;
 
@@ -13,19 +14,20 @@ use crate::update;
 use ossc_modeldir::{File, FileRole, is_weights};
 use ossc_spec::LoadSpec;
 
-/// The complete files that wait for their names.
+/// The complete files that are waiting to be published.
 #[derive(Debug)]
 pub(super) struct Publisher {
-    /// Files that become visible before all others, and are not yet.
+    /// The indexes that are not visible yet, and must be published before all other files.
     first: Vec<Arc<File>>,
     waiting: Vec<Arc<File>>,
     pub(super) is_update: bool,
-    /// If the source is listed again at the end: the weights that are incomplete. The last of them waits for that listing.
+    /// The number of incomplete weight files, if the source is listed again at the end. The last one waits for that
+    /// listing.
     missing_weights: Option<usize>,
 }
 
 impl Publisher {
-    /// Also has the indexes fetched first.
+    /// Also tells the fetcher to fetch the indexes first.
     pub(super) fn new(load: &Load, spec: &LoadSpec) -> Self {
         let mut first = Vec::new();
         let stored = &load.placement.model;
@@ -34,31 +36,36 @@ impl Publisher {
                 load.model.files().iter().partition(|file| file.is_visible());
             let is_index = |file: &&Arc<File>| FileRole::of(file.name()) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
-            // A further index may turn engines away from the weights that are there.
+
+            // An additional index may divert engines from the existing weights.
             stored.is_update()
                 || stored.has_previous_version()
                 || !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()))
         } else {
             load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(stored).is_empty())
         };
+
         for index in &first {
             load.fetcher.plan_first(index.id());
         }
+
         let hidden_weights = load.model.files().iter().filter(|file| is_hidden_weights(file)).count();
-        // In memory, the placeholders take the names of the old version at once.
+        // In memory, the placeholders replace the old version's files immediately.
         let is_update = replaces_files && matches!(load.medium, Medium::Disk { .. });
         let is_listed_again = replaces_files && !is_update || update::shares_files(spec, &load.model);
         let missing_weights = is_listed_again.then_some(hidden_weights);
+
         Self { first, waiting: Vec::new(), is_update, missing_weights }
     }
 
-    /// Takes a complete file. Returns the files that programs find from now on.
+    /// Adds a complete file. Returns the files that became visible.
     pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>> {
         self.waiting.push(Arc::clone(file));
         self.first.retain(|index| index.id() != file.id());
         if let Some(count) = self.missing_weights.as_mut().filter(|_| is_hidden_weights(file)) {
             *count = count.saturating_sub(1);
         }
+
         let must_wait = self.is_update || !self.first.is_empty() || self.missing_weights == Some(0);
         if must_wait { Ok(Vec::new()) } else { self.show_waiting(load) }
     }
@@ -72,6 +79,7 @@ impl Publisher {
             }
             awaited = self.show_waiting(load)?;
         }
+
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
@@ -84,7 +92,8 @@ impl Publisher {
                 self.show_waiting(load)?;
             }
         }
-        // Otherwise the placeholders stay until the disk has their files.
+
+        // For a load into memory, the placeholders stay until their files are copied to disk.
         if let Medium::Disk { .. } = load.medium {
             load.model.publish_all()?;
         }
@@ -97,8 +106,10 @@ impl Publisher {
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>> {
         let mut files = std::mem::take(&mut self.waiting);
         files.sort_by_key(|file| FileRole::of(file.name()));
+
         for file in &files {
-            // After a kill, the next load hides a file whose ready file is incomplete. A failed write is repeated at the end.
+            // After a kill, the next load hides a file whose ready file is incomplete. A failed write is retried at
+            // the end.
             file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
             if let Some(hub) = load.placement.hub.as_ref().filter(|_| !file.is_anonymous()) {

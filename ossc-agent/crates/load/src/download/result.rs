@@ -7,12 +7,12 @@ use ossc_fetch::LoadProgress;
 /// A download that did not fail.
 #[derive(Debug, Default)]
 pub struct Download {
-    /// False if it was cancelled, or its observer has ended it.
+    /// False if the download was cancelled, or ended by its observer.
     pub is_complete: bool,
     /// The directory in which programs find the files.
     pub model_dir: PathBuf,
-    /// What is there, and what this run fetched.
+    /// What is present, and what this run fetched.
     pub progress: LoadProgress,
-    /// Number of complete files that were compared with no checksum of their source.
+    /// Number of complete files that were not verified against a checksum from their source.
     pub unverified: usize,
 }

@@ -25,7 +25,7 @@ use ossc_spec::LoadSpec;
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Passes a complete file on, and tells the observer which files programs find.
+/// Hands a complete file to the publisher, and tells the observer which files became visible.
 fn publish(
     publisher: &mut Publisher,
     load: &Load,
@@ -41,16 +41,16 @@ fn publish(
 /// A download whose files are laid out.
 pub(super) struct RunningDownload {
     load: Load,
-    /// The progress of the complete model. The cache of a hub's clients may have files that the load lacks.
+    /// The progress of the whole model. A hub cache may hold files that are not part of the load.
     whole: LoadProgress,
-    /// End when the disk has stored all files.
+    /// Whether to wait until all files are synced to disk.
     sync: bool,
     timeouts: IdleTimeouts,
 }
 
 impl RunningDownload {
     pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
-        // Files that a cache had are otherwise compared again after each boot.
+        // Without a sync, files that were already cached would be compared again after each boot.
         let sync = spec.sync_at_exit || is_cached || load.medium == Medium::Memory;
         let timeouts = match spec.hub_client().is_online() {
             true => IdleTimeouts::for_client(spec),
@@ -74,9 +74,11 @@ impl RunningDownload {
             let stored = &self.load.placement.model;
             stored.publish_all().and_then(|()| stored.persist())?;
         }
-        // The observer may start a program, which finds the status from then on.
+
+        // The observer may start a program, so the status must be available first.
         monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
+
         let result = match self.fetch(&mut publisher, observer, monitor, spec).await {
             Err(error) if self.fills_only_memory() => {
                 let error = error_chain(&error);
@@ -92,9 +94,11 @@ impl RunningDownload {
             }
             result => result,
         };
+
         monitor.fetched();
         self.load.drain_peers();
         self.load.fetcher.drain(DRAIN_TIMEOUT);
+
         // The last blocks may have completed a file. After an error, the next load publishes it.
         while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
             self.load
@@ -102,21 +106,25 @@ impl RunningDownload {
                 .on_event(event)
                 .map(|file| publish(&mut publisher, &self.load, &file, observer));
         }
+
         if let (Ok(true), Some(peers)) = (&result, &self.load.peers) {
             peers.serve_last_blocks().await;
         }
         self.load.stop_peers().await;
+
         self.load.end_trace();
         let peers = self.load.peers.as_ref().map(Peers::report);
         let (mut progress, started) = (self.load.progress(), self.load.started);
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.placement.model.cancel_sync();
         }
+
         let end = match result {
             Ok(true) => End::Complete,
             Ok(false) => End::Stopped,
             Err(_) => End::Fallback,
         };
+
         let Load { placement, shards, .. } = &mut self.load;
         let model = Arc::clone(&placement.model);
         let shards = std::mem::take(shards);
@@ -126,12 +134,14 @@ impl RunningDownload {
         let finished = self.load.finish(end, if observer.has_readers() { &[0] } else { &[] });
         let is_complete = result?;
         finished?;
+
         if is_complete {
             shards.run(Some(&model))?;
         }
         if is_complete && moves_files {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
+
         let unverified = count_unverified(&model);
         tracing::info!(
             event = if is_complete { "load_completed" } else { "download_interrupted" },
@@ -160,11 +170,13 @@ impl RunningDownload {
         for file in self.load.pending.others() {
             publish(publisher, &self.load, file, observer)?;
         }
+
         let began = Instant::now();
         self.load.fetcher.start_background();
         if has_blocks_on_disk(&self.load.model, &self.load.placement.model) {
             self.load.fetcher.fill_from(&self.load.placement.model)?;
         }
+
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
                 return Err(error);
@@ -190,13 +202,16 @@ impl RunningDownload {
                 },
             }
         }
+
         for file in publisher.finish(&self.load, spec).await? {
             observer.completed(file.object());
         }
         self.load.trace.record_completion();
+
         if self.load.medium != Medium::Memory {
             return Ok(true);
         }
+
         monitor.fetched();
         let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
         write_behind::run(&mut self.load, spec, download, observer).await

@@ -1,6 +1,6 @@
-//! The part of a start for programs that find only complete files.
+//! Prepares the start of a download, whose programs see only complete files.
 //!
-//! A complete model needs no load, no lock and no write, so it may be read-only or another user's.
+//! A complete model needs no load, lock or write, so it may be read-only or belong to another user.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -26,16 +26,16 @@ use ossc_spec::LoadSpec;
 /// The readers of a download.
 #[derive(Debug, Default)]
 pub(super) struct Ungated {
-    /// What the start has found.
+    /// Set by [`Readers::prepare`].
     pub(super) totals: Cell<Totals>,
 }
 
-/// The size of a model. The cache of a hub's clients may have files that the load lacks.
+/// The size of a model. A hub cache may hold files that are not part of the load.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
     /// The progress of the complete model.
     pub(super) whole: LoadProgress,
-    /// The cache has all files already.
+    /// Whether the cache already holds all files.
     pub(super) is_cached: bool,
 }
 
@@ -50,6 +50,7 @@ impl Readers for Ungated {
         let whole = LoadProgress { ready: bytes, total: bytes, fetched, files, ..LoadProgress::default() };
         let is_cached = plan.destination.moves_files() && plan.listing.objects.is_empty();
         self.totals.set(Totals { whole, is_cached });
+
         let has_cold_files = !plan.cold_files.is_empty();
         let needs_load = |condition| match condition {
             Condition::Complete { durable, .. } => has_cold_files || spec.sync_at_exit && !durable,
@@ -57,10 +58,11 @@ impl Readers for Ungated {
         };
         let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
         let is_changed = match plan.prepare_destination(needs_load) {
-            // The cache may be read-only, or an agent may have it.
+            // The cache may be read-only, or in use by an agent.
             Err(_) if is_cached && !plan.listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => false,
             is_changed => is_changed?,
         };
+
         let Plan { listing, destination, planner, .. } = plan;
         let unverified = match destination {
             Destination::Directory(_) if has_cold_files => None,
@@ -72,6 +74,7 @@ impl Readers for Ungated {
             }
         };
         let Some(unverified) = unverified else { return Ok(ControlFlow::Continue(StartOptions::default())) };
+
         if is_changed {
             destination.release(None);
         }
@@ -79,6 +82,7 @@ impl Readers for Ungated {
             hub.show(&[])?;
         }
         shard_check.run(None)?;
+
         let model_dir = destination.visible_dir(listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };
         Ok(ControlFlow::Break((download, std::mem::take(&mut listing.objects))))
@@ -95,19 +99,23 @@ async fn unverified_if_complete(
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
     let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
+
     let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
     else {
         return Ok(None);
     };
-    // Equal files of another URL need ready files that name this one.
+
+    // Identical files that came from another URL need ready files that name this URL.
     let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
     if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
+
     let recorded = unverified_if_recorded(spec, model_dir, listing);
     if recorded.is_some() || other_users::is_writable(model_dir) {
         return Ok(recorded);
     }
+
     let (model_dir, mut objects) = (model_dir.to_owned(), listing.objects.clone());
     listing::add_checksums(client, &model_dir, &mut objects).await?;
     tracing::info!(
@@ -117,7 +125,7 @@ async fn unverified_if_complete(
     on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The number of unverified files, if the ready files prove that every object has its complete file under its name.
+/// The number of unverified files, if the ready files prove that every object's file is complete and visible.
 /// With `--fsync`, each file must also be durable.
 fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;

@@ -1,7 +1,7 @@
 //! Continues a download whose files are all in memory.
 //!
-//! The copy to the disk begins only then, so that it takes nothing from the load. Without a copy, the download lasts as long as its
-//! programs, because the files would end with it.
+//! The copy to disk starts only then, so that it does not slow the load. Without a copy, the download keeps running
+//! as long as its programs do, because the files disappear when it exits.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use ossc_modeldir::EvictOutcome;
 use ossc_spec::{CopyRule, LoadSpec};
 use ossc_sys::io_priority::IoPriority;
 
-/// Returns whether the model directory has all files. `download` is the transfer that has filled the memory.
+/// Returns whether the model directory holds all files. `download` is the transfer that filled the memory.
 pub(super) async fn run(
     load: &mut Load,
     spec: &LoadSpec,
@@ -29,6 +29,7 @@ pub(super) async fn run(
 ) -> Result<bool> {
     let (has_room, idle_timeout) = (load.no_copy.is_none(), spec.idle_timeout);
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
+
     if has_room {
         match copy(load, spec.copy_rule, download, observer).await {
             Err(error @ (Error::ModelDir(_) | Error::NoCopy { .. })) => tracing::warn!(
@@ -39,6 +40,7 @@ pub(super) async fn run(
             result => return result,
         }
     }
+
     let mut last_uses = vec![Instant::now(); load.model.files().len()];
     loop {
         tokio::select! {
@@ -74,9 +76,11 @@ async fn copy(
     let is_cancelled = Arc::new(AtomicBool::new(false));
     let (model, flag) = (Arc::clone(stored), Arc::clone(&is_cancelled));
     let mut copied = pin!(on_thread(move || {
+        // The copy also works at normal priority.
         IoPriority::Idle.apply().ok();
         model.write_behind(&stand_in, &flag).map(|()| model.is_complete())
     }));
+
     let write = async {
         while !stored.is_complete() {
             // Other programs fill the disk, too.
@@ -91,11 +95,13 @@ async fn copy(
         result = &mut copied => (Some(result), Ok(false)),
         is_written = write => (None, is_written),
     };
+
     let bytes = missing.saturating_sub(disk_copy::missing_bytes(stored));
     disk_copy::record_speed(stored.model_dir(), Transfer { bytes, time: began.elapsed() }, download);
     if let Some(result) = result {
         return Ok(result??);
     }
+
     // The thread goes on to read cold files ahead, which only a running program needs.
     if let Ok(true) = is_written {
         tokio::select! {
@@ -103,12 +109,13 @@ async fn copy(
             () = async { while observer.next_demand().await.is_some() {} } => {}
         }
     }
+
     is_cancelled.store(true, Ordering::Relaxed);
     let is_complete = matches!(copied.await, Ok(Ok(true)));
     is_written.map(|_| is_complete)
 }
 
-/// Frees the anonymous files that no program has used for `timeout`. The next program that opens one has it fetched again.
+/// Evicts the anonymous files that no program used for `timeout`. Opening such a file fetches it again.
 fn evict_idle(
     load: &Load,
     last_uses: &mut [Instant],

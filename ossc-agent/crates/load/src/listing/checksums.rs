@@ -1,7 +1,7 @@
-//! Gets the checksums of objects whose files exist already.
+//! Requests the checksums of objects whose files already exist.
 //!
-//! With them, `ModelFiles` can take a matching file over. A bucket names the checksum in its answer to HEAD. If the source has
-//! none, and another tool has made the file, the checksum is computed from the bytes of the source.
+//! With them, `ModelFiles` can adopt a matching file. A bucket returns the checksum in its response to HEAD. If the
+//! source provides none and another tool created the file, the checksum is computed from the source's bytes.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -12,10 +12,10 @@ use crate::error::Result;
 use ossc_base::Object;
 use ossc_sys::crc64::Crc64;
 
-/// Most concurrent requests before a load.
+/// Maximum number of concurrent requests before a load.
 pub(crate) const MAX_PARALLEL_REQUESTS: usize = 32;
 
-/// Adds the checksums of the objects whose file exists already. An object that has changed since the listing gets none.
+/// Adds the checksums of the objects whose files already exist. Skips an object that changed since the listing.
 pub(crate) async fn add_checksums(
     client: &ossc_origin::Client,
     model_dir: &Path,
@@ -26,11 +26,13 @@ pub(crate) async fn add_checksums(
     if indices.is_empty() {
         return Ok(());
     }
+
     tracing::info!(
         event = "checksums_requested",
         files = indices.len(),
         "files exist already; asking the source for their checksums, or for their bytes if it has none"
     );
+
     let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let recorded: HashSet<_> = recorded.iter().map(|object| &object.name).collect();
     let add = async |object: &mut Object| {
@@ -39,7 +41,8 @@ pub(crate) async fn add_checksums(
             return Ok(());
         }
         object.digest = current.digest;
-        // A file of an earlier load is replaced if nothing identifies it, which costs no more than this comparison.
+
+        // An unidentified file of an earlier load is replaced, which costs no more than this comparison.
         let is_foreign = !recorded.contains(&object.name) && model_dir.join(&object.name).exists();
         if object.digest.is_none() && is_foreign {
             let mut crc64 = Crc64::new(object.polynomial);
@@ -48,6 +51,7 @@ pub(crate) async fn add_checksums(
         }
         Ok(())
     };
+
     let needing = objects.iter_mut().enumerate().filter(|(index, _)| indices.contains(index));
     stream::iter(needing)
         .map(|(_, object)| add(object))

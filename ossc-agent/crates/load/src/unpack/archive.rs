@@ -1,7 +1,7 @@
 //! Decodes the stream of a layer, and writes its files.
 //!
-//! Formats: RFC 1952 (gzip), RFC 8878 (zstd), tar(5), and the whiteouts of the OCI Image Specification (layer.md). The first bytes tell the
-//! compression, as in containerd, because packers get media types wrong.
+//! Formats: RFC 1952 (gzip), RFC 8878 (zstd), tar(5), and the whiteouts of the OCI Image Specification (layer.md). The
+//! compression is detected from the first bytes, as in containerd, because packers get media types wrong.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, Read};
@@ -13,15 +13,16 @@ use ossc_base::{ByteSize, validate_object_name};
 use ossc_modeldir::{UnpackedFile, UnpackedFiles};
 use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
-/// A layer may unpack to a fixed amount, and this many times its size. Weights shrink to a half at most, and gzip packs zeros 1032 to 1.
+/// A layer may unpack to a fixed amount, plus this many times its size. Weights shrink to a half at most, and gzip
+/// packs zeros 1032 to 1.
 const FREE_BYTES: u64 = 1 << 30;
 const MAX_RATIO: u64 = 100;
-/// Most entries of a layer in the folder of the model, and most bytes of all their names. They stay in memory.
+/// Limits on a layer's entries in the model's folder, and on the bytes of all their names. They stay in memory.
 const MAX_ENTRIES: usize = 100_000;
 const MAX_NAME_BYTES: usize = 16 << 20;
-/// Most bytes of the headers of one entry. The tar library keeps a long name in memory, whatever its length.
+/// Limit on the header bytes of one entry. The tar library keeps a long name in memory, whatever its length.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
-/// Bytes of a write, which stay in the cache of a processor.
+/// Size of a write, which fits into the CPU cache.
 const WRITE_BYTES: usize = 256 << 10;
 const WHITEOUT: &str = ".wh.";
 const OPAQUE: &str = ".wh..wh..opq";
@@ -29,7 +30,7 @@ const OPAQUE: &str = ".wh..wh..opq";
 /// Why a layer is not unpacked.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// Its bytes are wrong, or pass a limit.
+    /// Its bytes are wrong, or exceed a limit.
     Invalid(String),
     /// Its files cannot be stored.
     Local(ossc_modeldir::Error),
@@ -44,7 +45,7 @@ impl From<io::Error> for Fault {
 /// The entries of a layer, and its files.
 pub(super) type Unpacked<'a> = (Vec<LayerEntry>, Vec<UnpackedFile<'a>>);
 
-/// Fails when it has given as many bytes as its owner allows.
+/// A reader that fails once it exceeds the `allowed` bytes.
 struct Limited<'a, R> {
     inner: R,
     allowed: &'a Cell<u64>,
@@ -73,6 +74,7 @@ pub(super) fn unpack<'a>(
         let etag = layer.etag_of(index);
         let is_kept = size > 0 && is_wanted(&name, etag.as_str());
         let mut file = files.create(etag, size, is_kept).map_err(Fault::Local)?;
+
         let mut left = size;
         while left > 0 {
             let piece =
@@ -83,14 +85,17 @@ pub(super) fn unpack<'a>(
             file.write(piece).map_err(Fault::Local)?;
             left -= piece.len() as u64;
         }
+
         let crc64 = file.finish().map_err(Fault::Local)?;
         unpacked.push(file);
         Ok::<_, Fault>(LayerEntry::File { name, size, crc64 })
     };
+
     let Some(folder) = layer.folder else {
         let entry = write_file(0, String::new(), layer.object.size, bytes)?;
         return Ok((vec![entry], unpacked));
     };
+
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { inner: decoder(bytes)?, allowed: &allowed });
     let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(FREE_BYTES);
@@ -99,6 +104,7 @@ pub(super) fn unpack<'a>(
         let mut entry = entry?;
         let (stored, sparse) = (entry.size(), SparseFile::of(&mut entry)?);
         let size = sparse.as_ref().map_or(stored, |sparse| sparse.size);
+
         // The size of a sparse file includes its holes.
         total = total.max(entry.raw_file_position()).saturating_add(size.max(stored));
         if total > limit {
@@ -107,6 +113,7 @@ pub(super) fn unpack<'a>(
                 "its {size} unpack to more than the limit of {limit}; push its files uncompressed"
             )));
         }
+
         allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
         let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
         let link = entry.link_name_bytes().unwrap_or_default().into_owned();
@@ -120,6 +127,7 @@ pub(super) fn unpack<'a>(
                 }),
                 change => change,
             };
+
         io::copy(&mut entry, &mut io::sink())?;
         allowed.set(MAX_HEADER_BYTES);
         name_bytes += if change.is_some() { path.len() + link.len() } else { 0 };
@@ -165,12 +173,14 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     let normal = normalize(&written).filter(|_| !written.split('/').any(|part| part == ".."));
     let normal = normal.ok_or_else(|| format!("{written} has '..' in its name"))?;
     let (above, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
+
     // A file or link with the name of the folder replaces that, too.
     let replaces_folder =
         kind != EntryType::Directory && folder.strip_suffix('/') == Some(leaf.trim_start_matches(WHITEOUT));
     if above.is_empty() && (leaf == OPAQUE || replaces_folder) {
         return Ok(Some(LayerEntry::Opaque { name: String::new() }));
     }
+
     let Some(name) = normal.strip_prefix(folder) else { return Ok(None) };
     if matches!(kind, EntryType::Directory | EntryType::XGlobalHeader) {
         return Ok(None);
@@ -182,6 +192,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         ));
     }
     validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
+
     let in_model = |target: &str| {
         let inside = normalize(target).and_then(|target| Some(target.strip_prefix(folder)?.to_owned()));
         inside.ok_or_else(|| {

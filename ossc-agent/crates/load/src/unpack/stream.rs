@@ -1,4 +1,4 @@
-//! Reads layers in order, while an ordinary fetcher brings their blocks.
+//! Reads layers in order, while an ordinary fetcher downloads their blocks.
 //!
 //! Each layer is a streamed file. Its reader plans a window of blocks ahead of itself, and demands the one that it
 //! waits for. So retries, rate limits, NICs and metrics are those of any load, and only the windows take memory.
@@ -22,9 +22,9 @@ use ossc_spec::LoadSpec;
 use ossc_sys::sha256::Sha256;
 use ossc_telemetry::metrics::RequestMetrics;
 
-/// Most layers at a time. Their decoders together are faster than the blocks that fit into memory.
+/// Maximum number of layers at a time. Their decoders together are faster than the blocks that fit into memory.
 pub(super) const MAX_PARALLEL_LAYERS: usize = 8;
-/// Blocks of 2 MiB in all windows. At a round trip of 100 ms, they bring more than a decoder of gzip takes.
+/// Blocks of 2 MiB in all windows. At a round trip of 100 ms, they deliver more than a gzip decoder consumes.
 const MAX_BLOCKS: NonZeroU32 = NonZeroU32::new(24).unwrap();
 /// The smallest window: one block is decoded while the next one arrives.
 const MIN_WINDOW: u64 = 2;
@@ -59,20 +59,22 @@ impl LayerStreams {
             refusal_timeout: Duration::ZERO,
             ..spec.fetch.clone()
         };
-        // The demands of the readers bring all failures, so the events have no receiver.
+
+        // The readers' demands report all failures, so the events need no receiver.
         let fetcher =
             Fetcher::start(&settings, Arc::clone(&model), client.clone(), None, unbounded_channel().0)?;
         Ok(Self { model, fetcher, requests: client.metrics(), url: spec.urls() })
     }
 
-    /// Lets `consume` read a layer from its start, while a further thread hashes it. Also returns whether the layer has
-    /// its digest, which is known only if `consume` succeeds.
+    /// Lets `consume` read a layer from its start, while another thread hashes it. Also returns whether the layer's
+    /// digest matches, which is known only if `consume` succeeds.
     pub(super) fn read<T, E>(
         &self,
         layer: &File,
         consume: impl FnOnce(&mut LayerReader<'_>) -> Result<T, E>,
     ) -> Result<(bool, Result<T, E>)> {
         layer.rewind();
+
         let (hasher, blocks) = sync_channel::<Arc<StreamedBlock>>(0);
         let hash = move || {
             let mut hash = Sha256::default();
@@ -81,6 +83,7 @@ impl LayerStreams {
         };
         let failed = || ossc_sys::Error::context("run the thread that hashes a layer");
         let hashing = thread::Builder::new().name("ossc-layer".into()).spawn(hash).map_err(failed())?;
+
         let mut reader = LayerReader {
             streams: self,
             layer,
@@ -91,14 +94,16 @@ impl LayerStreams {
             position: 0,
             failure: None,
         };
+
         let consumed = consume(&mut reader);
         if consumed.is_ok() {
-            // The digest also covers what follows the archive.
+            // The digest also covers what follows the archive. The reader keeps any error in `failure`.
             io::copy(&mut reader, &mut io::sink()).ok();
         }
         if let Some(failure) = reader.failure.take() {
             return Err(failure.to_origin_error(&self.url).into());
         }
+
         drop(reader);
         let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
         let has_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
@@ -141,16 +146,18 @@ impl LayerReader<'_> {
         let (fetcher, id, layout) = (&self.streams.fetcher, self.layer.id(), self.layer.layout());
         let end = self.next.saturating_add(self.streams.window_of(self.layer)).min(layout.block_count());
         for block in self.planned..end {
-            // A block that fails now is fetched again for its demand.
+            // A block that fails here is fetched again on demand.
             fetcher.plan_then(id, layout.range_of(BlockIndex(block)), Box::new(drop));
         }
         self.planned = self.planned.max(end);
+
         while self.next < end && self.failure.is_none() {
             if let Some(block) = self.layer.take_block(BlockIndex(self.next)).map(Arc::new) {
                 self.next += 1;
                 self.hasher.send(Arc::clone(&block)).ok();
                 return Some(block);
             }
+
             let (done, result) = channel();
             fetcher.demand(
                 id,

@@ -1,12 +1,13 @@
 //! Decides whether a listing may replace the loaded version. Pure.
 //!
-//! An update mirrors its source, so only a proof that the source is not whole refuses it. Sizes, formats and folders may change in any
-//! way. `truncated` has the one proof that needs the bytes of the weights.
+//! An update mirrors its source, so it is refused only on proof that the source is not whole. Sizes, formats and
+//! folders may change in any way. `truncated` provides the one proof that needs the bytes of the weights.
 //!
 //! Files that patterns leave out count as present, and prove nothing themselves. An index proves nothing if its folder
 //! has the single file that it stands for. A new file of an unknown kind may be weights in another format.
 //!
-//! An index that cannot be parsed is proof only if it replaces one that could, because other tools use such names for other formats.
+//! An index that cannot be parsed is proof only if it replaces one that could, because other tools use such names for
+//! other formats.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +18,12 @@ use crate::shards::{Names, find_gap, find_numbering_gap, has_unsplit_file, shard
 use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder};
 use ossc_origin::may_be_weights;
 
-/// The beginning of the text that git has in place of a large file (the specification of Git LFS).
+/// The start of a Git LFS pointer file (see its specification).
 const POINTER: &[u8] = b"version https://git-lfs";
 /// Names the components of a pipeline of diffusers, each of which has a folder.
 const PIPELINE_INDEX: &str = "model_index.json";
-/// Formats that make a folder a model even without a configuration. Data and compiled kernels also come as `.bin` or `.npz`.
+/// Formats that make a folder a model even without a configuration. Data and compiled kernels also come as `.bin` or
+/// `.npz`.
 const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "ckpt"];
 
 /// Paths of files with their sizes.
@@ -30,7 +32,7 @@ type Sizes = BTreeMap<String, u64>;
 /// What a load would change.
 #[derive(Debug, Default)]
 pub(super) struct Update {
-    /// The files of the version that is there.
+    /// The files of the loaded version.
     pub(super) loaded: Sizes,
     /// The files of the new version.
     pub(super) listed: Sizes,
@@ -42,7 +44,8 @@ pub(super) struct Update {
     pub(super) kept: Names,
     /// The bytes of listed indexes, and of weights that are as small as a pointer.
     pub(super) contents: BTreeMap<String, Vec<u8>>,
-    /// The loaded indexes that are known to be readable. Only the [`Self::predecessors`] of unreadable ones are examined.
+    /// The loaded indexes that are known to be readable. Only the [`Self::predecessors`] of unreadable ones are
+    /// examined.
     pub(super) readable_before: Names,
     /// Each source is a single object, so the listing says nothing about the files beside it.
     pub(super) names_objects: bool,
@@ -54,7 +57,7 @@ impl Update {
         any_weights(&self.loaded)
     }
 
-    /// The loaded files that go without a file of the same name in their place.
+    /// The loaded files that are removed, and not replaced by a file of the same name.
     pub(super) fn removed(&self) -> impl Iterator<Item = (&String, &u64)> {
         self.loaded.iter().filter(|(name, _)| !self.listed.contains_key(*name) && !self.kept.contains(*name))
     }
@@ -64,7 +67,7 @@ impl Update {
         self.replaced_sizes().any(|size| size > 0)
     }
 
-    /// The sizes of the loaded files that go.
+    /// The sizes of the loaded files that are removed or replaced.
     pub(super) fn replaced_sizes(&self) -> impl Iterator<Item = u64> {
         let replaced = self.loaded.iter().filter(|(name, _)| self.fetched.contains(*name));
         self.removed().chain(replaced).map(|(_, size)| *size)
@@ -96,6 +99,7 @@ impl Update {
         let names: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
         let has_new_weights = self.fetched.iter().any(|name| is_weights(name, 0));
+
         for (name, bytes) in &self.contents {
             if bytes.starts_with(POINTER) {
                 return Some(format!("{name} is only a pointer of Git LFS, which `git lfs pull` resolves"));
@@ -103,6 +107,7 @@ impl Update {
             if let Some(component) = find_absent_component(name, bytes, &names) {
                 return Some(format!("{name} names a component that is absent: {component}"));
             }
+
             // The index of an upload may come before its first shard, while the source still has the old ones.
             let is_ahead = self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
             if let Some(gap) = find_gap(name, bytes, &names).filter(|gap| !gap.has_other_weights || is_ahead)
@@ -110,12 +115,14 @@ impl Update {
                 return Some(gap.description);
             }
         }
+
         if self.is_replacement() && !self.names_objects {
             let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
             if let Some(gap) = find_numbering_gap(self.listed.keys(), &names, &indexed) {
                 return Some(gap);
             }
         }
+
         if let Some(index) = self.find_broken_index(&names) {
             return Some(format!("{index} is empty, truncated or invalid, unlike the loaded index"));
         }
@@ -139,6 +146,7 @@ impl Update {
         if any_weights(&self.listed) || any_weights(&self.excluded) || self.listed.iter().any(may_be_model) {
             return None;
         }
+
         let has_configuration = self.loaded.keys().any(|name| FileRole::of(name) == FileRole::Configuration);
         let mut weights =
             self.removed().filter(|(name, size)| is_weights(name, **size)).map(|(name, _)| name);
@@ -176,10 +184,12 @@ pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
     entries.is_ok_and(|entries| !entries.is_empty())
 }
 
-/// Finds a component of a pipeline whose folder has no file, or only a configuration. `None` for a file that is no index of a pipeline.
+/// Finds a pipeline component whose folder is empty, or holds only a configuration. `None` if `index` is not the index
+/// of a pipeline.
 fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<String> {
     let (folder, PIPELINE_INDEX) = split_folder(index) else { return None };
     let entries: BTreeMap<String, serde_json::Value> = serde_json::from_slice(bytes).ok()?;
+
     // A component is `[LIBRARY, CLASS]`, and one that the pipeline does without is `[null, null]`.
     let components = entries.iter().filter(|(key, value)| !key.starts_with('_') && value[1].is_string());
     let is_content = |name: &&String| FileRole::of(name) == FileRole::Data && !name.ends_with('/');

@@ -1,6 +1,7 @@
 //! Finds weights that are shorter than their own headers say.
 //!
-//! `update` chooses the files. A header that cannot be read or parsed proves nothing, and the load reports the errors of its source.
+//! `update` chooses the files. A header that cannot be read or parsed proves nothing, and the load reports the errors
+//! of its source.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -18,18 +19,19 @@ use ossc_origin::Client;
 const FIRST_BYTES: u64 = 64 << 10;
 /// Each further request is at least this many times as large.
 const GROWTH: u64 = 4;
-/// How long a start waits for one header. The load has its own ways around a stalled request.
+/// Timeout for one header. The load itself recovers from a stalled request in other ways.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Describes the first such file among these objects, except for those of which `model_dir` has had all bytes.
+/// Describes the first truncated file among these objects. Skips those that were once complete in `model_dir`.
 pub(super) async fn find(
     client: &Client,
     model_dir: &Path,
     objects: impl Iterator<Item = &Object>,
 ) -> Option<String> {
-    // Reads all ready files.
+    // Lazy, because it reads all ready files.
     let known = LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
     let new = objects.filter(|object| is_model_file(&object.name) && !known.contains(object.etag.as_str()));
+
     let checks = stream::iter(new).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));
     let faults: Vec<_> = checks.buffered(MAX_PARALLEL_REQUESTS).collect().await;
     faults.into_iter().find_map(|fault| fault.ok()?)
