@@ -36,7 +36,8 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
         && dir.is_some_and(|dir| File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk));
     let mut found = Vec::new();
     if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
-        found = of_disk(missing, memory::dirty_limit().filter(|_| !is_measured));
+        let dirty_limit = memory::dirty_limit();
+        found = of_disk(missing, if is_measured { None } else { dirty_limit });
     }
 
     // Bridges, tunnels and the links of containers have no device.
@@ -60,14 +61,26 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
 
 fn of_disk(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
-    let dirty = dirty_limit.filter(|limit| total > *limit).map(|limit| {
-        format!("beyond the kernel's dirty limit of {}, the load is no faster than the disk", ByteSize(limit))
-    });
-    let file =
-        missing.iter().max().filter(|bytes| **bytes >= LARGE.max(total / FILES_FOR_LINK)).map(|bytes| {
-            format!("one file needs {}, and a file on a disk takes only 1 to 3 GB/s", ByteSize(*bytes))
-        });
-    dirty.into_iter().chain(file).map(|seen| (seen, IN_MEMORY)).collect()
+    let mut found = Vec::new();
+
+    if let Some(limit) = dirty_limit
+        && total > limit
+    {
+        let seen = format!(
+            "beyond the kernel's dirty limit of {}, the load is no faster than the disk",
+            ByteSize(limit)
+        );
+        found.push((seen, IN_MEMORY));
+    }
+
+    if let Some(&largest) = missing.iter().max()
+        && largest >= LARGE.max(total / FILES_FOR_LINK)
+    {
+        let seen =
+            format!("one file needs {}, and a file on a disk takes only 1 to 3 GB/s", ByteSize(largest));
+        found.push((seen, IN_MEMORY));
+    }
+    found
 }
 
 #[cfg(test)]

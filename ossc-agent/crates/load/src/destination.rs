@@ -67,14 +67,16 @@ impl Destination {
             }
             named @ (Self::Directory(_) | Self::HubCache { .. } | Self::CompleteCache { .. }) => {
                 named.create_for_caller(spec);
-                named.open().map(|_| named)
+                named.open()?;
+                Ok(named)
             }
         }
     }
 
     /// Creates the model directory on behalf of the user who ran sudo, if any.
     pub(super) fn create_for_caller(&self, spec: &LoadSpec) {
-        if let (Self::Directory(model_dir), Some(caller)) = (self, spec.caller)
+        if let Self::Directory(model_dir) = self
+            && let Some(caller) = spec.caller
             && let Err(error) = create_for(caller, model_dir)
         {
             tracing::debug!(event = "model_dir_not_given", %error, "cannot create the model directory for its user");
@@ -126,7 +128,8 @@ impl Destination {
 
     /// Creates and opens the model directory, if another user can change where its path leads.
     pub fn open(&self) -> Result<Option<fs::File>> {
-        Ok(self.target().map(ossc_hub_cache::open_model_dir).transpose()?)
+        let Some(cache) = self.target() else { return Ok(None) };
+        Ok(Some(ossc_hub_cache::open_model_dir(cache)?))
     }
 
     /// The version that offline programs find, for [`Self::close`].

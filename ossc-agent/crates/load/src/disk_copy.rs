@@ -48,9 +48,11 @@ pub(crate) fn missing_bytes(stored: &ModelFiles) -> u64 {
 
 /// Checks that the disk can store the bytes that `stored` lacks, once an earlier version frees `replaced_bytes`.
 pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) -> Result<(), NoCopy> {
-    let (missing, folder) = (missing_bytes(stored), File::open(stored.model_dir()).ok());
+    let missing = missing_bytes(stored);
+    let folder = File::open(stored.model_dir()).ok();
     let is_overlay = || folder.iter().flat_map(FileSystem::of).any(|it| it.name() == "overlayfs");
-    let space = folder.iter().flat_map(FreeSpace::of).next();
+
+    let space = folder.as_ref().and_then(|folder| FreeSpace::of(folder).ok());
     let free = space.and_then(|space| space.bytes).unwrap_or(u64::MAX).saturating_add(replaced_bytes);
     let reserve = space.map_or(0, |space| space.total / 100 * RESERVE_PERCENT);
 
@@ -73,10 +75,12 @@ pub(crate) struct Transfer {
 
 /// Whether the link would have delivered the bytes of a copy clearly sooner. `None` if the transfers are too small.
 fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
-    (copy.bytes.min(download.bytes) >= MIN_SAMPLE_BYTES).then(|| {
-        let by_link = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
-        copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > by_link * 1.1
-    })
+    if copy.bytes.min(download.bytes) < MIN_SAMPLE_BYTES {
+        return None;
+    }
+
+    let link_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
+    Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > link_seconds * 1.1)
 }
 
 /// The file whose existence marks the disk of a model directory as slow.
@@ -86,11 +90,14 @@ pub(crate) fn record_path(model_dir: &Path) -> PathBuf {
 
 /// Records how the copy compares with the download. Without a record, a later start only reads the disk.
 pub(crate) fn record_speed(model_dir: &Path, copy: Transfer, download: Transfer) {
-    match is_slower(copy, download) {
-        Some(true) => File::create_new(record_path(model_dir)).map(drop).ok(),
-        Some(false) => ignore_missing(fs::remove_file(record_path(model_dir))).ok(),
-        None => None,
-    };
+    let Some(is_slow) = is_slower(copy, download) else { return };
+
+    // The record only affects the speed of later starts, so errors are ignored.
+    if is_slow {
+        File::create_new(record_path(model_dir)).ok();
+    } else {
+        ignore_missing(fs::remove_file(record_path(model_dir))).ok();
+    }
 }
 
 /// Whether the last copy into this directory was slower than its download.

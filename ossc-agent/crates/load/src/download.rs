@@ -43,7 +43,8 @@ pub async fn download<O: DownloadObserver>(
     observer: &mut O,
     monitor: &mut dyn DownloadMonitor,
 ) -> Result<Download> {
-    let (observers, mut demanded) = (monitor.observers(), Vec::new());
+    let observers = monitor.observers();
+    let mut demanded = Vec::new();
     let trace = LoadTrace::start(&observers);
 
     let policy = spec.wait_mode.policy();
@@ -62,14 +63,18 @@ pub async fn download<O: DownloadObserver>(
             }
         })?;
         offer(observer, &mut plan).await?;
-        let (destination, readers) = (plan.destination.clone(), Ungated::default());
+
+        let destination = plan.destination.clone();
+        let readers = Ungated::default();
         let started = trace.step("lay out", Box::pin(start(plan, &readers, monitor)));
         let started = unless_ended(observer, &mut demanded, started).await;
         monitor.fetched();
 
         let error = match started {
             Some(Ok(ControlFlow::Break((download, objects)))) => {
-                objects.iter().for_each(|object| observer.completed(object));
+                for object in &objects {
+                    observer.completed(object);
+                }
                 trace.end(&download.progress, 0);
                 return Ok(download);
             }
@@ -89,13 +94,16 @@ pub async fn download<O: DownloadObserver>(
                     result => return result,
                 }
             }
-            ended => ended.and_then(Result::err),
+            Some(Err(error)) => Some(error),
+            None => None,
         };
 
         monitor.ended();
         destination.release(None);
         let Some(error) = error else { return Ok(Download::default()) };
-        if let Some(cache) = destination.cache().filter(|_| policy.client.is_online())
+
+        if let Some(cache) = destination.cache()
+            && policy.client.is_online()
             && matches!(error, Error::ModelDir(NoSpace { .. }))
         {
             // Best effort: the hub's client reports the error if space is still short.
@@ -122,7 +130,9 @@ async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Res
     let Listing { objects, excluded, hub, .. } = &mut plan.listing;
     let claimed: HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
     for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
-        hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
+        if let Some(hub) = hub {
+            hub.of_client.push(object.clone());
+        }
         excluded.push(object);
     }
     Ok(())

@@ -134,7 +134,9 @@ impl Load {
 
     /// Leaves the blocks that this node owns to its peers, which it still serves.
     pub fn drain_peers(&self) {
-        self.peers.iter().for_each(Peers::drain);
+        if let Some(peers) = &self.peers {
+            peers.drain();
+        }
     }
 
     /// Waits for the uploads in flight, and then stops the exchange with peers.
@@ -151,7 +153,8 @@ impl Load {
     /// # Errors
     /// If incomplete files cannot be hidden.
     pub fn undo(self, is_takeover: bool) -> Result<()> {
-        let (destination, model) = (self.placement.destination.clone(), Arc::clone(&self.placement.model));
+        let destination = self.placement.destination.clone();
+        let model = Arc::clone(&self.placement.model);
         drop(self);
         destination.undo(&model, is_takeover)
     }

@@ -25,6 +25,7 @@ use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, OpenReport, OtherFile, StartOptions};
 use ossc_origin::{Client, Observers};
+use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
@@ -55,7 +56,8 @@ pub(crate) async fn lay_out(
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
     // A file may take a second descriptor for its journal.
-    let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
+    let descriptor_budget = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
+
     let shards = ShardCheck::of(spec, destination, &listing);
     let start = match destination.open()? {
         None => start,
@@ -77,7 +79,7 @@ pub(crate) async fn lay_out(
         keep_edited,
         objects_from: if is_recorded { ObjectsFrom::Records } else { ObjectsFrom::Listing },
         locations: locations(spec),
-        descriptors: kept.filter(|_| !has_descriptors),
+        descriptors: if has_descriptors { None } else { descriptor_budget },
         owner: spec.caller,
         in_memory,
         is_sparse: spec.wait_mode.policy().is_sparse,
@@ -87,7 +89,7 @@ pub(crate) async fn lay_out(
 
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
     // Peers must not receive bytes that a user of this machine provided.
-    let cache = destination.cache().filter(|_| spec.peers.is_none()).cloned();
+    let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
     let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
         if let Some(cache) = &cached_copy {
@@ -106,8 +108,10 @@ pub(crate) async fn lay_out(
     if !names_objects {
         log_other_models(&model.report().of_other_urls);
     }
+
+    let stand_in = if in_memory { model.stand_in(cold_files)? } else { None };
     Ok(Layout {
-        stand_in: in_memory.then(|| model.stand_in(cold_files)).transpose()?.flatten(),
+        stand_in,
         model: Arc::new(model),
         destination: destination.clone(),
         shards,
@@ -164,10 +168,17 @@ pub(crate) enum PeerUse {
 impl Layout {
     /// Starts the threads that fetch and verify the files. If that fails, undoes the layout.
     pub(crate) fn start(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let (model, destination, is_takeover) =
-            (Arc::clone(&self.model), self.destination.clone(), options.is_takeover);
-        self.fetch(spec, client, options)
-            .or_else(|error| destination.undo(&model, is_takeover).and(Err(error)))
+        let model = Arc::clone(&self.model);
+        let destination = self.destination.clone();
+        let is_takeover = options.is_takeover;
+
+        match self.fetch(spec, client, options) {
+            Ok(load) => Ok(load),
+            Err(error) => {
+                destination.undo(&model, is_takeover)?;
+                Err(error)
+            }
+        }
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
@@ -178,38 +189,15 @@ impl Layout {
             None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
         };
         crate::medium::interleave(spec, &model);
-        if !has_descriptors && spec.peers.is_some() {
-            tracing::warn!(
-                event = "peers_unavailable",
-                "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
-            );
-        }
-        let peers = match (options.peers != PeerUse::Off && has_descriptors)
-            .then(|| peer_bridge::start(spec, &model, options.observers.audit.clone()))
-        {
-            Some(Err(error)) if options.peers == PeerUse::Optional => {
-                tracing::warn!(
-                    event = "peers_unavailable",
-                    error = error_chain(&error),
-                    "downloading without peers"
-                );
-                None
-            }
-            started => started.transpose()?.flatten(),
-        };
-        for file in stored.files().iter().filter(|file| client.is_executable(file.object())) {
-            // Some file systems dictate the mode.
-            file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
-        }
-        let files = model.files().iter().filter(|file| file.lacks_bytes());
-        let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
-        let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
-        for (seen, advice) in bottlenecks::find(spec, directory, &missing, false) {
-            tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
-        }
+
+        let peers = start_peers(spec, &model, &options, has_descriptors)?;
+        mark_executables(&stored, &client);
+        log_bottlenecks(spec, &model, medium);
+
         let pending = PendingFiles::of(&model);
         let (event_sender, events) = unbounded_channel();
-        let (requests, source) = (client.metrics(), (!options.is_recorded).then(|| client.clone()));
+        let requests = client.metrics();
+        let source = if options.is_recorded { None } else { Some(client.clone()) };
         let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
         let fetcher = Fetcher::start(
             &ossc_fetch::Config { has_copy, ..options.settings },
@@ -232,8 +220,8 @@ impl Layout {
         let policy = spec.wait_mode.policy();
         let OpenReport { replaced, unlisted, .. } = stored.report();
         let size_of = |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |about| about.len());
-        let no_copy =
-            disk_copy::check(spec.copy_rule, &stored, replaced.iter().chain(unlisted).map(size_of).sum());
+        let replaced_bytes = replaced.iter().chain(unlisted).map(size_of).sum();
+        let no_copy = disk_copy::check(spec.copy_rule, &stored, replaced_bytes);
         let placement = Placement { destination, model: stored, hub, policy, locks: None };
 
         let (cancel_sender, cancellations) = unbounded_channel();
@@ -263,7 +251,56 @@ impl Layout {
     }
 }
 
-/// Whether an earlier load has left blocks on the disk that an anonymous file can take.
+/// Starts the exchange with peers, if it is configured and `options` allow it.
+fn start_peers(
+    spec: &LoadSpec,
+    model: &ModelFiles,
+    options: &FetchOptions,
+    has_descriptors: bool,
+) -> Result<Option<Peers>> {
+    if !has_descriptors && spec.peers.is_some() {
+        tracing::warn!(
+            event = "peers_unavailable",
+            "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
+        );
+    }
+    if options.peers == PeerUse::Off || !has_descriptors {
+        return Ok(None);
+    }
+
+    match peer_bridge::start(spec, model, options.observers.audit.clone()) {
+        Err(error) if options.peers == PeerUse::Optional => {
+            tracing::warn!(
+                event = "peers_unavailable",
+                error = error_chain(&error),
+                "downloading without peers"
+            );
+            Ok(None)
+        }
+        started => started,
+    }
+}
+
+/// Sets the mode of the files that are executable at their source.
+fn mark_executables(stored: &ModelFiles, client: &Client) {
+    for file in stored.files().iter().filter(|file| client.is_executable(file.object())) {
+        // Some file systems dictate the mode.
+        file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
+    }
+}
+
+/// Warns about the limits of this machine that will slow the load.
+fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
+    let files = model.files().iter().filter(|file| file.lacks_bytes());
+    let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
+    let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
+
+    for (seen, advice) in bottlenecks::find(spec, directory, &missing, false) {
+        tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
+    }
+}
+
+/// Whether an earlier load left blocks on disk that an anonymous file can reuse.
 pub(super) fn has_blocks_on_disk(model: &ModelFiles, stored: &ModelFiles) -> bool {
     model
         .files()
@@ -307,7 +344,9 @@ fn log_report(report: &OpenReport, started: Instant) {
         ms = millis(started.elapsed()),
         "files laid out"
     );
-    let (replaced, removed) = (report.replaced.len(), &report.unlisted);
+
+    let replaced = report.replaced.len();
+    let removed = &report.unlisted;
     if replaced + removed.len() > 0 {
         tracing::warn!(
             event = "update_started",

@@ -123,13 +123,15 @@ fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
 /// Lists the objects in the buckets, or in the repository of a hub.
 pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnect) -> Result<Listing> {
     let connections = preconnect.connections(spec);
-    let (began, opened) = (Instant::now(), *connections.end());
+    let began = Instant::now();
+    let opened = *connections.end();
     let select = async {
         let mut listing = client.list_and_connect(connections).await?;
         if listing.objects.iter().any(Object::is_layer) {
             return Ok((None, listing));
         }
-        Ok::<_, Error>((HubFiles::select(spec, client, &mut listing).await?, listing))
+        let hub = HubFiles::select(spec, client, &mut listing).await?;
+        Ok::<_, Error>((hub, listing))
     };
 
     let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
@@ -138,7 +140,8 @@ pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnec
 
     // Small objects need more connections, which are opened while the files are laid out.
     if opened > 0 && spec.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
-        let (bytes, count) = (total_size(&listing.objects), listing.objects.len());
+        let bytes = total_size(&listing.objects);
+        let count = listing.objects.len();
         let wanted =
             distant_connections(spec, bytes / count.max(1) as u64).min(count.try_into().unwrap_or(u32::MAX));
         if wanted > opened {
@@ -147,7 +150,9 @@ pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnec
     }
 
     if let Some(folder) = spec.volume.as_ref().and_then(|volume| volume.folder.as_ref()) {
-        listing.objects.iter_mut().for_each(|object| object.name = format!("{folder}/{}", object.name));
+        for object in &mut listing.objects {
+            object.name = format!("{folder}/{}", object.name);
+        }
     }
     Ok(Listing { objects: listing.objects, excluded: listing.excluded, hub, ..Listing::default() })
 }
@@ -180,12 +185,12 @@ pub(crate) fn use_layer_indexes(client: &Client, model_dir: &Path) {
 /// The locations of all sources of the model.
 #[must_use]
 pub fn locations(spec: &LoadSpec) -> Vec<Location> {
-    let of = |source: &ossc_origin::Config| Location {
+    let location_of = |source: &ossc_origin::Config| Location {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),
         // `--offline` also accepts models loaded by a release that recorded no URL.
         needs_url: source.revision.is_some() && !spec.offline,
     };
-    spec.sources.iter().map(of).collect()
+    spec.sources.iter().map(location_of).collect()
 }

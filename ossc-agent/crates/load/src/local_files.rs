@@ -16,9 +16,9 @@ impl Plan<'_> {
     /// # Errors
     /// If the load of the files is unfinished, or they have only some shards of a series.
     pub fn use_local_files(self) -> Result<()> {
-        let (Destination::Directory(model_dir), objects) = (&self.destination, &self.listing.objects) else {
-            return Ok(());
-        };
+        let Destination::Directory(model_dir) = &self.destination else { return Ok(()) };
+        let objects = &self.listing.objects;
+
         // The state may be another user's, or that of a running update.
         let Ok(false) = roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) else {
             return Ok(());

@@ -109,9 +109,11 @@ impl MemoryFacts {
     pub fn of(spec: &LoadSpec, missing: u64) -> Self {
         let model_dir = &spec.files.model_dir;
         let space = space_of(model_dir);
-        let hidden =
+        let incoming =
             fs::read_dir(model_dir.join(STATE_DIR).join(INCOMING_DIR)).into_iter().flatten().flatten();
-        let hidden: u64 = hidden.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
+        let hidden: u64 = incoming.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
+        let is_tmpfs = space.is_some_and(|space| space.is_memory);
+
         let program = &spec.program_memory;
         let limits = [program.job_limit, numa_nodes(spec).and_then(|nodes| nodes.free_memory())];
 
@@ -125,8 +127,7 @@ impl MemoryFacts {
                 .and_then(|space| space.bytes)
                 .map_or(u64::MAX, |free| free.saturating_add(hidden)),
             hidden,
-            dirty_limit: (!space.is_some_and(|space| space.is_memory))
-                .then(|| memory::dirty_limit().unwrap_or(u64::MAX)),
+            dirty_limit: if is_tmpfs { None } else { Some(memory::dirty_limit().unwrap_or(u64::MAX)) },
             free_memory: memory::free_memory().map_or(0, |free| free.reclaimable),
             program_limit: limits.into_iter().flatten().min().unwrap_or(u64::MAX),
             usage: program.usage,
@@ -153,7 +154,8 @@ impl MemoryFacts {
     /// # Errors
     /// If the model directory is on a tmpfs with room for the model, and the memory is too small.
     pub fn check_tmpfs(self) -> Result<()> {
-        let (need, have) = (self.missing.saturating_sub(self.hidden), self.free_memory);
+        let need = self.missing.saturating_sub(self.hidden);
+        let have = self.free_memory;
         let is_too_large =
             self.dirty_limit.is_none() && self.missing <= self.free_space && (1..need).contains(&have);
         if is_too_large { Err(Error::TmpfsBeyondLimit { need, have }) } else { Ok(()) }

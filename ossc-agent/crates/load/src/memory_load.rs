@@ -95,7 +95,8 @@ impl Plan<'_> {
 
     /// The names of the large files that the load will certainly fetch. Another program's files are compared first.
     fn large_missing_files(&self) -> HashSet<String> {
-        let (listing, model_dir) = (&self.listing, self.destination.model_dir());
+        let listing = &self.listing;
+        let model_dir = self.destination.model_dir();
         let large = listing.objects.iter().filter(|it| is_large(it)).map(|object| object.name.clone());
         if listing.hub.is_some() || update::is_first_load(model_dir, &listing.objects) {
             return large.collect();

@@ -100,14 +100,20 @@ impl PendingFiles {
                 self.incomplete.remove(&id);
                 self.refused.remove(&id);
                 let file = self.model.file(id)?;
-                let (name, bytes) = (file.name(), ByteSize(file.size()));
+                let name = file.name();
+                let bytes = ByteSize(file.size());
                 tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
-                return Some(Arc::clone(file));
+                Some(Arc::clone(file))
             }
-            Event::Refused(id, why) => self.refused.insert(id, why),
-            Event::Failed(id, failure) => self.refused.insert(id, failure.error_chain()),
-        };
-        None
+            Event::Refused(id, why) => {
+                self.refused.insert(id, why);
+                None
+            }
+            Event::Failed(id, failure) => {
+                self.refused.insert(id, failure.error_chain());
+                None
+            }
+        }
     }
 
     /// Gives up on all files if the fetcher made no progress for too long. Call this several times a second.
@@ -126,7 +132,8 @@ impl PendingFiles {
             (false, true) => timeouts.within_file,
         };
         if self.last_activity.1.elapsed() >= timeout {
-            let (seconds, cause) = (timeout.as_secs(), failure.cause);
+            let seconds = timeout.as_secs();
+            let cause = failure.cause;
             let why = format!("no byte has arrived for {seconds} s (--reader-timeout): {cause}");
             for file in &self.incomplete {
                 self.refused.entry(*file).or_insert_with(|| why.clone());

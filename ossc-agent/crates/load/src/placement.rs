@@ -52,12 +52,10 @@ impl Placement {
 
         let mut ids = self.model.show_placeholders()?;
         for file in self.model.files().iter().filter(|file| file.is_visible() && file.keeps_descriptor()) {
-            let about = file.open()?.metadata()?;
-            let modified = [about.mtime(), about.mtime_nsec()];
-            ids.insert(
-                ColdFile { device: about.dev(), inode: about.ino(), modified }.to_string().into(),
-                file.id(),
-            );
+            let metadata = file.open()?.metadata()?;
+            let modified = [metadata.mtime(), metadata.mtime_nsec()];
+            let cold_file = ColdFile { device: metadata.dev(), inode: metadata.ino(), modified };
+            ids.insert(cold_file.to_string().into(), file.id());
         }
 
         if let Some(hub) = &self.hub {
@@ -81,7 +79,10 @@ impl Placement {
 
     /// Releases a complete file to that client. After an error, the client fetches the file itself.
     pub fn unlock(&mut self, file: &File) -> Result<()> {
-        Ok(self.locks.as_mut().map_or(Ok(()), |locks| locks.release_file(file))?)
+        if let Some(locks) = &mut self.locks {
+            locks.release_file(file)?;
+        }
+        Ok(())
     }
 
     /// Opens the model's files that are at the destination but not in the load. Returns their names and sizes, too.
@@ -91,20 +92,26 @@ impl Placement {
 
     /// Puts a complete, visible file into the hub cache, if that is its destination.
     pub fn place(&self, file: &File) -> Result<()> {
-        Ok(self
-            .destination
-            .target()
-            .map_or(Ok(()), |cache| ossc_hub_cache::place_file(cache, file).map(drop))?)
+        if let Some(cache) = self.destination.target() {
+            ossc_hub_cache::place_file(cache, file)?;
+        }
+        Ok(())
     }
 
     /// Removes a file's name from the model directory, if its destination is elsewhere.
     pub fn unstage(&self, file: &File) -> Result<()> {
-        Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
+        if let Some(cache) = self.destination.target() {
+            ossc_hub_cache::unstage(cache, file)?;
+        }
+        Ok(())
     }
 
     /// Undoes [`Self::place`], before the file is evicted.
     pub fn take_back(&self, file: &File) -> Result<()> {
-        Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
+        if let Some(cache) = self.destination.target() {
+            ossc_hub_cache::take_back(cache, file)?;
+        }
+        Ok(())
     }
 
     /// Finalizes a version whose files are all complete. After a failure, the end of the load retries.
@@ -128,7 +135,9 @@ impl Placement {
 
     /// Handles the files as `end` requires. The locks of a hub's client are released last.
     pub(super) fn finish(self, end: End, readers: &[u32]) -> Result<()> {
-        let (Self { destination, model, .. }, (version, rest)) = (&self, end.steps(self.policy.client));
+        let Self { destination, model, .. } = &self;
+        let (version, rest) = end.steps(self.policy.client);
+
         let saved = model.persist();
         match version {
             Version::Confirm => self.confirm(),

@@ -117,8 +117,10 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
         _ => listing::connect(spec, observers.clone())?,
     };
     let planner = Planner { spec, purpose, client, observers, started };
-    let (excluded, is_listed) = (RefCell::default(), Cell::new(false));
-    // On the heap, because the futures of a download would nest deeper than the compiler allows.
+
+    let excluded = RefCell::default();
+    let is_listed = Cell::new(false);
+    // Boxed, because the futures of a download would otherwise nest deeper than the compiler allows.
     let ask = Box::pin(async {
         let listing = listing::list_source(spec, &planner.client, planner.preconnect()).await?;
         is_listed.set(true);
@@ -167,7 +169,8 @@ impl<'a> Plan<'a> {
     /// Carries out the plan's rollback, if any. Returns the plan for the files that are visible afterwards.
     pub(crate) fn roll_back(mut self) -> Result<Self> {
         let Some(Rollback { cause }) = self.rollback.take() else { return Ok(self) };
-        let (spec, destination) = (self.planner.spec, &self.destination);
+        let spec = self.planner.spec;
+        let destination = &self.destination;
         destination.roll_back_abandoned(spec);
 
         let listing = match cause {
@@ -209,7 +212,9 @@ impl<'a> Plan<'a> {
 impl<'a> Planner<'a> {
     /// Which copies each entry point may fall back to.
     fn rules(&self) -> Rules {
-        let (spec, policy, strict) = (self.spec, self.spec.wait_mode.policy(), Rules::default());
+        let spec = self.spec;
+        let policy = spec.wait_mode.policy();
+        let strict = Rules::default();
         let lenient = Rules {
             accepts_outage: true,
             accepts_empty_source: true,
@@ -273,7 +278,9 @@ impl<'a> Planner<'a> {
 
     /// Fails if the start is pinned to a version other than the listed one.
     fn check_pinned(&self, listing: &Listing) -> Result<()> {
-        let (spec, Listing { objects, excluded, hub, .. }) = (self.spec, listing);
+        let spec = self.spec;
+        let Listing { objects, excluded, hub, .. } = listing;
+
         // Without ossc, an offline program reads the version that the cache has.
         let keeps_cache = spec.hub_client() == HubClient::Offline
             && hub
@@ -281,8 +288,11 @@ impl<'a> Planner<'a> {
                 .is_some_and(|hub| hub.replaces_version(objects, excluded) && hub.has_whole_version())
             && recorded::complete_listing(spec, &Destination::of(spec))?.is_some();
         let is_pinned = recorded::is_pinned_version(spec, &Vec::from_iter(listing.all_objects().cloned()));
+        if is_pinned && !keeps_cache {
+            return Ok(());
+        }
+
         match spec.volume {
-            _ if is_pinned && !keeps_cache => Ok(()),
             Some(_) => Err(Error::VolumeChanged { url: spec.urls() }),
             None => Err(Error::VersionChanged { url: spec.urls() }),
         }
@@ -290,11 +300,14 @@ impl<'a> Planner<'a> {
 
     /// Finds the destination of a listing. Layers that were already unpacked there are replaced by their files.
     async fn place(&self, mut listing: Listing) -> Result<Candidate> {
-        let (spec, client) = (self.spec, &self.client);
+        let spec = self.spec;
+        let client = &self.client;
         let destination = match self.purpose {
             Purpose::Download(target) | Purpose::DryRun(target) => {
                 // A program fetches what it needs of these files.
-                if let Some(hub) = listing.hub.as_mut().filter(|_| spec.wait_mode == WaitMode::User) {
+                if spec.wait_mode == WaitMode::User
+                    && let Some(hub) = &mut listing.hub
+                {
                     hub.add_tool_files(spec, &mut listing.objects, &mut listing.excluded);
                 }
                 target::resolve(spec, target, &mut listing.objects)
@@ -343,7 +356,8 @@ impl<'a> Planner<'a> {
 
     /// Finds the local version that fits `basis`. `excluded` lists the source's objects that patterns leave out.
     fn find_copy(&self, basis: Basis, excluded: &[Object]) -> Result<Option<Candidate>> {
-        let (spec, destination) = (self.spec, self.destination());
+        let spec = self.spec;
+        let destination = self.destination();
         let is_takeover = matches!(self.purpose, Purpose::Agent(Agent { is_takeover: true, .. }));
 
         let listing = match (self.purpose, basis) {
@@ -387,7 +401,7 @@ impl<'a> Planner<'a> {
     /// Turns a choice into a plan.
     fn adopt(self, Choice { version, basis, cause }: Choice<Candidate, Error>) -> Plan<'a> {
         let Candidate { listing, destination, needs_rollback } = version;
-        if let Some(cause) = cause.as_ref().filter(|_| !needs_rollback) {
+        if !needs_rollback && let Some(cause) = &cause {
             self.log_copy(basis, cause);
         }
 
@@ -403,7 +417,9 @@ impl<'a> Planner<'a> {
 
     /// Logs why the start uses a version other than the source's.
     fn log_copy(&self, basis: Basis, cause: &Error) {
-        let (spec, error) = (self.spec, error_chain(cause));
+        let spec = self.spec;
+        let error = error_chain(cause);
+
         match basis {
             // The other agent may have credentials or a route that this process lacks.
             Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(

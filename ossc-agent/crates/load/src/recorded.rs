@@ -31,8 +31,11 @@ pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
         Some(_) => ossc_modeldir::recorded_objects(model_dir).ok()?,
         None => objects(spec, model_dir, None).ok()?,
     };
-    (spec.version.is_some() && is_pinned_version(spec, &objects))
-        .then(|| Listing { objects, ..Listing::default() })
+
+    if spec.version.is_none() || !is_pinned_version(spec, &objects) {
+        return None;
+    }
+    Some(Listing { objects, ..Listing::default() })
 }
 
 /// The load's pinned version, if its disk copy is complete. A reboot leaves nothing else of a model in memory.
@@ -77,7 +80,8 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
         destination.cache().is_none()
             && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
     };
-    Ok((is_copied(spec, destination, missing.clone())? || are_intact()).then_some(listing))
+    let is_complete = is_copied(spec, destination, missing.clone())? || are_intact();
+    Ok(is_complete.then_some(listing))
 }
 
 /// The model as an earlier load recorded it.
@@ -86,10 +90,16 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
     let Some(cache) = destination.cache() else {
         return objects(spec, destination.model_dir(), copy_dir).map(Listing::recorded);
     };
-    let (model_dir, mut excluded) = (cache.model_dir(), Vec::new());
-    let mut objects = match model_dir.is_dir().then(|| objects(spec, &model_dir, copy_dir)) {
-        None | Some(Err(Error::NothingRecorded { .. })) => Vec::new(),
-        Some(objects) => objects?,
+
+    let model_dir = cache.model_dir();
+    let mut excluded = Vec::new();
+    let mut objects = if model_dir.is_dir() {
+        match objects(spec, &model_dir, copy_dir) {
+            Err(Error::NothingRecorded { .. }) => Vec::new(),
+            recorded => recorded?,
+        }
+    } else {
+        Vec::new()
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
         // Only a download fetches these files, and the learned order belongs to the model without them.

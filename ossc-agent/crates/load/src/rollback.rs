@@ -11,11 +11,13 @@ use ossc_spec::LoadSpec;
 use crate::destination::Destination;
 use crate::listing;
 
+/// Stands for readers whose process ID is unknown, such as those in another PID namespace. They always count as alive.
+pub(crate) const UNKNOWN_PID: u32 = 0;
+
 impl Destination {
     /// Finds a running process among `readers`, or among those that read an earlier attempt at the update.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
-        // A reader in another pid namespace has the number 0.
-        let own = readers.iter().copied().find(|pid| *pid == 0 || ossc_sys::procfs::is_alive(*pid));
+        let own = readers.iter().copied().find(|pid| *pid == UNKNOWN_PID || ossc_sys::procfs::is_alive(*pid));
         own.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
     }
 
@@ -38,7 +40,8 @@ impl Destination {
         }
         if let Some(pid) = self.living_reader(readers) {
             self.add_readers(model, readers);
-            return log_reader(pid);
+            log_reader(pid);
+            return;
         }
         log_failure(model.roll_back_update());
     }
@@ -46,7 +49,9 @@ impl Destination {
     /// The objects that a rollback would restore, if an earlier load abandoned an update of this URL. While a program
     /// that read the update is alive, only `--offline` returns to them. Writes nothing.
     pub(crate) fn version_before_abandoned_update(&self, spec: &LoadSpec) -> Option<Vec<Object>> {
-        if let Some(pid) = self.living_reader(&[]).filter(|_| !spec.offline) {
+        if let Some(pid) = self.living_reader(&[])
+            && !spec.offline
+        {
             log_reader(pid);
             return None;
         }
@@ -100,7 +105,7 @@ impl Destination {
 fn log_reader(pid: u32) {
     tracing::warn!(
         event = "earlier_version_hidden",
-        pid = (pid != 0).then_some(pid),
+        pid = (pid != UNKNOWN_PID).then_some(pid),
         "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop that program \
          and start with --offline to return to the earlier version"
     );

@@ -37,16 +37,23 @@ impl<'a> Seed<'a> {
         } else {
             plan(spec, Purpose::Comparison, Observers::default()).await.ok()
         };
-        let listing =
-            planned.map_or_else(|| recorded::listing(spec, &Destination::of(spec)), |it| Ok(it.listing))?;
+        let listing = match planned {
+            Some(plan) => plan.listing,
+            None => recorded::listing(spec, &Destination::of(spec))?,
+        };
         Ok(Self { spec, listing: Some(listing) })
     }
 
     /// Starts serving. Returns `None` while a load holds the model directory, or a file is missing.
     pub fn start(&mut self) -> Result<Option<Peers>> {
-        let (spec, model_dir) = (self.spec, &self.spec.files.model_dir);
+        let spec = self.spec;
+        let model_dir = &spec.files.model_dir;
         let is_loading = UsageLock::is_held(model_dir) || ossc_modeldir::is_locked(model_dir);
-        let (Some(peers), false) = (&spec.peers, is_loading) else { return Ok(None) };
+        let Some(peers) = &spec.peers else { return Ok(None) };
+        if is_loading {
+            return Ok(None);
+        }
+
         let records = ossc_modeldir::file_records(model_dir).unwrap_or_default();
         let records =
             records.iter().filter(|it| it.is_complete()).map(|it| (it.object().name.as_str(), it)).collect();
@@ -54,7 +61,9 @@ impl<'a> Seed<'a> {
             Some(listing) => open_in_cache(spec, listing, &records),
             None => open_in_directory(spec, &records),
         };
-        Ok(files.map(|files| Peers::seed(peers, &peer_bridge::buckets(spec), files)).transpose()?)
+        let Some(files) = files else { return Ok(None) };
+
+        Ok(Some(Peers::seed(peers, &peer_bridge::buckets(spec), files)?))
     }
 }
 
@@ -62,11 +71,13 @@ impl<'a> Seed<'a> {
 type Records<'a> = HashMap<&'a str, &'a FileRecord>;
 
 fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
-    let (model_dir, mut files) = (&spec.files.model_dir, Vec::new());
+    let model_dir = &spec.files.model_dir;
+    let mut files = Vec::new();
     for object in recorded::objects(spec, model_dir, None).ok()? {
         let record = records.get(object.name.as_str())?;
-        let file = ossc_sys::user_path::open(&model_dir.join(&object.name)).ok();
-        if let Some(file) = file.filter(|file| is_unchanged(record, file)) {
+        if let Ok(file) = ossc_sys::user_path::open(&model_dir.join(&object.name))
+            && is_unchanged(record, &file)
+        {
             let (layout, crcs) = record.blocks();
             files.push(CompleteFile::new(object, layout, file, crcs));
         }

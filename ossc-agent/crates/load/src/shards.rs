@@ -74,29 +74,18 @@ impl ShardCheck {
     /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory. Warns
     /// about a gap in other numbered shards. With a `model`, reads through its descriptors, which no gate holds.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
-        let read = |name: &str| {
-            let Some(file) = model.and_then(|model| model.find(name)) else {
-                return fs::read(self.model_dir.join(name)).ok();
-            };
-            let mut bytes = vec![0; usize::try_from(file.size()).ok()?];
-            file.read_at(0, &mut bytes).ok().map(|_| bytes)
-        };
         let mut indexed = Names::new();
         let mut names = self.names.clone();
-        for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {
+
+        for index in &self.indexes {
+            let Some(bytes) = self.read_index(model, index) else { continue };
             let is_there =
                 |shard: &&String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
             let shards = shards_of(index, &bytes);
             names.extend(shards.iter().filter(is_there).cloned());
             indexed.extend(shards);
-            let single = index.strip_suffix(".index.json").filter(|single| !self.names.contains(*single));
-            if let Some(single) = single.filter(|single| self.model_dir.join(single).exists()) {
-                tracing::warn!(
-                    event = "other_file_kept",
-                    file = single,
-                    "file is not from this source, and transformers reads it instead of the shards; remove it if it is outdated"
-                );
-            }
+
+            self.warn_of_foreign_unsplit_file(index);
             match find_gap(index, &bytes, &names) {
                 Some(Gap { description, has_other_weights: true }) => tracing::warn!(
                     event = "index_without_shards",
@@ -121,6 +110,29 @@ impl ShardCheck {
             );
         }
         Ok(())
+    }
+
+    fn read_index(&self, model: Option<&ModelFiles>, name: &str) -> Option<Vec<u8>> {
+        let Some(file) = model.and_then(|model| model.find(name)) else {
+            return fs::read(self.model_dir.join(name)).ok();
+        };
+
+        let mut bytes = vec![0; usize::try_from(file.size()).ok()?];
+        file.read_at(0, &mut bytes).ok()?;
+        Some(bytes)
+    }
+
+    fn warn_of_foreign_unsplit_file(&self, index: &str) {
+        if let Some(single) = index.strip_suffix(".index.json")
+            && !self.names.contains(single)
+            && self.model_dir.join(single).exists()
+        {
+            tracing::warn!(
+                event = "other_file_kept",
+                file = single,
+                "file is not from this source, and transformers reads it instead of the shards; remove it if it is outdated"
+            );
+        }
     }
 }
 

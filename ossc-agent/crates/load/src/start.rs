@@ -55,33 +55,42 @@ pub async fn start<R: Readers>(
     if plan.uses_source() {
         listing::add_checksums(&client, plan.destination.model_dir(), &mut plan.listing.objects).await?;
     }
-    let (gating, medium) = (gating_of(purpose), choose_medium(&plan)?);
+
+    let gating = gating_of(purpose);
+    let medium = choose_medium(&plan)?;
     let in_memory = medium == Medium::Memory;
     let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
 
     let Plan { listing, destination, cold_files, .. } = plan;
     let is_recorded = listing.is_recorded;
-    let layout = lay_out(spec, &destination, listing, options, &cold_files, started).await.inspect_err(|error| {
-        if let (Error::ModelDir(NoSpace { .. }), Medium::Disk { suggests_memory: true }) = (error, medium) {
-            tracing::warn!(
-                event = "memory_suggested",
-                "the model fits into the free memory, but the program may need that itself; --in-memory loads the model there"
-            );
-        }
-    })?;
+    let laid_out = lay_out(spec, &destination, listing, options, &cold_files, started).await;
+    if let Err(Error::ModelDir(NoSpace { .. })) = &laid_out
+        && medium == (Medium::Disk { suggests_memory: true })
+    {
+        tracing::warn!(
+            event = "memory_suggested",
+            "the model fits into the free memory, but the program may need that itself; --in-memory loads the model there"
+        );
+    }
+    let layout = laid_out?;
+
     let policy = spec.wait_mode.policy();
-    let (peers, has_client, is_takeover) = match purpose {
+    let peers = match purpose {
         // The store may not be reachable.
-        Purpose::Agent(agent) if is_recorded && needs_copy(spec, &destination, &layout.model)? => {
-            (PeerUse::Off, policy.holds_locks, agent.is_takeover)
-        }
-        Purpose::Agent(agent) => (PeerUse::Required, policy.holds_locks, agent.is_takeover),
-        _ => (PeerUse::Optional, policy.client.is_online(), false),
+        Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.model)? => PeerUse::Off,
+        Purpose::Agent(_) => PeerUse::Required,
+        _ => PeerUse::Optional,
     };
-    let of_client = has_client.then(|| IdleTimeouts::for_client(spec).within_file);
+    let has_client = match purpose {
+        Purpose::Agent(_) => policy.holds_locks,
+        _ => policy.client.is_online(),
+    };
+    let is_takeover = matches!(purpose, Purpose::Agent(agent) if agent.is_takeover);
+
+    let client_timeout = has_client.then(|| IdleTimeouts::for_client(spec).within_file);
     let settings = ossc_fetch::Config {
         is_paused: peers == PeerUse::Off,
-        reader_timeout: of_client.or(spec.fetch.reader_timeout),
+        reader_timeout: client_timeout.or(spec.fetch.reader_timeout),
         ..spec.fetch.clone()
     };
     let options = FetchOptions { settings, peers, observers, is_takeover, is_recorded, medium };
@@ -101,7 +110,8 @@ impl Plan<'_> {
                 hub.prepare(objects, excluded, !*is_recorded, wanted)?
             }
             (Destination::CompleteCache { cache, .. }, _) if !objects.is_empty() => {
-                ossc_hub_cache::check_loadable(cache).map(|()| false)?
+                ossc_hub_cache::check_loadable(cache)?;
+                false
             }
             (
                 Destination::Directory(_) | Destination::HubCache { .. } | Destination::CompleteCache { .. },
@@ -120,8 +130,9 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
     if !plan.uses_source() || !plan.listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
         return Ok(plan);
     }
-    let (Planner { spec, purpose, client, .. }, destination) =
-        (plan.planner.clone(), plan.destination.clone());
+
+    let Planner { spec, purpose, client, .. } = plan.planner.clone();
+    let destination = plan.destination.clone();
     if spec.in_memory && matches!(spec.wait_mode, WaitMode::Preload(_)) && plan.listing.has_layers() {
         tracing::warn!(
             event = "in_memory_ignored",
@@ -166,7 +177,9 @@ fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) ->
             "file is incomplete, so the load cannot start offline; start without --offline"
         );
     }
-    let (incomplete, files) = (incomplete.len(), model.files().len());
+
+    let incomplete = incomplete.len();
+    let files = model.files().len();
     model.roll_back(|| ())?;
     Err(Error::IncompleteOffline { incomplete, files, model_dir: destination.model_dir().to_owned() })
 }

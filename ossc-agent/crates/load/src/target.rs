@@ -22,9 +22,8 @@ pub enum Target {
 
 /// Resolves the destination of a download. If the target is a file, renames the single object to match it.
 pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> Destination {
-    let (Some(source), target) = (spec.sources.first(), &spec.files.model_dir) else {
-        return Destination::of(spec);
-    };
+    let Some(source) = spec.sources.first() else { return Destination::of(spec) };
+    let target = &spec.files.model_dir;
     let single = match objects {
         [object] if object.key == source.prefix => Some(object),
         _ => None,
@@ -34,7 +33,9 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
         let folder = default_dir(&source.bucket, &source.prefix, source.revision.as_deref());
         return Destination::Directory(if single.is_some() { ".".into() } else { folder.into() });
     }
-    if let Some(object) = single.filter(|_| kind == Target::Path)
+
+    if kind == Target::Path
+        && let Some(object) = single
         && let Some(name) = file_name(target, &object.name)
     {
         name.clone_into(&mut object.name);
@@ -50,7 +51,7 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     let has_extension = target.extension().is_some_and(|own| Some(own) == Path::new(object).extension());
     let has_slash = target.as_os_str().as_encoded_bytes().ends_with(b"/");
     let is_file = target.metadata().map_or(has_extension && !has_slash, |found| found.is_file());
-    target.file_name()?.to_str().filter(|_| is_file)
+    if is_file { target.file_name()?.to_str() } else { None }
 }
 
 /// The default directory of a download, chosen as `git clone` does. Each tag or digest of a registry uses its own.

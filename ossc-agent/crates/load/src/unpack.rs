@@ -80,11 +80,14 @@ impl Unpacker<'_> {
         monitor: &mut dyn UnpackMonitor,
     ) -> Result<Listing> {
         let list = || Box::pin(list_source(self.spec, self.client, Preconnect::None));
-        let (layered_version, mut files, mut fetched) = (listing.layered_version.take(), None, 0);
-        // An earlier version in another directory may have some of the layers. The layout copies their files.
-        for layer in
-            listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it))
-        {
+        let layered_version = listing.layered_version.take();
+        let mut files = None;
+        let mut fetched = 0;
+
+        // An earlier version in another directory may hold some of the layers. The layout copies their files.
+        let layers =
+            listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
+        for layer in layers {
             if let Some(index) = self.spec.other_copies.iter().find_map(|other| layer_index(other, &layer.id))
             {
                 self.lock(&mut files).await?.keep_layer(&layer.id, &index, Vec::new())?;
@@ -108,7 +111,8 @@ impl Unpacker<'_> {
 
         let missing = self.missing_files(&listing).await?;
         if !missing.is_empty() {
-            let (files, mut jobs) = (self.lock(&mut files).await?, BTreeMap::new());
+            let files = self.lock(&mut files).await?;
+            let mut jobs = BTreeMap::new();
             for object in missing.iter().filter(|object| !files.has(&object.etag)) {
                 let Some(layer) = self.client.layer_of(object) else { continue };
                 let job = jobs.entry(layer.id.clone()).or_insert(Job { layer, wanted: None });
@@ -116,7 +120,9 @@ impl Unpacker<'_> {
             }
             fetched += self.unpack(files, jobs, monitor).await?;
         }
-        if let Some(version) = layered_version.filter(|_| self.spec.version.is_some())
+
+        if let Some(version) = layered_version
+            && self.spec.version.is_some()
             && listed_version(self.model_dir, &listing.objects) != version
         {
             self.lock(&mut files).await?.record_version(&listing.objects, &version)?;
@@ -129,7 +135,9 @@ impl Unpacker<'_> {
         if let Some(files) = files {
             return Ok(Arc::clone(files));
         }
-        let (model_dir, gating) = (self.model_dir.to_owned(), self.gating);
+
+        let model_dir = self.model_dir.to_owned();
+        let gating = self.gating;
         let opened = on_thread(move || UnpackedFiles::open(&model_dir, gating)).await??;
         Ok(Arc::clone(files.insert(Arc::new(opened))))
     }
@@ -139,7 +147,9 @@ impl Unpacker<'_> {
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> =
             listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
-        let (model_dir, others) = (self.model_dir.to_owned(), self.spec.other_copies.clone());
+        let model_dir = self.model_dir.to_owned();
+        let others = self.spec.other_copies.clone();
+
         on_thread(move || {
             let mut missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
             for other in &others {
@@ -176,13 +186,17 @@ impl Unpacker<'_> {
         monitor.unpacking_started(&layers);
 
         let start = |(job, layer): (Job, &Arc<File>)| {
-            let (layer, layers, files) = (Arc::clone(layer), Arc::clone(&layers), Arc::clone(&files));
+            let layer = Arc::clone(layer);
+            let layers = Arc::clone(&layers);
+            let files = Arc::clone(&files);
             let client = self.client.clone();
             on_thread(move || unpack_layer(&job, &layer, &layers, &files, &client))
         };
         let jobs = streams::iter(jobs.into_iter().zip(layers.model.files()));
         let mut results = pin!(jobs.map(start).buffer_unordered(MAX_PARALLEL_LAYERS));
-        let (mut tick, mut failure) = (tokio::time::interval(TICK), None);
+
+        let mut tick = tokio::time::interval(TICK);
+        let mut failure = None;
         loop {
             let error = tokio::select! {
                 result = results.next() => match result {
@@ -207,7 +221,8 @@ impl Unpacker<'_> {
     }
 
     fn announce(self, bytes: u64) {
-        let (url, bytes) = (self.spec.urls(), ByteSize(bytes));
+        let url = self.spec.urls();
+        let bytes = ByteSize(bytes);
         if self.spec.wait_mode == WaitMode::User {
             tracing::info!(event = "layers_unpacking", "downloading and unpacking {bytes} of {url}");
         } else {
@@ -238,7 +253,8 @@ fn unpack_layer(
     files: &UnpackedFiles,
     client: &Client,
 ) -> Result<()> {
-    let (layer, mut last_reason) = (&job.layer, String::new());
+    let layer = &job.layer;
+    let mut last_reason = String::new();
     let is_wanted = |name: &str, etag: &str| match &job.wanted {
         Some(wanted) => wanted.contains(etag),
         None => layer.folder.is_none() || client.admits(layer, name),

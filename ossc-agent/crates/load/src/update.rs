@@ -21,6 +21,7 @@ use crate::other_users::has_earlier_weights;
 use crate::{recorded, shards};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
@@ -220,9 +221,12 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
 
     // A version in its own directory stays as it is, unless a file that it took from the previous one was outdated.
     let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
-    files.map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
-        Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
-    })
+    match files.map(|file| file.object()).find(is_changed) {
+        Some(object) => {
+            Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Lists the source again after an agent completed an update that is already visible. After a refusal, the update
@@ -261,57 +265,81 @@ pub(super) fn replaces_commit(spec: &LoadSpec, listing: &Listing) -> bool {
 
 /// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
 pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
-    let name = |object: &Object| object.name.clone();
-    let sized = |object: &Object| (name(object), object.size);
-    let mut update = Update {
+    let sized = |object: &Object| (object.name.clone(), object.size);
+    let update = Update {
         listed: listing.all_objects().filter(shards::is_uploaded).map(sized).collect(),
         excluded: listing.excluded.iter().filter(shards::is_uploaded).map(sized).collect(),
-        fetched: listing.all_objects().map(name).collect(),
+        fetched: listing.all_objects().map(|object| object.name.clone()).collect(),
         names_objects: shards::names_objects(spec, listing),
         ..Update::default()
     };
-    let (mut intact, mut outdated) = (HashMap::new(), Vec::new());
-    if let Some(hub) = &listing.hub {
-        let commit = ossc_hub_cache::cached_commit(&hub.cache).filter(|_| loader != Loader::Takeover);
-        let snapshot = commit.map(|commit| ossc_hub_cache::snapshot_dir(&hub.cache, &commit));
-        if let Some(snapshot) = &snapshot {
-            let with_size = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
-            let names = ossc_hub_cache::replaceable_files(&hub.cache, snapshot);
-            update.loaded = names.into_iter().filter_map(with_size).collect();
-        }
-        update.kept.extend(update.excluded.keys().cloned());
-        intact.extend(
-            hub.downloaded.iter().map(|it| (name(it), ossc_hub_cache::path(&hub.cache, &hub.commit, it))),
-        );
-        update.fetched.retain(|name| !intact.contains_key(name));
-        return Comparison {
-            update,
-            directory: hub.cache.folder.clone(),
-            snapshot,
-            intact,
-            outdated,
-            mixed: Vec::new(),
-        };
+
+    match &listing.hub {
+        Some(hub) => compare_with_cache(update, hub, loader),
+        None => compare_with_directory(update, spec, model_dir, listing, loader),
     }
+}
+
+/// Completes `update` with the snapshot that programs find in a hub cache.
+fn compare_with_cache(mut update: Update, hub: &HubFiles, loader: Loader) -> Comparison {
+    let snapshot = match ossc_hub_cache::cached_commit(&hub.cache) {
+        Some(commit) if loader != Loader::Takeover => Some(ossc_hub_cache::snapshot_dir(&hub.cache, &commit)),
+        _ => None,
+    };
+    if let Some(snapshot) = &snapshot {
+        let with_size = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
+        let names = ossc_hub_cache::replaceable_files(&hub.cache, snapshot);
+        update.loaded = names.into_iter().filter_map(with_size).collect();
+    }
+    update.kept.extend(update.excluded.keys().cloned());
+
+    let with_path =
+        |object: &Object| (object.name.clone(), ossc_hub_cache::path(&hub.cache, &hub.commit, object));
+    let intact: HashMap<_, _> = hub.downloaded.iter().map(with_path).collect();
+    update.fetched.retain(|name| !intact.contains_key(name));
+
+    Comparison {
+        update,
+        directory: hub.cache.folder.clone(),
+        snapshot,
+        intact,
+        outdated: Vec::new(),
+        mixed: Vec::new(),
+    }
+}
+
+/// Completes `update` with the files that earlier loads recorded in `model_dir`.
+fn compare_with_directory(
+    mut update: Update,
+    spec: &LoadSpec,
+    model_dir: &Path,
+    listing: &Listing,
+    loader: Loader,
+) -> Comparison {
     let listed: HashMap<_, _> =
         listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
     let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
         .unwrap_or_default();
     loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
+
+    let mut intact = HashMap::new();
+    let mut outdated = Vec::new();
     for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
         let successor = listed.get(&object.name);
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|it| it.key == object.key);
         let is_of_other_url = is_other_model || loader == Loader::Download && !is_in_scope;
         if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
-            update.kept.insert(name(&object));
+            update.kept.insert(object.name.clone());
         }
 
         if successor.is_some_and(|it| it.etag == object.etag) {
             update.fetched.remove(&object.name);
-            intact.extend(is_intact.then(|| (name(&object), model_dir.join(&object.name))));
+            if is_intact {
+                intact.insert(object.name.clone(), model_dir.join(&object.name));
+            }
         } else if is_excluded {
-            outdated.push(name(&object));
+            outdated.push(object.name.clone());
         }
         update.loaded.insert(object.name, object.size);
     }
@@ -367,7 +395,12 @@ pub(super) async fn preview(
     let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
     let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
     let removes = listing.hub.is_none() || replaces_commit(spec, listing);
-    let removed = Some(update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect());
+    let removed = if removes { update.removed().map(|(name, _)| name.clone()).collect() } else { Vec::new() };
+
     let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
-    Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed, refusal }
+    Preview {
+        fetched: update.listed.into_iter().filter(is_fetched).collect(),
+        removed: Some(removed),
+        refusal,
+    }
 }

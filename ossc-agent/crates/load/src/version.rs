@@ -147,14 +147,17 @@ pub async fn choose<V, E: SourceError>(
     let basis = if rules.is_offline { Basis::Offline } else { Basis::Immutable };
     if let Some(version) = find_copy(basis)? {
         return Ok(Choice { version, basis, cause: None });
-    } else if rules.is_offline {
+    }
+    if rules.is_offline {
         return Err(Error::NothingRecorded { model_dir: spec.folder().to_owned() }.into());
     }
 
     let fall_back = |failure, cause| {
-        let copy = rules.basis_after(failure).and_then(|basis| Some((find_copy(basis).ok()??, basis)));
-        let Some((version, basis)) = copy else { return Err(cause) };
-        Ok(Choice { version, basis, cause: Some(cause) })
+        let Some(basis) = rules.basis_after(failure) else { return Err(cause) };
+        match find_copy(basis) {
+            Ok(Some(version)) => Ok(Choice { version, basis, cause: Some(cause) }),
+            Ok(None) | Err(_) => Err(cause),
+        }
     };
     let copy_during_silence = async {
         let cause = Error::ListingTimeout { url: spec.urls(), seconds: silence.await.as_secs() };
@@ -188,10 +191,14 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
 
 /// Returns `time` once the client's sources are silent for that long. Responses that indicate an outage do not count.
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
-    let (mut answers, mut since) = (client.answers(), Instant::now());
+    let mut answers = client.answers();
+    let mut since = Instant::now();
+
     while since.elapsed() < time {
         sleep(time / 10).await;
-        if std::mem::replace(&mut answers, client.answers()) != answers {
+        let current = client.answers();
+        if current != answers {
+            answers = current;
             since = Instant::now();
         }
     }

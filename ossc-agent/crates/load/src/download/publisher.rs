@@ -62,7 +62,9 @@ impl Publisher {
     pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>> {
         self.waiting.push(Arc::clone(file));
         self.first.retain(|index| index.id() != file.id());
-        if let Some(count) = self.missing_weights.as_mut().filter(|_| is_hidden_weights(file)) {
+        if let Some(count) = &mut self.missing_weights
+            && is_hidden_weights(file)
+        {
             *count = count.saturating_sub(1);
         }
 
@@ -112,7 +114,9 @@ impl Publisher {
             // the end.
             file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
-            if let Some(hub) = load.placement.hub.as_ref().filter(|_| !file.is_anonymous()) {
+            if let Some(hub) = &load.placement.hub
+                && !file.is_anonymous()
+            {
                 hub.show_file(file)?;
             }
         }

@@ -15,6 +15,7 @@ use crate::handle::{Load, LoadEvent};
 use crate::layout::{count_unverified, has_blocks_on_disk};
 use crate::medium::Medium;
 use crate::pending_files::IdleTimeouts;
+use crate::rollback::UNKNOWN_PID;
 use crate::runtime::IDLE_TIMEOUT;
 use ossc_base::{ByteSize, error_chain, millis};
 use ossc_fetch::LoadProgress;
@@ -52,9 +53,10 @@ impl RunningDownload {
     pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
         // Without a sync, files that were already cached would be compared again after each boot.
         let sync = spec.sync_at_exit || is_cached || load.medium == Medium::Memory;
-        let timeouts = match spec.hub_client().is_online() {
-            true => IdleTimeouts::for_client(spec),
-            false => IdleTimeouts::all(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)),
+        let timeouts = if spec.hub_client().is_online() {
+            IdleTimeouts::for_client(spec)
+        } else {
+            IdleTimeouts::all(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT))
         };
         Self { load, whole, sync, timeouts }
     }
@@ -101,10 +103,10 @@ impl RunningDownload {
 
         // The last blocks may have completed a file. After an error, the next load publishes it.
         while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
-            self.load
-                .pending
-                .on_event(event)
-                .map(|file| publish(&mut publisher, &self.load, &file, observer));
+            if let Some(file) = self.load.pending.on_event(event) {
+                // The download is already interrupted, and the next load publishes the file if this fails.
+                publish(&mut publisher, &self.load, &file, observer).ok();
+            }
         }
 
         if let (Ok(true), Some(peers)) = (&result, &self.load.peers) {
@@ -114,7 +116,9 @@ impl RunningDownload {
 
         self.load.end_trace();
         let peers = self.load.peers.as_ref().map(Peers::report);
-        let (mut progress, started) = (self.load.progress(), self.load.started);
+        let mut progress = self.load.progress();
+        let started = self.load.started;
+
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.placement.model.cancel_sync();
         }
@@ -130,8 +134,9 @@ impl RunningDownload {
         let shards = std::mem::take(shards);
         let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
         let moves_files = placement.destination.moves_files();
-        // The number 0 stands for processes whose ids are not known.
-        let finished = self.load.finish(end, if observer.has_readers() { &[0] } else { &[] });
+
+        let readers: &[u32] = if observer.has_readers() { &[UNKNOWN_PID] } else { &[] };
+        let finished = self.load.finish(end, readers);
         let is_complete = result?;
         finished?;
 
@@ -151,7 +156,9 @@ impl RunningDownload {
             unverified,
             "download ended"
         );
-        peers.inspect(|report| report.log());
+        if let Some(report) = peers {
+            report.log();
+        }
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 

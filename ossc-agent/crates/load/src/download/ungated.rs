@@ -19,7 +19,7 @@ use crate::start::Readers;
 use ossc_base::Object;
 use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, Condition, InspectedFile, LoadedFile, StartOptions};
+use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
@@ -44,8 +44,9 @@ impl Readers for Ungated {
     type Complete = (Download, Vec<Object>);
 
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>> {
-        let (spec, (files, bytes)) = (plan.planner.spec, plan.listing.totals());
-        let files = FileCounts { total: files, complete: files, evicted: 0 };
+        let spec = plan.planner.spec;
+        let (file_count, bytes) = plan.listing.totals();
+        let files = FileCounts { total: file_count, complete: file_count, evicted: 0 };
         let fetched = plan.listing.layer_bytes;
         let whole = LoadProgress { ready: bytes, total: bytes, fetched, files, ..LoadProgress::default() };
         let is_cached = plan.destination.moves_files() && plan.listing.objects.is_empty();
@@ -129,12 +130,20 @@ async fn unverified_if_complete(
 /// With `--fsync`, each file must also be durable.
 fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
-    let count = |(object, file): (Object, Result<InspectedFile, _>)| {
+
+    let mut unverified = 0;
+    for (object, file) in found.files {
         let file = file.ok()?;
         let Completeness::Complete { verified, durable } = file.state else { return None };
-        let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
-        ((durable || !spec.sync_at_exit) && is_current && file.is_visible())
-            .then_some(usize::from(!verified && object.size > 0))
-    };
-    found.files.into_iter().map(count).sum()
+
+        let is_current = file.object.size == object.size && file.object.etag == object.etag;
+        let needs_sync = spec.sync_at_exit && !durable;
+        if needs_sync || !is_current || !file.is_visible() {
+            return None;
+        }
+        if !verified && object.size > 0 {
+            unverified += 1;
+        }
+    }
+    Some(unverified)
 }

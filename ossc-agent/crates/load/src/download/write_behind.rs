@@ -27,7 +27,8 @@ pub(super) async fn run(
     download: Transfer,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
-    let (has_room, idle_timeout) = (load.no_copy.is_none(), spec.idle_timeout);
+    let has_room = load.no_copy.is_none();
+    let idle_timeout = spec.idle_timeout;
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
 
     if has_room {
@@ -50,8 +51,16 @@ pub(super) async fn run(
             },
             event = load.next_event() => match event {
                 LoadEvent::Cancelled => return Ok(false),
-                LoadEvent::Fetch(event) => load.pending.on_event(event).iter().for_each(|file| observer.completed(file.object())),
-                LoadEvent::Tick => idle_timeout.iter().for_each(|time| evict_idle(load, &mut last_uses, *time, observer)),
+                LoadEvent::Fetch(event) => {
+                    if let Some(file) = load.pending.on_event(event) {
+                        observer.completed(file.object());
+                    }
+                }
+                LoadEvent::Tick => {
+                    if let Some(idle_timeout) = idle_timeout {
+                        evict_idle(load, &mut last_uses, idle_timeout, observer);
+                    }
+                }
             },
         }
     }
@@ -63,7 +72,9 @@ async fn copy(
     download: Transfer,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
-    let (stand_in, stored) = (Arc::clone(&load.model), &load.placement.model);
+    let stand_in = Arc::clone(&load.model);
+    let stored = &load.placement.model;
+
     let check_room = || {
         disk_copy::check(rule, stored, 0)
             .map_err(|reason| Error::NoCopy { model_dir: stored.model_dir().to_owned(), reason })
@@ -72,13 +83,16 @@ async fn copy(
         stored.remove_earlier_version()?;
     }
     check_room()?;
-    let (began, missing) = (Instant::now(), disk_copy::missing_bytes(stored));
+
+    let began = Instant::now();
+    let missing = disk_copy::missing_bytes(stored);
     let is_cancelled = Arc::new(AtomicBool::new(false));
-    let (model, flag) = (Arc::clone(stored), Arc::clone(&is_cancelled));
+    let model = Arc::clone(stored);
+    let cancel_flag = Arc::clone(&is_cancelled);
     let mut copied = pin!(on_thread(move || {
         // The copy also works at normal priority.
         IoPriority::Idle.apply().ok();
-        model.write_behind(&stand_in, &flag).map(|()| model.is_complete())
+        model.write_behind(&stand_in, &cancel_flag).map(|()| model.is_complete())
     }));
 
     let write = async {
@@ -122,9 +136,11 @@ fn evict_idle(
     timeout: Duration,
     observer: &mut impl DownloadObserver,
 ) {
-    for (file, last_use) in
-        load.model.files().iter().zip(last_uses).filter(|(file, _)| file.is_only_in_memory())
-    {
+    for (file, last_use) in load.model.files().iter().zip(last_uses) {
+        if !file.is_only_in_memory() {
+            continue;
+        }
+
         if !file.is_complete() || file.take_use() {
             *last_use = Instant::now();
         } else if last_use.elapsed() >= timeout {

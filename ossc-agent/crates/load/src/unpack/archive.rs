@@ -54,10 +54,12 @@ struct Limited<'a, R> {
 impl<R: Read> Read for Limited<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        let rest = self.allowed.get().checked_sub(count as u64);
-        self.allowed.set(rest.ok_or_else(|| {
-            io::Error::other(format!("an entry has more than {} of headers", ByteSize(MAX_HEADER_BYTES)))
-        })?);
+        let Some(rest) = self.allowed.get().checked_sub(count as u64) else {
+            let message = format!("an entry has more than {} of headers", ByteSize(MAX_HEADER_BYTES));
+            return Err(io::Error::other(message));
+        };
+
+        self.allowed.set(rest);
         Ok(count)
     }
 }
@@ -69,7 +71,10 @@ pub(super) fn unpack<'a>(
     files: &'a UnpackedFiles,
     is_wanted: &dyn Fn(&str, &str) -> bool,
 ) -> Result<Unpacked<'a>, Fault> {
-    let (mut entries, mut unpacked, mut buffer) = (Vec::new(), Vec::new(), vec![0; WRITE_BYTES]);
+    let mut entries = Vec::new();
+    let mut unpacked = Vec::new();
+    let mut buffer = vec![0; WRITE_BYTES];
+
     let mut write_file = |index, name: String, size, contents: &mut dyn Read| {
         let etag = layer.etag_of(index);
         let is_kept = size > 0 && is_wanted(&name, etag.as_str());
@@ -99,16 +104,19 @@ pub(super) fn unpack<'a>(
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { inner: decoder(bytes)?, allowed: &allowed });
     let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(FREE_BYTES);
-    let (mut total, mut name_bytes) = (0u64, 0);
+    let mut total = 0u64;
+    let mut name_bytes = 0;
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let (stored, sparse) = (entry.size(), SparseFile::of(&mut entry)?);
+        let stored = entry.size();
+        let sparse = SparseFile::of(&mut entry)?;
         let size = sparse.as_ref().map_or(stored, |sparse| sparse.size);
 
         // The size of a sparse file includes its holes.
         total = total.max(entry.raw_file_position()).saturating_add(size.max(stored));
         if total > limit {
-            let (size, limit) = (ByteSize(layer.object.size), ByteSize(limit));
+            let size = ByteSize(layer.object.size);
+            let limit = ByteSize(limit);
             return Err(Fault::Invalid(format!(
                 "its {size} unpack to more than the limit of {limit}; push its files uncompressed"
             )));
@@ -130,8 +138,11 @@ pub(super) fn unpack<'a>(
 
         io::copy(&mut entry, &mut io::sink())?;
         allowed.set(MAX_HEADER_BYTES);
-        name_bytes += if change.is_some() { path.len() + link.len() } else { 0 };
-        entries.extend(change);
+
+        if let Some(change) = change {
+            name_bytes += path.len() + link.len();
+            entries.push(change);
+        }
         if entries.len() > MAX_ENTRIES || name_bytes > MAX_NAME_BYTES {
             let names = ByteSize(MAX_NAME_BYTES as u64);
             return Err(Fault::Invalid(format!(
@@ -169,9 +180,12 @@ fn normalize(path: &str) -> Option<String> {
 
 /// What an entry of a tar archive changes in `folder`. The size and the checksum of a file are left to the caller.
 fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<Option<LayerEntry>, String> {
-    let (written, target) = (String::from_utf8_lossy(path), String::from_utf8_lossy(link));
-    let normal = normalize(&written).filter(|_| !written.split('/').any(|part| part == ".."));
-    let normal = normal.ok_or_else(|| format!("{written} has '..' in its name"))?;
+    let written = String::from_utf8_lossy(path);
+    let target = String::from_utf8_lossy(link);
+    let normal = match normalize(&written) {
+        Some(normal) if !written.split('/').any(|part| part == "..") => normal,
+        _ => return Err(format!("{written} has '..' in its name")),
+    };
     let (above, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
 
     // A file or link with the name of the folder replaces that, too.
@@ -184,9 +198,11 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     let Some(name) = normal.strip_prefix(folder) else { return Ok(None) };
     if matches!(kind, EntryType::Directory | EntryType::XGlobalHeader) {
         return Ok(None);
-    } else if str::from_utf8(path).is_err() {
+    }
+    if str::from_utf8(path).is_err() {
         return Err(format!("the name {written} is not UTF-8"));
-    } else if SparseFile::is_stand_in(name) {
+    }
+    if SparseFile::is_stand_in(name) {
         return Err(format!(
             "{written} is a sparse file that has lost its map: pack the original file again"
         ));
@@ -199,7 +215,9 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
             format!("{written} is a link that leaves the folder of the model: pack the file itself")
         })
     };
-    let (name, beside) = (name.to_owned(), name.strip_suffix(leaf).unwrap_or_default());
+
+    let beside = name.strip_suffix(leaf).unwrap_or_default();
+    let name = name.to_owned();
     Ok(Some(match (kind, leaf.strip_prefix(WHITEOUT)) {
         _ if leaf == OPAQUE => LayerEntry::Opaque { name: beside.trim_end_matches('/').to_owned() },
         (_, Some(hidden)) => LayerEntry::Whiteout { name: format!("{beside}{hidden}") },

@@ -78,7 +78,9 @@ impl LayerStreams {
         let (hasher, blocks) = sync_channel::<Arc<StreamedBlock>>(0);
         let hash = move || {
             let mut hash = Sha256::default();
-            blocks.into_iter().for_each(|block| hash.update(&block));
+            for block in blocks {
+                hash.update(&block);
+            }
             hash.finish()
         };
         let failed = || ossc_sys::Error::context("run the thread that hashes a layer");
@@ -143,7 +145,10 @@ pub(super) struct LayerReader<'a> {
 impl LayerReader<'_> {
     /// Moves the window on, and waits for the next block. `None` at the end.
     fn next_block(&mut self) -> Option<Arc<StreamedBlock>> {
-        let (fetcher, id, layout) = (&self.streams.fetcher, self.layer.id(), self.layer.layout());
+        let fetcher = &self.streams.fetcher;
+        let id = self.layer.id();
+        let layout = self.layer.layout();
+
         let end = self.next.saturating_add(self.streams.window_of(self.layer)).min(layout.block_count());
         for block in self.planned..end {
             // A block that fails here is fetched again on demand.
@@ -175,7 +180,8 @@ impl BufRead for LayerReader<'_> {
         if self.current.as_ref().is_none_or(|block| self.position == block.len()) {
             // The next block may need the memory of this one.
             self.current = None;
-            (self.current, self.position) = (self.next_block(), 0);
+            self.current = self.next_block();
+            self.position = 0;
         }
         Ok(self.current.as_ref().and_then(|block| block.get(self.position..)).unwrap_or_default())
     }
