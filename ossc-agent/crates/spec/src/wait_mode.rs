@@ -1,8 +1,8 @@
 //! Who waits for a load, and how.
 //!
 //! A load has one [`WaitMode`]. `config` sets the one that needs no privileges, and `run` may choose another before the
-//! load begins. The crates below `run` read only its [`Policy`], so a further way to wait is one more row of
-//! [`WaitMode::policy`].
+//! load begins. The crates below `run` mostly read its [`Policy`]. `load` also matches on the mode itself, for what
+//! only the preloaded library, `download` or the service needs.
 
 use std::time::Duration;
 
