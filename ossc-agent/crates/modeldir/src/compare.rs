@@ -1,5 +1,7 @@
-//! Identifies changed files by their checksums. A file whose size, time or inode differs from the record is read, and
-//! its bytes are compared with what was loaded and with what is listed.
+//! Identifies changed files by their checksums.
+//!
+//! A file whose size, modification time or inode differs from its record is read, and its bytes are compared with
+//! the version that was loaded and with the listed object.
 //!
 //! `open/scan.rs` calls this once for all such files, and it runs at the speed of the disk. The checksums are
 //! recorded meanwhile ([`Reading`]), so that the next start continues if this one is killed. Large files that
@@ -29,8 +31,8 @@ use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Size from which on a comparison is always recorded, and a start does not wait for it. It takes a disk some tenths of a
-/// second, and people edit smaller files only.
+/// From this size on, a comparison is always recorded, and a start does not wait for it. A disk needs some tenths
+/// of a second to read such a file, and people edit only smaller ones.
 const LARGE_FILE: u64 = 64 << 20;
 /// Smaller files are read about as fast as their record would be.
 const MIN_RECORDED_FILE: u64 = 1 << 20;
@@ -73,8 +75,8 @@ pub(super) struct FileChecksums {
     digest: Option<Digest>,
 }
 
-/// Reads the files and identifies each. `cache_epoch` is the current one, and `compared` has the checksums that earlier
-/// starts have recorded.
+/// Reads the files and identifies each. `cache_epoch` is the current epoch, and `compared` holds the checksums that
+/// earlier starts recorded.
 pub(super) fn compare_files(
     directories: &Directories,
     mut unidentified: Vec<UnidentifiedFile>,
@@ -91,7 +93,7 @@ pub(super) fn compare_files(
     Ok(outcomes)
 }
 
-/// `names` has the number of names that each inode has among the files of all batches.
+/// `names` counts the names of each inode among the files of all batches.
 fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
@@ -114,6 +116,7 @@ fn compare_batch(
             ));
         }
     }
+
     let files = opened.iter().map(|(_, found, layout, file)| FileToRead {
         file,
         name: &found.name,
@@ -123,6 +126,7 @@ fn compare_batch(
         digest: found.wanted_digest(),
     });
     let sums = read_with_progress(&Reading::resume(directories, cache_epoch, files.collect()), opened.len());
+
     // A file that cannot be read has no checksums, so that it matches no known version.
     let mut read: HashMap<_, _> =
         opened.iter().zip(sums).filter_map(|((at, ..), sums)| Some((*at, sums.ok()?))).collect();
@@ -143,6 +147,7 @@ fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<Fil
         return reading.finish();
     }
     tracing::info!(event = "file_comparison_started", files = count, bytes = %total, "comparing existing files by checksum");
+
     std::thread::scope(|scope| {
         let (_running, is_done) = channel::<()>();
         scope.spawn(move || {
@@ -209,6 +214,7 @@ impl FileChecksums {
             left if left < u64::BITS => (1u64 << left) - 1,
             _ => u64::MAX,
         };
+
         let completion = Completion { modified: stat.modified.into(), verified, durable: false };
         ReadyRecord {
             object,
@@ -234,6 +240,7 @@ impl UnidentifiedFile {
         let known = self.known.complete_records(&self.entry.stat).find(|record| record.object.size == size);
         let listed = self.object.as_ref().filter(|object| object.size == size);
         let listed = listed.filter(|object| object.digest.is_some() || size == 0);
+
         match (known, listed) {
             (Some(record), _) => Some(record.layout),
             (None, Some(_)) => Layout::new(size, self.block_size),
@@ -266,6 +273,7 @@ impl UnidentifiedFile {
         let polynomial = record.object.polynomial;
         let is_valid = validate(record, &self.entry.stat, cache_epoch) == Validity::Complete;
         let digest = &record.object.digest;
+
         let is_known = |wanted| digest.as_ref().is_some_and(|digest| digest.is_comparable(wanted));
         (is_valid
             && self.wanted_digest().is_none_or(is_known)
@@ -279,9 +287,11 @@ impl UnidentifiedFile {
         fs::symlink_metadata(directories.model.path_of(&self.name)).map_or(1, |meta| meta.nlink())
     }
 
-    /// The file as it is compared while readers wait for it, if it is large and most likely the listed object: it has the
-    /// object's size, and nothing is known of its name but this version. An earlier version may have the same size, as
-    /// fine-tuned models have. Its CRC-64 must be known, because any other digest leaves a fast disk idle while readers wait.
+    /// Describes the file for a comparison while readers wait, if it is large and most likely the listed object.
+    ///
+    /// The file must have the object's size, and no other version of its name may be known: an earlier version can
+    /// have the same size, as fine-tuned models do. Its CRC-64 must be known, because any other digest leaves a fast
+    /// disk idle while readers wait.
     pub(super) fn to_unproven(
         &self,
         directories: &Directories,
@@ -291,6 +301,7 @@ impl UnidentifiedFile {
         let stat = &self.entry.stat;
         let object =
             self.object.as_ref().filter(|object| object.size == stat.size && stat.size >= LARGE_FILE)?;
+
         let loaded = self.known.complete_records(stat).next();
         let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
             // The gate holds the readers of an inode for one file only, and the names of a layer's file share theirs.
@@ -329,6 +340,7 @@ impl UnidentifiedFile {
                     return CompareOutcome::ListedObject(Box::new(record));
                 }
             }
+
             let is_untouched = |record: &&ReadyRecord| {
                 record.object.polynomial != sums.polynomial
                     && validate(record, &entry.stat, cache_epoch) == Validity::Complete
@@ -337,8 +349,10 @@ impl UnidentifiedFile {
                 return CompareOutcome::EarlierVersion;
             }
         }
+
         let own_record = known.for_inode(&entry.stat);
-        // A file that was not synced when the machine went down is damaged, not edited. Its ready file may be lost, too.
+        // A file that was not synced when the machine went down is damaged, not edited.
+        // Its ready file may be lost, too.
         let is_damaged = own_record.map_or(entry.is_ours && known.current.is_none(), |record| {
             record.cache_epoch != cache_epoch
                 && record.completion.is_some_and(|completion| !completion.durable)
@@ -349,6 +363,7 @@ impl UnidentifiedFile {
         if entry.is_ours {
             return CompareOutcome::EarlierVersion;
         }
+
         CompareOutcome::Foreign(match object {
             Some(object) if object.size != entry.stat.size => "a file of another size than the object",
             Some(object) if object.digest.is_none() => {
@@ -362,7 +377,7 @@ impl UnidentifiedFile {
     }
 }
 
-/// Work that a killed agent may lose. A comparison that takes less leaves no record of files that are not large.
+/// How much work a killed agent may lose. A shorter comparison records only the large files.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file whose checksums are needed.
@@ -376,8 +391,10 @@ pub(super) struct FileToRead<'a> {
     pub(super) digest: Option<&'a Digest>,
 }
 
-/// The blocks of some files that are not read yet. They are read in the order of the files. The record of a file that is not finished has
-/// the checksums of the blocks that were read, and the next start in the same cache epoch reads only the others.
+/// A resumable read of the blocks of several files, in the order of the files.
+///
+/// The record of an unfinished file holds the checksums of the blocks that were read, so the next start in the same
+/// cache epoch reads only the others.
 pub(super) struct Reading<'a> {
     directories: &'a Directories,
     cache_epoch: &'a str,
@@ -397,7 +414,7 @@ struct Progress {
 }
 
 impl<'a> Reading<'a> {
-    /// Takes over what earlier starts have read of these files.
+    /// Resumes from the blocks of these files that earlier starts read.
     pub(super) fn resume(
         directories: &'a Directories,
         cache_epoch: &'a str,
@@ -442,7 +459,7 @@ impl<'a> Reading<'a> {
         missing
     }
 
-    /// Bytes that are not read.
+    /// The number of bytes that are still to be read.
     pub(super) fn left(&self) -> ByteSize {
         let missing = Self::missing_blocks(self.files.iter());
         ByteSize(missing.iter().map(|((file, _), block)| file.layout.range_of(*block).len()).sum())
@@ -470,7 +487,7 @@ impl<'a> Reading<'a> {
         self.files.iter().map(found).collect()
     }
 
-    /// Returns the digest of the kind of `expected`, which is for a single file.
+    /// Reads the missing blocks. With `expected`, which requires a single file, also returns a digest of that kind.
     fn read(&self, files: &[&ReadFile<'a>], expected: Option<&Digest>) -> Option<Digest> {
         let blocks = Self::missing_blocks(files.iter().copied());
         let pieces = blocks
@@ -481,6 +498,7 @@ impl<'a> Reading<'a> {
                 self.add(file, *block, crc64);
             }
         };
+
         let (outcomes, digest) = verifier::compute(&pieces.collect::<Vec<_>>(), expected, on_read);
         for (((_, progress), _), outcome) in blocks.iter().zip(outcomes) {
             if let Err(error) = outcome {
@@ -502,6 +520,7 @@ impl<'a> Reading<'a> {
         if size < MIN_RECORDED_FILE || file.digest.is_some() || !(is_due || is_last) {
             return;
         }
+
         progress.recorded_at = Instant::now();
         write_record(&self.directories.state, &file.record(&progress, self.cache_epoch));
     }
@@ -523,6 +542,7 @@ impl FileToRead<'_> {
         if progress.missing == 0 {
             return whole;
         }
+
         let word = |blocks: &[Option<u64>]| {
             blocks.iter().rev().fold(0, |word, crc64| word << 1 | u64::from(crc64.is_some()))
         };

@@ -1,9 +1,12 @@
-//! Control socket in the state directory of a model. Other processes of root use it to reach the agent or keeper of
-//! that model. The socket is closed to other users, and each side also checks the user at the other end.
+//! Control socket in the state directory of a model.
 //!
-//! Root in a container can connect to it through a read-only mount, too. So control needs proof that the client may write in the
-//! directory: the client binds to a random address, and links the socket under a name with the hash of this address. The server
-//! removes the link, which so serves once. This works across all namespaces, and needs no message in either protocol.
+//! Other processes of root use it to reach the agent or keeper of that model. The socket is closed to other users,
+//! and each side also checks the user at the other end.
+//!
+//! Root in a container can connect through a read-only mount, too, so control requires proof that the client may
+//! write in the directory. The client binds to a random address, and links the socket under a name that contains the
+//! hash of this address. The server removes the link, so each proof is valid once. This works across all namespaces,
+//! and needs no message in either protocol.
 //!
 //! Used by `keeper` and `status`, each with its own socket name and its own protocol.
 
@@ -40,14 +43,14 @@ pub enum ConnectOutcome {
     Connected(OwnedFd),
     /// There is no socket.
     NotFound,
-    /// The socket exists, but the process that listened has ended.
+    /// The socket exists, but the process that listened has exited.
     Refused,
 }
 
 impl ControlSocket {
-    /// That of the keeper.
+    /// The keeper's socket.
     pub const KEEPER: Self = Self::seqpacket("keeper");
-    /// That at which the preloaded library waits.
+    /// The socket on which the preloaded library waits.
     pub const READERS: Self = Self::seqpacket(ossc_preload::protocol::SOCKET);
 
     /// A socket that keeps messages whole.
@@ -69,7 +72,7 @@ impl ControlSocket {
     }
 
     /// Listens on the socket, and replaces an existing one. The caller must hold the lock of the model directory, so
-    /// that the process that used the name before has ended.
+    /// that the previous owner of the name has exited.
     pub fn listen(self, model_dir: &Path) -> io::Result<OwnedFd> {
         let dir = state_dir(model_dir)?;
         self.unlink_in(dir.as_fd())?;
@@ -97,8 +100,10 @@ impl ControlSocket {
         fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
         let address = hex(&random);
         let proof = self.proof_name(address.as_bytes());
+
         let client = socket::socket(AddressFamily::Unix, self.kind, SockFlag::SOCK_CLOEXEC, None)?;
         let server = UnixAddr::new(unix_socket::path_in(dir.as_fd(), self.name).as_str())?;
+
         // A link needs no inode, so it works on a full disk.
         let linked = linkat(dir, self.name, dir, proof.as_str(), AtFlags::empty());
         let connected = socket::bind(client.as_raw_fd(), &UnixAddr::new_abstract(address.as_bytes())?)
@@ -114,11 +119,11 @@ impl ControlSocket {
         }
     }
 
-    /// Returns the check of whether the client of an accepted connection may control this process. The server calls it once for
-    /// each connection, and needs no capability for that.
+    /// Returns a check of whether the client of an accepted connection may control this process. The server calls it
+    /// once for each connection, and needs no capability for that.
     ///
-    /// Clients of earlier versions bring no proof. They pass if they have `CAP_SYS_ADMIN` in the pid namespace of the server, where
-    /// they could send it any signal.
+    /// Clients of earlier versions bring no proof. They pass if they have `CAP_SYS_ADMIN` in the pid namespace of the
+    /// server, where they could send it any signal.
     pub fn authorizer(self, model_dir: &Path) -> io::Result<impl Fn(BorrowedFd<'_>) -> bool + Send + use<>> {
         let dir = state_dir(model_dir)?;
         Ok(move |client: BorrowedFd<'_>| {
@@ -149,6 +154,7 @@ impl ControlSocket {
     /// Also removes the links of clients that no server has accepted.
     fn unlink_in(self, dir: BorrowedFd<'_>) -> io::Result<()> {
         remove_if_exists(dir, self.name)?;
+
         let prefix = format!("{}.", self.name);
         for entry in fs::read_dir(unix_socket::path_in(dir, "."))? {
             let name = entry?.file_name();

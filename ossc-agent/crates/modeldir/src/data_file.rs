@@ -1,14 +1,14 @@
-//! A model file that is filled block by block. Fetched bytes are written to it, blocks are committed, and the complete
-//! file is finalized.
+//! A model file that is filled block by block.
 //!
-//! Workers of `fetch` write and commit from many threads, the gate reads the ready map, and `ModelFiles` publishes, persists
-//! and hides the file. The descriptor is opened when the file is created, before any fanotify mark exists, so that the
-//! agent's own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
-//! fetches it again or gives up; nothing is retried here.
+//! Fetched bytes are written to it, blocks are committed, and the complete file is finalized. Workers of `fetch`
+//! write and commit from many threads, the gate reads the ready map, and `ModelFiles` publishes, persists and hides
+//! the file. The descriptor is opened when the file is created, before any fanotify mark exists, so that the agent's
+//! own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
+//! retries it or gives up; nothing is retried here.
 //!
-//! `blocks` says which blocks are ready, `write` takes their bytes, `verification` has the checksums, and `on_disk` what the next run finds.
-//! `anonymous` lets a file in memory stand in for one, and `streamed` passes the blocks to one reader without storing
-//! them.
+//! `blocks` tracks which blocks are ready, `write` stores their bytes, `verification` compares the checksums, and
+//! `on_disk` saves the state for the next run. `anonymous` lets a file in memory stand in for a hidden file, and
+//! `streamed` passes the blocks to one reader without storing them.
 
 mod anonymous;
 mod blocks;
@@ -78,14 +78,14 @@ pub struct File {
     anonymous: Option<Anonymous>,
     /// See [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
     is_unchangeable: bool,
-    /// When the file was opened first.
+    /// The metadata from when the file was first opened.
     stat: FileStat,
     blocks: Blocks,
     verification: Verification,
     /// Same as `DiskState::completion.is_some()`, without waiting for the lock.
     complete: AtomicBool,
     comparison: PendingComparison,
-    /// Whether the file has its visible name. Changes with `disk` locked, and becomes false before the file is renamed.
+    /// Whether the file has its visible name. Changes with `disk` locked, and turns false before the file is renamed.
     visible: AtomicBool,
     /// See [`File::set_moved`].
     is_moved: AtomicBool,
@@ -98,8 +98,8 @@ pub struct File {
     cache_epoch: Arc<str>,
 }
 
-/// State that changes rarely, and only together with the disk. Its lock is held during the disk operation, and is taken
-/// before that of `Blocks`.
+/// State that changes rarely, and only together with the disk. Its lock is held during the disk operation, and is
+/// taken before the locks of `Blocks`.
 #[derive(Debug)]
 struct DiskState {
     /// The file that has the visible name until this one is published.
@@ -164,6 +164,7 @@ impl File {
             directories,
             cache_epoch: parts.cache_epoch,
         };
+
         if let Some(digest) = &file.object.digest {
             file.set_object_digest(digest);
         }
@@ -209,7 +210,7 @@ impl File {
         &self.path
     }
 
-    /// Whether the file has its visible name. An anonymous file is visible when programs may have it.
+    /// Whether the file has its visible name. An anonymous file is visible once programs may open it.
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.visible.load(Ordering::Acquire)
@@ -221,6 +222,7 @@ impl File {
         if !self.is_visible() || self.is_anonymous() {
             return None;
         }
+
         let found = fs::symlink_metadata(&self.path);
         match if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { found } {
             Ok(meta) if meta.nlink() == 0 => Some(ExternalChange::Deleted),
@@ -233,7 +235,7 @@ impl File {
         }
     }
 
-    /// Says whether the file has its place outside of the model directory, so that its visible name may be missing (`staging`).
+    /// Records whether `staging` moved the file out of the model directory, so that its visible name may be missing.
     pub fn set_moved(&self, is_moved: bool) {
         self.is_moved.store(is_moved, Ordering::Release);
     }
@@ -333,7 +335,7 @@ impl File {
         matches!(self.descriptor, Descriptor::Kept(_))
     }
 
-    /// The descriptor for the operations of an agent. Without one, they fail on that of the model directory.
+    /// The descriptor that an agent keeps open. Falls back to the model directory's, on which file operations fail.
     fn kept(&self) -> &fs::File {
         match &self.descriptor {
             Descriptor::Kept(file) => file,
@@ -359,6 +361,7 @@ impl File {
             (false, false) => state.open_data(&self.name),
         };
         let file = Arc::new(opened.map_err(io::Error::other)?);
+
         if model.is_local() && file.metadata()?.ino() != self.stat.ino {
             return Err(io::Error::other("another process has replaced the file"));
         }
@@ -367,10 +370,11 @@ impl File {
     }
 }
 
-/// Bytes of one read, which stay in the processor's cache.
+/// The size of one read, small enough to stay in the CPU cache.
 const READ_SIZE: usize = 128 << 10;
 
-/// How a file is reached. An agent keeps all descriptors, because its own gate would hold an open(2). A download may have more files.
+/// How a file is accessed. An agent keeps all descriptors open, because its own gate would hold an open(2).
+/// A download may have more files than descriptors.
 #[derive(Debug)]
 pub(crate) enum Descriptor {
     Kept(Arc<fs::File>),

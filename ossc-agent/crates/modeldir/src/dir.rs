@@ -1,6 +1,7 @@
 //! Opens, lists and removes the entries of a directory, by its descriptor.
 //!
-//! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the same time (openat2(2)).
+//! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the
+//! same time (openat2(2)).
 
 use std::fs::{self, File};
 use std::io;
@@ -74,6 +75,7 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
             if !stat.is_file {
                 return Err(error);
             }
+
             let path = fd_path(&found);
             let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
             set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
@@ -85,8 +87,8 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     }
 }
 
-/// The result of a change of a mode. A share or a file system of Windows may take all modes from its mount options, and refuse that,
-/// which is an error only if the change `is_required`.
+/// Filters the result of a mode change. A network share or a Windows file system may take all modes from its mount
+/// options and refuse the change, which is an error only if the change `is_required`.
 pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
     match result {
         Err(error) if !is_required && is_unsupported(error) => Ok(()),
@@ -94,7 +96,7 @@ pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io:
     }
 }
 
-/// Whether a file system refuses an operation that it does not have, such as chmod(2) or link(2).
+/// Whether this error means that the file system does not support an operation, such as chmod(2) or link(2).
 pub(super) fn is_unsupported(error: Errno) -> bool {
     matches!(error, Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS)
 }
@@ -120,7 +122,7 @@ pub(super) fn remove_if_exists(dir: impl AsFd, name: &str) -> io::Result<()> {
     }
 }
 
-/// Most files that a report names.
+/// The maximum number of files that a report names.
 const MAX_NAMES: usize = 100;
 
 /// Names below `root` for which `is_listed` returns false, in order. Unreadable directories are skipped, and no file is

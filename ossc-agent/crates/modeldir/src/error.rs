@@ -36,7 +36,7 @@ pub enum Error {
          use a directory on ext4, xfs, btrfs or tmpfs"
     )]
     UnsupportedFileSystem { path: PathBuf, found: &'static str },
-    /// The program behind a FUSE mount has ended.
+    /// The server of a FUSE mount has exited.
     #[error(
         "the model directory {path:?} is a FUSE mount whose server (ossfs, s3fs or rclone, for example) has ended; \
          unmount it: umount -l {}", path.display()
@@ -190,6 +190,7 @@ impl Error {
         if obstacles.len() <= 1 {
             return obstacles.pop().map_or(Ok(()), |(path, what)| Err(Self::PathOccupied { path, what }));
         }
+
         obstacles.sort();
         obstacles.dedup();
         Err(Self::PathsOccupied { obstacles })

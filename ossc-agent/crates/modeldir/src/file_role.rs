@@ -1,15 +1,16 @@
-//! Tells the part that a file has in a checkpoint from its name.
+//! Derives the role of a file in a checkpoint from its name.
 //!
-//! Engines begin with the configuration, and take the names of the shards from the index. An update changes the names in an order in
-//! which they miss one of these, and do not take the files that are left for the model.
+//! Engines read the configuration first, and take the names of the shards from the index. An update renames the files
+//! in such an order that an engine misses one of these two, and so does not mistake the remaining files for the model.
 //!
-//! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for `model.safetensors`. Of two
-//! such forms in one folder, transformers reads the single file and vLLM the shards of the index.
+//! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for
+//! `model.safetensors`. If a folder contains both forms, transformers reads the single file, and vLLM the shards of
+//! the index.
 
-/// Names with which transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` begin.
+/// The files that transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` read first.
 const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
 
-/// The roles, in the order in which files get their names. They lose them in the reverse order.
+/// The roles, in the order in which files are published. They are withdrawn in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileRole {
     /// Names the shards, as `model.safetensors.index.json` does.
@@ -53,7 +54,7 @@ const WEIGHTS: [&str; 16] = [
 ];
 /// Parts of the names under which trainers save their own state beside the weights.
 const TRAINING_STATE: [&str; 3] = ["optimizer", "rng_state", "training_args"];
-/// From this size, a file of any other format counts as weights. The largest tokenizers have half of it.
+/// From this size on, a file of any other format counts as weights. The largest tokenizers are half as large.
 const MIN_UNKNOWN_WEIGHT_BYTES: u64 = 64 << 20;
 
 /// The folder of a path with its last slash, and the name of the file.
@@ -61,13 +62,13 @@ pub fn split_folder(name: &str) -> (&str, &str) {
     name.split_at(name.rfind('/').map_or(0, |at| at + 1))
 }
 
-/// The end of a file's name behind its last dot.
+/// The part of a file's name after its last dot.
 #[must_use]
 pub fn extension_of(name: &str) -> &str {
     name.rsplit(['.', '/']).next().unwrap_or(name)
 }
 
-/// Whether a file of this name and size may have weights.
+/// Whether a file of this name and size may contain weights.
 #[must_use]
 pub fn is_weights(name: &str, size: u64) -> bool {
     (WEIGHTS.contains(&extension_of(name)) || size >= MIN_UNKNOWN_WEIGHT_BYTES) && !is_training_state(name)
@@ -97,7 +98,8 @@ pub fn unsharded_name(name: &str) -> String {
     }
 }
 
-/// What the names of all shards have in common, and their number, for a name such as `model-00001-of-00003.safetensors`.
+/// The parts that the names of all shards share, and the number of shards, for a name such as
+/// `model-00001-of-00003.safetensors`.
 #[must_use]
 pub fn series_of(name: &str) -> Option<((&str, &str), usize)> {
     let (first, rest) = name.rsplit_once("-of-")?;

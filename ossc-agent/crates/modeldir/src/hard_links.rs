@@ -1,6 +1,7 @@
 //! Shares the unchanged files of a model with the directory of its next version.
 //!
-//! Hard links take neither time nor space. A complete file never changes: a repair makes a new one, and an eviction skips it.
+//! Hard links take neither time nor space. A complete file never changes: a repair creates a new one, and an eviction
+//! skips it.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,13 +15,14 @@ use super::rollback::Rollback;
 use super::state_dir::{self, StateDir};
 use ossc_base::{Object, total_size};
 
-/// Links the complete files that the `others` have of these objects into an empty model directory, with their ready files. Its load
-/// checks them as any file of an earlier load. Returns the bytes that it still has to fetch.
+/// Links the complete files of these objects from the `others` into an empty model directory, with their ready files.
+/// The load checks them like any file of an earlier load. Returns the bytes that it still has to fetch.
 pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
     let mut missing: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
     let (model, mut rollback) = (ModelDir::open_existing(model_dir)?, Rollback::default());
     let state = StateDir::open(&model, Duration::ZERO, &mut rollback)?;
     rollback.disarm();
+
     for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
         for record in state_dir::read_unlocked(&other).unwrap_or_default().all() {
             let name = &record.name;
@@ -28,6 +30,7 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
             if !is_equal || record.completion.is_none() || other.identity_of(name) != Some(record.identity) {
                 continue;
             }
+
             let mut folders = Rollback::default();
             model.make_directories(name, false, &mut folders)?;
             // Some file systems have no hard links.
@@ -41,8 +44,8 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
     Ok(total_size(missing.into_values()))
 }
 
-/// Copies the files of these objects from `other`, where they are complete, into a model directory that cannot link them. Its load
-/// checks them as it checks the files of a copied directory.
+/// Copies the files of these objects from `other`, where they are complete, into a model directory that cannot link
+/// them. The load checks them like the files of a copied directory.
 pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> Result<()> {
     let model = ModelDir::open_existing(model_dir)?;
     let mut rollback = Rollback::default();
@@ -71,7 +74,7 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
     Ok(())
 }
 
-/// How often each of these inode numbers occurs. A file with more links than that has a name outside of the model.
+/// Counts how often each inode number occurs. A file with more links than that has a name outside of the model.
 pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
     let mut names = HashMap::new();
     inodes.for_each(|ino| *names.entry(ino).or_default() += 1);

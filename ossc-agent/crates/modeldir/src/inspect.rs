@@ -1,6 +1,7 @@
-//! Inspection of a model directory, for `ossc-agent verify`. It needs no lock, so it works with or without a
-//! running agent. It checks the ready files against the inodes on disk, and reads the bytes again. It writes
-//! nothing but the mark of a file that is wrong.
+//! Inspects a model directory for `ossc-agent verify`.
+//!
+//! The inspection needs no lock, so it works with or without a running agent. It checks the ready files against the
+//! inodes on disk, and reads the bytes again. It writes nothing but the mark of a corrupt file.
 //!
 //! While an agent is running, the result for each file is that of one moment. `recover` applies the same rules when an
 //! agent starts.
@@ -120,6 +121,7 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
     let cache_epoch = model.cache_epoch()?;
     let mut records = state_dir::read_unlocked(&model)?;
     let tree = object_path::check(objects, model.path_len())?;
+
     let mut files = Vec::with_capacity(tree.files.len());
     for (name, object) in tree.files {
         let hash = name.hash();
@@ -133,11 +135,13 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
         };
         files.push((object, found));
     }
+
     let mut unlisted = Vec::new();
     for record in records.by_hash.into_values().filter(|record| record.object.key.starts_with(prefix)) {
         unlisted.extend(inspect_file(&model, record, &cache_epoch)?.ok());
     }
     unlisted.sort_by(|a, b| a.path.cmp(&b.path));
+
     let listed: HashSet<&str> = files.iter().map(|(object, _)| object.name.as_str()).collect();
     let named: HashSet<&str> = unlisted.iter().map(|found| found.object.name.as_str()).collect();
     let foreign_files = find_foreign(model.path(), |name| listed.contains(name) || named.contains(name));
@@ -155,9 +159,11 @@ fn inspect_file(
         Err(Error::PathOccupied { path, what }) => return Ok(Err(InvalidReason::ForeignFile { path, what })),
         entry => entry?,
     };
+
     let hidden = state_dir::find_data_unlocked(model, name)?;
     let candidates = [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
     let mut reason = foreign_file(model, name)?.unwrap_or(InvalidReason::FileMissing);
+
     for (entry, relative_path) in candidates {
         let Some(entry) = entry.filter(|entry| entry.is_ours) else { continue };
         let state = match validate(&record, &entry.stat, cache_epoch) {
@@ -232,9 +238,10 @@ impl InspectedFile {
         self.record.ready_bytes()
     }
 
-    /// Reads every recorded block from the disk, bypassing the page cache if the file system allows it, and calculates a
-    /// digest of the kind of `expected`. Blocks for as long as the disk takes. Fails if the file is
-    /// removed or replaced meanwhile, for example by a newer version.
+    /// Reads every recorded block from the disk, and computes a digest of the same kind as `expected`.
+    ///
+    /// Bypasses the page cache if the file system allows it. Blocks for as long as the disk takes. Fails if the file
+    /// is removed or replaced meanwhile, for example by a newer version.
     pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub> {
         let model = ModelDir::open_existing(model_dir)?;
         let open =
@@ -242,17 +249,20 @@ impl InspectedFile {
         // Some file systems do not support O_DIRECT (open(2)).
         let file = open(OFlag::O_DIRECT).or_else(|_| open(OFlag::empty()));
         let file = file.context("open", &self.path)?;
+
         let stat = FileStat::of(&file).context("examine", &self.path)?;
         if Identity::of(&stat) != self.record.identity {
             let source = std::io::Error::other("the file was replaced during the check");
             return Err(Error::io("read", &self.path)(source));
         }
+
         let polynomial = self.record.object.polynomial;
         let (pieces, recorded): (Vec<_>, Vec<_>) = self
             .record
             .ready_blocks()
             .map(|(block, crc64)| ((&file, self.record.layout.range_of(block), polynomial), crc64))
             .unzip();
+
         let crc64 = self.recorded_crc64();
         let expected = expected.filter(|_| crc64.is_some());
         let in_order = expected.filter(|digest| !self.object.can_combine(digest));
@@ -272,7 +282,7 @@ impl InspectedFile {
         })
     }
 
-    /// Has the next start fetch the file again. Only the user of the last load and root may do that.
+    /// Makes the next start fetch the file again. Only the user of the last load and root may do that.
     pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let model = ModelDir::open_existing(model_dir)?;
         state_dir::mark_wrong(&model, &self.record).context("record wrong bytes in", &self.path)

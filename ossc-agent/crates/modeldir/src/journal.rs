@@ -1,5 +1,6 @@
-//! Append-only journal of the blocks committed since a ready file was written. Each block is one small append, so that
-//! an agent that is killed loses only the blocks in flight. The format of
+//! Append-only journal of the blocks committed since a ready file was written.
+//!
+//! Each block is one small append, so that an agent that is killed loses only the blocks in flight. The format of
 //! `MODEL_DIR/.ossc/ready/<hash of the name>.journal` is:
 //!
 //! ```text

@@ -1,17 +1,21 @@
 //! Stores the model files in `MODEL_DIR` and tracks which blocks are ready. The map of ready blocks is kept in memory
 //! and on disk.
 //!
-//! `ModelFiles::open` creates the objects as hidden files of full size, or resumes the files of an earlier run. The agent
-//! has the gate mark the files and then publishes them. Workers write and commit blocks, the gate queries the ready
-//! map, and a complete file is finalized: its checksum is compared with that of the object. `persist`, called from time
-//! to time and at the end, saves to disk what the next run needs. Between these calls a journal records
-//! each committed block, so that an agent that is killed loses only the blocks in flight. The state is in
-//! `MODEL_DIR/.ossc`: `incoming/` has the hidden files, `ready/` the ready files and journals.
+//! `ModelFiles::open` creates the objects as hidden files of full size, or resumes the files of an earlier run. The
+//! agent lets the gate mark the files, and then publishes them. Workers write and commit blocks, the gate queries the
+//! ready map, and a complete file is finalized: its checksum is compared with that of the object. `persist`, called
+//! periodically and at the end, saves to disk what the next run needs. Between these calls a journal records each
+//! committed block, so that an agent that is killed loses only the blocks in flight. The state is in
+//! `MODEL_DIR/.ossc`: `incoming/` holds the hidden files, `ready/` the ready files and journals.
 //!
-//! Invariants: a ready bit is set only after the bytes are in the file. A visible file is complete, or was published
-//! behind a gate that has held its readers ever since. The agent changes files only inside the model directory, and
-//! only those that an agent made or that have the bytes of the object. A complete file is removed only when the new
-//! version of the model is complete and on the disk, or needs the space. After a much smaller version it stays until the next update.
+//! Invariants:
+//!
+//! - A ready bit is set only after the bytes are in the file.
+//! - A visible file is complete, or was published behind a gate that has held its readers ever since.
+//! - The agent changes files only inside the model directory, and only those that an agent created or that contain
+//!   the bytes of the object.
+//! - A complete file is removed only when the new version of the model is complete and on the disk, or needs the
+//!   space. After a much smaller version it stays until the next update.
 //!
 //! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).

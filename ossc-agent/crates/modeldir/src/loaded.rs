@@ -1,6 +1,6 @@
-//! Tells which files a model directory shows, and where they were loaded from.
+//! Reports which files a model directory shows, and where they were loaded from.
 //!
-//! A directory may have the files of several URLs. `scope` decides which of them a load may remove.
+//! A directory may contain the files of several URLs. `scope` decides which of them a load may remove.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::state_dir;
 use super::verifier::{self, digest_of};
 use ossc_base::{Object, SourceId};
 
-/// The place of a model's objects.
+/// Where the objects of a model are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
     /// Name of the bucket or repository, without a revision. It is stored in the ready files.
@@ -24,7 +24,7 @@ pub struct Location {
     pub prefix: String,
     /// The whole URL, with its tag, digest or revision and without a final slash. It is stored in the ready files.
     pub url: String,
-    /// Bucket and prefix do not tell the version, so a ready file without a URL may be of another one.
+    /// Bucket and prefix do not identify the version, so a ready file without a URL may belong to another version.
     pub needs_url: bool,
 }
 
@@ -36,14 +36,16 @@ impl Location {
         if folder.is_empty() { key == name } else { *key == format!("{folder}/{name}") }
     }
 
-    /// Whether a load from here, at any revision, has made the file of a record. If the record names no bucket, a folder's name is proof
-    /// enough, but the top of a bucket is not: all repositories of a hub have that.
+    /// Whether a load from this location, at any revision, created the file of a record.
+    ///
+    /// If the record names no bucket, a folder's name is proof enough. The top of a bucket is not, because all
+    /// repositories of a hub share it.
     pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
         let bucket = record.loaded_from.bucket.as_ref();
         self.contains(record) && bucket.map_or(!self.prefix.is_empty(), |bucket| *bucket == self.bucket)
     }
 
-    /// Whether the file of a record is of this very URL.
+    /// Whether the file of a record was loaded from exactly this URL.
     fn is_url_of(&self, record: &ReadyRecord) -> bool {
         match &record.loaded_from {
             LoadedFrom { url: Some(url), .. } => *url == self.url,
@@ -54,9 +56,10 @@ impl Location {
     }
 }
 
-/// The objects that the ready files of a model directory describe, in name order, without those that the last listing
-/// lacked. For a start without its store; the caller then requires each file to be complete. Fails if a ready file is
-/// damaged, because a model that lacks a file is worse than none.
+/// The objects that the ready files of a model directory describe, in name order.
+///
+/// Omits those that the last listing lacked. For a start without access to the store; the caller then requires each
+/// file to be complete. Fails if a ready file is damaged, because a model that lacks a file is worse than none.
 pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
     Ok(listed_records(model_dir)?.into_iter().map(|record| record.object).collect())
 }
@@ -82,6 +85,7 @@ fn listed_records(model_dir: &Path) -> Result<Vec<ReadyRecord>> {
     if let Some((path, _)) = records.damaged.into_iter().next() {
         return Err(Error::DamagedReadyFile { path });
     }
+
     let mut listed: Vec<_> = records.by_hash.into_values().filter(|record| !record.is_unlisted).collect();
     listed.sort_by(|a, b| a.object.name.cmp(&b.object.name));
     Ok(listed)
@@ -104,13 +108,16 @@ pub struct LoadedFile {
     pub is_previous: bool,
 }
 
-/// The files that a load of `objects` from `locations` may cost: those of the previous version during an update, else the complete ones
-/// that programs see. Needs no lock, and opens none of them.
+/// The files that a load of `objects` from `locations` may replace or remove.
+///
+/// During an update, these are the files of the previous version, and otherwise the complete files that programs see.
+/// Needs no lock, and opens none of them.
 pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
     let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
+
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
         let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());
@@ -124,6 +131,7 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
         } else {
             of_inode(*previous.get(name)?)?
         };
+
         Some(LoadedFile {
             object: record.object.clone(),
             is_intact: !record.is_wrong
@@ -134,12 +142,15 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
             is_previous: !previous.is_empty(),
         })
     };
+
     let hashes: HashSet<_> = records.by_hash.keys().chain(records.earlier.keys()).collect();
     Ok(hashes.into_iter().filter_map(loaded).collect())
 }
 
-/// Compares the visible files with their objects, without a lock and without a write. Reads those that no ready file proves. Returns
-/// the number of files that were compared with no checksum of their source; `None` if a file is missing or differs.
+/// Compares the visible files with their objects, without a lock and without a write.
+///
+/// Reads the files that no ready file proves. Returns the number of files that were not compared with a checksum of
+/// their source, or `None` if a file is missing or differs.
 #[must_use]
 pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -148,6 +159,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
         let name = model.parse_name(&object.name)?;
         let stat = model.find(&name).ok()??.stat;
         let record = records.by_hash.get(&name.hash());
+
         // A gate may hold the reader of an incomplete file.
         if !stat.is_file || stat.size != object.size || record.is_some_and(|it| it.completion.is_none()) {
             return None;
@@ -166,6 +178,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
         };
         is_equal.then_some(!record.is_verified() && object.size > 0)
     };
+
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
     files.map(|object| is_unverified(object).map(usize::from)).sum()
 }

@@ -1,7 +1,8 @@
 //! Finds, opens, creates and removes files in the model directory by object name.
 //!
-//! An agent marks its files with an attribute that only a process with CAP_SYS_ADMIN can set. So they are known even if the ready file is
-//! lost or damaged. A download that lacks this capability cannot, so a file whose ready file describes its very inode counts, too.
+//! An agent marks its files with an attribute that only a process with CAP_SYS_ADMIN can set, so it recognizes them
+//! even if the ready file is lost or damaged. A download without this capability cannot set the mark, so a file also
+//! counts if a ready file describes exactly its inode.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -54,7 +55,7 @@ pub(super) struct Entry {
     pub(super) is_link: bool,
 }
 
-/// Rejects a model directory on a FUSE mount whose server process has ended, because every access to it fails.
+/// Rejects a model directory on a FUSE mount whose server process has exited, because every access to it fails.
 pub fn check_mount(path: &Path) -> Result<()> {
     match fs::metadata(path) {
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {
@@ -85,6 +86,7 @@ impl ModelDir {
                 Self::open_existing(&path)?
             }
         };
+
         match model.file_system {
             FileSystem::Other(found) if !is_ungated => Err(Error::UnsupportedFileSystem { path, found }),
             _ => Ok(Self { own_files: Arc::new(OwnFiles::new(is_ungated)), ..model }),
@@ -107,6 +109,7 @@ impl ModelDir {
             data_suffix: String::new(),
             is_team: false,
         };
+
         if !model.is_local() {
             model.data_suffix =
                 format!(".{:016x}", checksum(CrcAlgorithm::Crc64Xz, model.cache_epoch()?.as_bytes()));
@@ -115,13 +118,15 @@ impl ModelDir {
     }
 
     /// Opens new entries to the group of the directory if that is a team: its members may replace each other's files,
-    /// and new files get their group. Not for root, whose writes a member could redirect with hard links.
+    /// and new files inherit their group. Not for root, whose writes a member could redirect with hard links.
     pub(super) fn shared_with_team(self) -> Self {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
     }
 
-    /// The group of the directory, if that is a team. Without the set-group-ID bit, this user must be able to pass the group on, and it
-    /// must not be the private group of the owner, which has the same number (`USERGROUPS_ENAB`, login.defs(5)).
+    /// The group of the directory, if that is a team.
+    ///
+    /// Without the set-group-ID bit, this user must be able to pass the group on, and it must not be the private group
+    /// of the owner, which has the same number (`USERGROUPS_ENAB`, login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
         let about = self.root.metadata().ok()?;
         let (mode, group) = (Mode::from_bits_truncate(about.mode()), Gid::from_raw(about.gid()));
@@ -143,8 +148,8 @@ impl ModelDir {
         self.is_team
     }
 
-    /// Whether a download leaves a complete file exactly as it is. Only its owner may change it, and overlayfs copies a file of an
-    /// image to the writable layer before any change.
+    /// Whether a download leaves a complete file exactly as it is. Only its owner may change it, and overlayfs copies
+    /// a file of an image to the writable layer before any change.
     pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
         let user = geteuid();
         self.is_on_overlay() || stat.uid != user.as_raw() && !user.is_root()
@@ -170,14 +175,16 @@ impl ModelDir {
         !matches!(self.file_system, FileSystem::Other(_))
     }
 
-    /// Whether a refused lease means that a file is open. NFS and SMB also refuse it unless their server has delegated the file
-    /// (`nfs4_add_lease` and `cifs_setlease` in the kernel).
+    /// Whether a refused lease means that a file is open. NFS and SMB also refuse a lease unless their server has
+    /// delegated the file (`nfs4_add_lease` and `cifs_setlease` in the kernel).
     pub(super) fn has_local_leases(&self) -> bool {
         !matches!(self.file_system, FileSystem::Other("nfs" | "smb" | "cifs"))
     }
 
-    /// What follows the hash in the name of a hidden data file. On a file system that other nodes may share, each cache epoch has its own
-    /// names, because locks may hold only within a node (Lustre's `localflock`, FUSE). So no load publishes the file of another.
+    /// The suffix after the hash in the name of a hidden data file.
+    ///
+    /// On a file system that other nodes may share, each cache epoch uses its own names, because locks may hold only
+    /// within a node (Lustre's `localflock`, FUSE). So no load publishes the file of another.
     pub(super) fn data_suffix(&self) -> &str {
         &self.data_suffix
     }
@@ -187,12 +194,12 @@ impl ModelDir {
         &self.path
     }
 
-    /// Bytes of its path, for the length check of names.
+    /// The length of its path in bytes, for the length check of names.
     pub(super) fn path_len(&self) -> usize {
         self.path.as_os_str().len()
     }
 
-    /// This name, if a file of this directory can have it.
+    /// Checks a name. `None` if it is not valid for a file of this directory.
     pub(super) fn parse_name(&self, name: &str) -> Option<ObjectPath> {
         ObjectPath::new(name, self.path_len()).ok()
     }
@@ -225,7 +232,8 @@ impl ModelDir {
             .map_err(|error| self.lookup_error(name, "examine", error))
     }
 
-    /// Whether names that differ only in case lead to the same file, as on exFAT and SMB. The state directory must exist.
+    /// Whether names that differ only in case lead to the same file, as on exFAT and SMB. The state directory must
+    /// exist.
     pub(super) fn ignores_case(&self) -> bool {
         open_path(&self.root, STATE_DIR.to_uppercase()).is_ok()
     }
@@ -253,6 +261,7 @@ impl ModelDir {
                 break;
             }
         }
+
         let what = match fs::symlink_metadata(&path) {
             Ok(meta) if meta.is_symlink() => "a symbolic link",
             Ok(meta) if meta.is_dir() => "below a mount of another file system",
@@ -299,9 +308,11 @@ impl ModelDir {
                 Err(Errno::EEXIST) => false,
                 Err(error) => return Err(Error::io("create directory", &path)(error)),
             };
+
             parent = open_dir(&parent, &leaf)
                 .map(Arc::new)
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
+
             if is_new {
                 // The umask must not keep readers out.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
@@ -312,7 +323,7 @@ impl ModelDir {
         Ok(())
     }
 
-    /// Removes the folder with this name, if it has only empty folders.
+    /// Removes the folder with this name, if it contains only empty folders.
     pub(super) fn remove_empty_folders(&self, name: &ObjectPath) {
         let Ok(folder) = open_dir(&self.root, name.as_path()) else {
             return;
@@ -323,10 +334,11 @@ impl ModelDir {
                 self.remove_empty_folders(&below);
             }
         }
+
         self.remove_if_empty(name);
     }
 
-    /// Removes the folder with this name, if it has no entry.
+    /// Removes the folder with this name, if it is empty.
     pub(super) fn remove_if_empty(&self, name: &ObjectPath) {
         if let Ok(parent) = self.parent_of(name) {
             unlinkat(&*parent, name.file_name(), UnlinkatFlags::RemoveDir).unwrap_or_default();
@@ -353,6 +365,7 @@ impl Entry {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             found => found?,
         };
+
         let stat = FileStat::of(&found)?;
         let is_ours = own_files.contains(&found, name, &stat)?;
         let is_link = !stat.is_file && !stat.is_dir && found.metadata()?.is_symlink();
@@ -389,7 +402,7 @@ fn owner_mark(name: &ObjectPath, ino: u64) -> Vec<u8> {
 }
 
 impl OwnFiles {
-    /// Knows no file yet.
+    /// Creates an empty set.
     pub(super) fn new(is_ungated: bool) -> Self {
         Self { is_ungated, recorded: Mutex::default() }
     }
@@ -404,8 +417,9 @@ impl OwnFiles {
         if !stat.is_file {
             return Ok(false);
         }
+
         let identity = Identity::of(stat);
-        // Without a birth time, another file may have got the inode number since.
+        // Without a birth time, another file may have reused the inode number.
         let is_proof = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
@@ -419,6 +433,7 @@ impl OwnFiles {
         if file::owner_xattr(file)?.as_ref() == Some(&mark) {
             return Ok(());
         }
+
         match file::set_owner_xattr(file, &mark) {
             Err(error)
                 if self.is_ungated

@@ -1,7 +1,8 @@
 //! The files of one load: makes them visible, stores their state, or undoes their start.
 //!
-//! The files of the old version lose their names before those of the new one get theirs. So the directory never has files of both, also
-//! after a kill at any step. Only an index is exchanged in one step, because it makes an engine miss the shards that are absent.
+//! The files of the old version are hidden before those of the new one are published. So the directory never shows
+//! files of both, even after a kill at any step. Only an index is exchanged in one step, because it makes an engine
+//! notice the shards that are absent.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -27,7 +28,7 @@ use ossc_base::{FileId, lock, natural_order};
 /// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
 /// files took 100 s that way. More files are synced together, with their whole file system.
 pub(super) const MAX_SINGLE_SYNCS: usize = 64;
-/// A smaller file is not worth a second descriptor, and programs without the preloaded library can read it on the disk.
+/// A smaller file is not worth a second descriptor, and programs without the preloaded library can read it on disk.
 pub const MIN_ANONYMOUS_BYTES: u64 = ossc_preload::protocol::MIN_ANONYMOUS_BYTES;
 
 /// All files of one load. Keeps the model directory locked.
@@ -115,6 +116,7 @@ impl ModelFiles {
         if !self.is_complete() || !self.pending().is_published {
             return Ok(());
         }
+
         if self.has_earlier.load(Ordering::Acquire) {
             self.sync_update()?;
             self.has_earlier.store(false, Ordering::Release);
@@ -151,22 +153,25 @@ impl ModelFiles {
         self.needs_sync.load(Ordering::Relaxed) && self.files.iter().any(|file| file.is_unsynced())
     }
 
-    /// Ends a sync that runs, and has later calls of [`Self::persist`] sync nothing. Complete files that the kernel has not
-    /// written to the disk yet are valid until the next boot; then they are compared by their checksums.
+    /// Cancels a running sync, and makes later calls of [`Self::persist`] sync nothing. Complete files that the kernel
+    /// has not written to the disk yet are valid until the next boot; then they are compared by their checksums.
     pub fn cancel_sync(&self) {
         self.is_sync_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Has [`Self::persist`] sync the model when it is complete, also after [`Self::cancel_sync`], because it replaces another version.
+    /// Makes [`Self::persist`] sync the complete model even after [`Self::cancel_sync`], because it replaces another
+    /// version.
     pub fn require_sync(&self) {
         self.needs_sync.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the disk has stored the complete files, all ready files and all names, if the model replaces another version.
+    /// If the model replaces another version, waits until the disk has stored the complete files, all ready files and
+    /// all names.
     pub fn sync_update(&self) -> Result<()> {
         if !self.needs_sync.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         self.flush_records()?;
         self.make_durable(&AtomicBool::new(false))?;
         self.directories.model.sync()
@@ -176,6 +181,7 @@ impl ModelFiles {
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let pending: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
         let sync_all = || self.directories.model.sync();
         // A failed sync of the file system does not say which file lost bytes; a sync of each file does.
@@ -196,8 +202,9 @@ impl ModelFiles {
     pub fn show_placeholders(&self) -> io::Result<HashMap<Vec<u8>, FileId>> {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
+
         let mut shown = HashMap::new();
-        // An index makes an engine miss the shards that are absent, so it stays until all others have placeholders.
+        // An index makes an engine notice the shards that are absent, so it stays until all others have placeholders.
         for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
             roles.iter().try_for_each(|role| self.withdraw_replaced(*role)).map_err(io::Error::other)?;
             for file in
@@ -209,21 +216,24 @@ impl ModelFiles {
                 shown.insert(hidden.into(), file.id());
             }
         }
+
         Ok(shown)
     }
 
-    /// Takes their names from the files with this role that the load replaces or removes. They stay for a rollback.
+    /// Hides the files with this role that the load replaces or removes. They are kept for a rollback.
     fn withdraw_replaced(&self, role: FileRole) -> Result<()> {
         let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());
         for file in self.files.iter().filter(|file| file.name.role() == role) {
             file.withdraw_former(&mut withdrawn)?;
         }
+
         let unlisted: Vec<_> = pending.unlisted.extract_if(.., |file| file.name.role() == role).collect();
         for file in unlisted {
             file.record.iter().try_for_each(|record| self.directories.state.write_earlier(record))?;
             self.directories.withdraw(&file.name, file.former, &mut withdrawn)?;
             self.directories.state.remove_record(&file.name.hash())?;
         }
+
         withdrawn.disarm();
         Ok(())
     }
@@ -244,13 +254,14 @@ impl ModelFiles {
         if !self.files.iter().any(needs_memory) {
             return Ok(None);
         }
+
         let choose =
             |file| if needs_memory(file) { file.stand_in().map(Arc::new) } else { Ok(Arc::clone(file)) };
         let files = self.files.iter().map(choose).collect::<Result<_>>()?;
         Ok(Some(Self::unpublished(files, self.report.clone(), Arc::clone(&self.directories))))
     }
 
-    /// Files that never get names of their own.
+    /// Creates a set of files that are never published under names of their own.
     pub(super) fn unpublished(
         files: Vec<Arc<File>>,
         report: OpenReport,
@@ -277,10 +288,12 @@ impl ModelFiles {
         self.files.first().is_some_and(|file| file.is_streamed())
     }
 
-    /// Fills and publishes the files for which the complete `stand_in` has anonymous ones, unless `is_cancelled` becomes true first.
+    /// Fills and publishes the files that are anonymous in the complete `stand_in`, unless `is_cancelled` becomes true
+    /// first.
     pub fn write_behind(&self, stand_in: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         let mut pairs: Vec<_> =
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
+
         pairs.sort_by_cached_key(|(file, stored)| (stored.is_complete(), file.name.role()));
         pairs.into_iter().try_for_each(|(file, hidden)| file.write_behind(hidden, is_cancelled))?;
         if self.is_complete() { self.publish_all() } else { Ok(()) }
@@ -299,15 +312,18 @@ impl ModelFiles {
     pub fn publish_all(&self) -> Result<()> {
         let (mut pending, mut switch, directories) = (self.pending(), Rollback::default(), &self.directories);
         let state = &directories.state;
+
         for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
             state.write_earlier(record)?;
             directories
                 .add_undo(&mut switch, &record.name, |it, name| it.state.remove_earlier_record(&name.hash()));
         }
-        // After a power loss, a new name must have its bytes, or the old version its ready files.
+
+        // After a power loss, either a new name has its bytes, or the old version has its ready files.
         self.sync_update()?;
+
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
-        // A single file is exchanged, so that its name never is missing.
+        // A single file is exchanged, so that its name is never missing.
         let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
         hidden.sort_by_cached_key(|file| file.name.role());
         let (indexes, others) =
@@ -323,10 +339,13 @@ impl ModelFiles {
             old.iter().try_for_each(|(name, former)| directories.withdraw(name, *former, &mut switch))?;
             new.iter().try_for_each(|file| file.publish(&mut switch))?;
         }
+
         switch.disarm();
+
         let PendingStart { unlisted, old_folders, mut stale_records, unused, .. } =
             std::mem::take(&mut *pending);
         pending.is_published = true;
+
         stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
         placeholder::remove_all(&directories.model);
         old_folders.iter().rev().for_each(|name| directories.model.remove_if_empty(name));
@@ -343,7 +362,8 @@ impl ModelFiles {
         Ok(())
     }
 
-    /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited files are renamed.
+    /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited
+    /// files are renamed.
     pub(super) fn discard_replaced(&self) -> Result<()> {
         [FileRole::Configuration, FileRole::Data, FileRole::Index]
             .into_iter()
@@ -362,7 +382,8 @@ impl ModelFiles {
         has_unlisted || self.files.iter().any(|file| file.former().is_some())
     }
 
-    /// Whether the load of another node has removed a hidden file, or has taken its name. That needs locks that hold only within a node.
+    /// Whether the load of another node removed a hidden file or took its name. That happens only where locks hold
+    /// within a single node.
     #[must_use]
     pub fn is_overtaken(&self) -> bool {
         !self.directories.model.is_local() && self.files.iter().any(|file| file.is_overtaken())
@@ -375,12 +396,13 @@ impl ModelFiles {
         self.file(id).map_or(Ok(()), |file| file.publish(&mut rollback)).map(|()| drop(rollback.disarm()))
     }
 
-    /// Hides incomplete files, calls `on_hidden`, and undoes what this start has changed. The directory is then as before,
-    /// except that incomplete files are hidden. Does nothing the second time.
+    /// Hides incomplete files, calls `on_hidden`, and undoes the changes of this start. The directory is then as
+    /// before, except that incomplete files are hidden. Does nothing the second time.
     pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<()> {
         if std::mem::replace(&mut self.pending().is_rolled_back, true) {
             return Ok(());
         }
+
         let hidden = self.hide_incomplete();
         on_hidden();
         let flushed = self.flush_records();
@@ -392,8 +414,8 @@ impl ModelFiles {
         lock(&self.pending)
     }
 
-    /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if the model directory
-    /// is this user's. No reader may be waiting any more. The next agent takes the state over again.
+    /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if
+    /// that user owns the model directory. No reader may still be waiting. The next agent takes the state over again.
     pub fn give_to_owner(&self) -> Result<()> {
         let (model, state) = (&self.directories.model, &self.directories.state);
         let has_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
@@ -417,6 +439,7 @@ impl ModelFiles {
             };
             give().context("change the owner of", file.path())?;
         }
+
         state.give_to(owner, is_team)
     }
 }
@@ -472,7 +495,7 @@ pub struct OpenReport {
     pub replaced: Vec<String>,
     /// Names of complete files whose object is not listed: hidden when the model becomes visible.
     pub unlisted: Vec<String>,
-    /// Names of files that earlier loads have made and that patterns leave out of this one; they stay as they are.
+    /// Names of files that earlier loads created and that patterns exclude from this one; they stay as they are.
     pub excluded: Vec<String>,
     /// Visible files that stay although they were loaded from another URL, or from an unknown one. Sorted.
     pub of_other_urls: Vec<OtherFile>,
@@ -480,7 +503,7 @@ pub struct OpenReport {
     pub edited: Vec<String>,
 }
 
-/// A file that an earlier load of another URL has made.
+/// A file that an earlier load of another URL created.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OtherFile {
     /// That URL. Releases before 0.5.0 do not record it.

@@ -1,8 +1,8 @@
 //! Link to a model that a reboot removes, for programs that start before the agent.
 //!
 //! Its path is `/run/ossc`, followed by the path of the model directory. The agent creates it when the whole model is
-//! visible. Hiding an incomplete file removes it, so that a pod or container waits, or fails, instead of starting with a
-//! part of the model.
+//! visible. Hiding an incomplete file removes it, so that a pod or container waits, or fails, instead of starting with
+//! a part of the model.
 //!
 //! Links lead into directories of other users, so no function here follows one.
 
@@ -38,8 +38,9 @@ pub fn create(model_dir: &Path) {
 pub(crate) fn create_for(model_dir: &File) {
     let Ok(name) = path_of(model_dir) else { return };
     let links = Path::new(RUN).join(LINKS);
-    // A link on a disk would be there after a reset.
+    // A link on a disk would survive a reset.
     let parent = File::open(if links.exists() { &links } else { Path::new(RUN) });
+
     if parent.and_then(FileSystem::of).is_ok_and(|found| found == FileSystem::Tmpfs)
         && let Err(error) = create_below(Path::new(RUN), &name)
     {
@@ -76,11 +77,12 @@ fn path_of(directory: &File) -> io::Result<PathBuf> {
     fs::read_link(fd_path(directory))
 }
 
-/// Opens the directory that has the link of `name`, and returns it with the name of the link. `None` if a model directory
-/// above has a link, which leads to this one as well.
+/// Opens the directory that contains the link of `name`, and returns it with the name of the link. `None` if a model
+/// directory above has a link, which leads to this one as well.
 fn open_parent<'a>(run: &Path, name: &'a Path, create: bool) -> io::Result<Option<(OwnedFd, &'a OsStr)>> {
     let relative = name.strip_prefix("/").map_err(io::Error::other)?;
     let (parents, leaf) = relative.parent().zip(relative.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+
     let mut directory = open(run, DIRECTORY, Mode::empty())?;
     for part in Path::new(LINKS).iter().chain(parents) {
         let is_new = create && mkdirat(&directory, part, DIRECTORY_MODE).is_ok();
@@ -109,7 +111,7 @@ fn create_below(run: &Path, name: &Path) -> io::Result<()> {
 
 fn remove_below(run: &Path, name: &Path) -> io::Result<()> {
     let Some((parent, leaf)) = open_parent(run, name, false)? else { return Ok(()) };
-    // Not the socket of the keeper service.
+    // Remove only a link, never the socket of the keeper service.
     readlinkat(&parent, leaf)?;
     Ok(unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?)
 }

@@ -35,8 +35,8 @@ pub fn encode(index: &Index) -> Vec<u8> {
     bytes
 }
 
-/// Reads the strings of a pickle in their order, and executes nothing. `None` if it has other values than lists, dictionaries and
-/// strings.
+/// Reads the strings of a pickle in their order, and executes nothing. `None` if it contains values other than lists,
+/// dictionaries and strings.
 #[must_use]
 pub fn decode(mut bytes: &[u8]) -> Option<Index> {
     let number = |bytes: &mut &[u8], size: usize| {
@@ -46,7 +46,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
     let (mut strings, mut memo, mut top) = (Vec::new(), BTreeMap::new(), None);
     loop {
         let opcode = *bytes.split_off_first()?;
-        // Of the argument, for the opcodes that exist in a short and a long form.
+        // The size of the argument, for the opcodes that exist in a short and a long form.
         let size = if matches!(opcode, 0x8c | b'q' | b'h') { 1 } else { 4 };
         match opcode {
             // SHORT_BINUNICODE, BINUNICODE.
@@ -69,6 +69,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
             _ => return None,
         }
     }
+
     // A memo can repeat a long string any number of times.
     let is_small = strings.iter().map(|text| text.len() as u64).sum::<u64>() <= MAX_BYTES;
     let entry = |entry: &[&str]| match *entry {

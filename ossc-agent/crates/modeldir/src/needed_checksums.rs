@@ -13,8 +13,8 @@ use ossc_base::Object;
 
 /// Size from which a request for a checksum is cheaper than the bytes.
 const MIN_RENAMED_SIZE: u64 = 256 << 10;
-/// Most smaller objects with a new ETag whose checksums are requested, which takes eight round trips. That keeps their files if only
-/// the ETags have changed. With more such objects, it would double the requests of an update.
+/// The most checksums to request for smaller objects with a new ETag, which takes eight round trips. That keeps their
+/// files if only the ETags changed. With more such objects, it would double the requests of an update.
 const MAX_SMALL_REWRITTEN: usize = 256;
 
 /// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name,
@@ -24,18 +24,21 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     if !model_dir.exists() {
         return Ok(Vec::new());
     }
+
     let model = ModelDir::open_existing(model_dir)?.shared_with_team();
     let records = match state_dir::read_unlocked(&model) {
         // `open` replaces the empty state of a member that was killed, and reports any other.
         Err(_) if model.is_team() => Records::default(),
         records => records?,
     };
+
     let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
     let loaded =
         records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
     let gone =
         loaded.filter(|it| it.size >= MIN_RENAMED_SIZE && !listed.contains(&(&it.key, it.etag.as_str())));
     let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
+
     let is_unproven = |object: &Object| {
         // `open` rejects an invalid name later.
         let Some(name) = model.parse_name(&object.name) else { return false };

@@ -40,6 +40,7 @@ impl ObjectPath {
         if model_path_len.saturating_add(name.len()).saturating_add(2) > PATH_MAX {
             return Err(InvalidObjectName::LongPath);
         }
+
         let hash = Sha256::digest(name.as_bytes()).first_chunk().copied().unwrap_or_default();
         Ok(Self { name: name.to_owned(), hash })
     }
@@ -64,7 +65,7 @@ impl ObjectPath {
         self.name.rsplit_once('/').map_or(&self.name, |(_, leaf)| leaf)
     }
 
-    /// What the file is to an engine, which decides its turn in a switch.
+    /// The role of the file for an engine, which decides its position in a switch.
     pub(super) fn role(&self) -> FileRole {
         FileRole::of(&self.name)
     }
@@ -109,6 +110,7 @@ pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileT
             }
         }
     }
+
     tree.files.sort_by(|(a, _), (b, _)| natural_order(a.as_str(), b.as_str()));
     tree.check_conflicts()?;
     Ok(tree)

@@ -3,7 +3,7 @@
 //! The order matters:
 //!
 //! 1. All names are checked, the directory is locked, and an update records the previous version.
-//! 2. `scan` finds what has each name. It hides incomplete files that an earlier run left visible, even if a later step
+//! 2. `scan` examines each name. It hides incomplete files that an earlier run left visible, even if a later step
 //!    fails.
 //! 3. `start_plan` decides from these findings, without I/O, which files stay and which go.
 //! 4. `apply` checks obstacles and free space. Only then does it create or remove files, and a failure undoes that.
@@ -61,7 +61,7 @@ impl ModelFiles {
 /// A start that has locked its model directory.
 #[derive(Debug)]
 struct Start {
-    /// Its `directory`, `inherited` and `excluded` have been taken.
+    /// The options, without `directory`, `inherited` and `excluded`, which were moved out.
     options: StartOptions,
     directories: Arc<Directories>,
     inherited: InheritedFds,
@@ -171,10 +171,12 @@ impl Start {
         let cache_epoch = model.cache_epoch_in(boot_id)?;
         let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, rollback)?;
         state.record_load()?;
+
         let records = state.read_records(&model)?;
         if is_ungated && previous_version::has_held_files(&model, &records) {
             return Err(Error::HeldByKeeper { path: model.path().to_owned() });
         }
+
         for (path, reason) in &records.damaged {
             tracing::warn!(
                 event = "ready_file_ignored",
@@ -183,9 +185,11 @@ impl Start {
                 "damaged ready file ignored; its object is compared by checksum or fetched again"
             );
         }
+
         for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
             state.claim_data(&record.name)?;
         }
+
         let total_bytes = ossc_base::total_size(tree.objects());
         let start = Self {
             is_takeover: !options.inherited.is_empty(),
@@ -217,6 +221,7 @@ impl Start {
             Some(object) => !recover::is_same_version(record, object),
             None => is_removed(record),
         };
+
         let directories = &self.directories;
         let is_ungated = self.options.gating == Gating::Ungated;
         if previous_version::prepare(directories, records, changes, is_ungated, self.is_takeover, rollback)? {
@@ -241,26 +246,28 @@ impl Start {
         };
         match self.options.role {
             DirectoryRole::Model => LocalFiles::find(records, may_copy, &self.options.other_copies),
-            // The cache of a hub has each blob once.
+            // The cache of a hub stores each blob once.
             DirectoryRole::Staging => None,
         }
     }
 }
 
-/// Hides every visible, incomplete file that an agent made. Called by a keeper whose agent died, and by an agent before
-/// it requests the listing. Fails if a running agent has the lock, or if the lock of an ended one is not released
-/// within `timeout`. Without a state directory there are no such files.
+/// Hides every visible, incomplete file that an agent made.
+///
+/// Called by a keeper whose agent died, and by an agent before it requests the listing. Fails if a running agent
+/// holds the lock, or if the lock of an exited one is not released within `timeout`. Without a state directory there
+/// are no such files.
 pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<()> {
     hide_incomplete_with(model_dir, timeout, model_link::remove_for)
 }
 
-/// Fails like [`hide_incomplete`] if an agent has the lock, and changes nothing.
+/// Fails like [`hide_incomplete`] if an agent holds the lock, and changes nothing.
 pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<()> {
     StateDir::open(&ModelDir::open_existing(model_dir)?, timeout, &mut Rollback::default()).map(drop)
 }
 
-/// [`hide_incomplete`] for a process that sees the directory under another path than the agent. `remove_link` gets the
-/// directory if a file was hidden.
+/// [`hide_incomplete`] for a process that sees the directory under another path than the agent. `remove_link` is
+/// called with the directory if a file was hidden.
 pub fn hide_incomplete_with(
     model_dir: &Path,
     timeout: Duration,
@@ -269,10 +276,12 @@ pub fn hide_incomplete_with(
     if !model_dir.join(STATE_DIR).exists() {
         return Ok(());
     }
+
     let directories = Directories::lock(ModelDir::open_existing(model_dir)?, timeout)?;
     let Directories { model, state } = &directories;
     let cache_epoch = model.cache_epoch()?;
     let records = state.read_records(model)?;
+
     let undescribed = records.undescribed(model).into_iter().map(|name| (name, None));
     let Records { by_hash, mut earlier, .. } = records;
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));
@@ -288,6 +297,7 @@ pub fn hide_incomplete_with(
     if is_any_hidden {
         remove_link(directories.model.root());
     }
+
     outcome?;
     directories.state.share()
 }

@@ -1,8 +1,11 @@
-//! Symbolic links that stand in for hidden files, and fail every access. A container that mounts the directory then gets an
-//! error for each missing file, as root too, instead of a model that seems to have fewer files.
+//! Symbolic links that stand in for hidden files, and fail every access.
 //!
-//! The wish for them is stored in the state directory, because a keeper or a later agent may hide the files. `rename` creates and
-//! replaces them, and `model_dir` treats their names as free. Those of a download also lead the preloaded library to the hidden files.
+//! A container that mounts the directory then sees an error for each missing file, even as root, instead of a model
+//! that seems to have fewer files.
+//!
+//! The setting is stored in the state directory, because a keeper or a later agent may hide the files. `rename`
+//! creates and replaces the placeholders, and `model_dir` treats their names as free. The placeholders of a download
+//! also lead the preloaded library to the hidden files.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -22,10 +25,10 @@ use super::rename::Directories;
 use super::state_dir::INCOMING_DIR;
 use ossc_sys::procfs::fd_path;
 
-/// Empty file in the state directory of a model that gets placeholders.
+/// An empty file in the state directory, which enables placeholders.
 const SWITCH: &str = "placeholders";
 
-/// Lets each file of this model directory that is hidden from now on leave a placeholder. The caller has its lock.
+/// Makes each file of this model directory that is hidden from here on leave a placeholder. The caller holds the lock.
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     let (state, flags) = (state_dir(model_dir)?, OFlag::O_WRONLY | OFlag::O_CREAT);
     let switch = create_in(&state, SWITCH, flags, Mode::S_IWUSR)?;
@@ -58,7 +61,7 @@ fn state_has(model: &ModelDir, name: &str) -> bool {
     open_path(model.root(), Path::new(STATE_DIR).join(name)).is_ok()
 }
 
-/// Puts a placeholder at the name of a file that was just hidden, if the model gets them.
+/// Puts a placeholder at the name of a file that was just hidden, if placeholders are enabled.
 pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
     if state_has(model, SWITCH)
         && let Err(error) =
@@ -80,6 +83,7 @@ pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str)
         "{leaf}/{up}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
         ossc_preload::protocol::PLACEHOLDER_SUFFIX
     );
+
     if readlinkat(parent, leaf).is_ok_and(|found| found == *target) {
         return Ok(());
     }
@@ -94,14 +98,14 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
 
 /// Removes the placeholders that are left when a model is visible. They stand for files that it no longer has.
 pub(super) fn remove_all(model: &ModelDir) {
-    // A download leaves its socket for as long as its placeholders.
+    // The socket of a download stays for as long as its placeholders.
     if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
     }
 }
 
-/// Removes the placeholders of a load that has ended, unless another one has the directory.
+/// Removes the placeholders of a load that has ended, unless another load holds the lock.
 pub fn remove_placeholders(model_dir: &Path) {
     let locked =
         ModelDir::open_existing(model_dir).and_then(|model| Directories::lock(model, Duration::ZERO));

@@ -1,8 +1,8 @@
 //! Rolls an unfinished update back to the version that the directory had before.
 //!
-//! An agent shows a new version before it has its bytes, and keeps the replaced files hidden. A start that changes a whole model first
-//! records its files. A rollback hides the new files and shows these again, which is the state of an interrupted download. So the next
-//! load continues the update.
+//! An agent shows a new version before its bytes arrive, and keeps the replaced files hidden. A start that changes a
+//! whole model first records its files. A rollback hides the new files and shows the recorded ones again, which is the
+//! state of an interrupted download. So the next load continues the update.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -25,7 +25,8 @@ use super::rollback::Rollback;
 use super::state_dir::{self, Records};
 use ossc_sys::{file, procfs};
 
-/// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
+/// The note that lists the previous version during an update. It is stored among the ready files, and is removed with
+/// the earlier ones.
 const PREVIOUS: &str = "files.old";
 
 type Inodes = HashMap<ObjectPath, Identity>;
@@ -43,16 +44,17 @@ struct PreviousFile {
 pub enum NewFiles {
     /// They stay hidden for the next load.
     Keep,
-    /// They go, and the ready files describe the previous version.
+    /// They are removed, and the ready files describe the previous version.
     Discard,
 }
 
-/// The visible files, unless a load is unfinished. So is an update that was not synced before a power loss.
+/// The visible files, unless a load is unfinished. An update that was not synced before a power loss is unfinished.
 fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
     let (cache_epoch, is_update) = (model.cache_epoch().ok()?, !read(model).is_empty());
     if is_update && !records.damaged.is_empty() {
         return None;
     }
+
     let file = |record: &ReadyRecord| {
         let is_stored = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
         let is_shown = is_stored && state.find_data(&record.name).ok()?.is_none();
@@ -74,8 +76,9 @@ pub(super) fn identities(model: &ModelDir) -> Inodes {
     read(model).into_iter().filter_map(named).collect()
 }
 
-/// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock. `None` if the file is gone or closed
-/// to this user, or if it is incomplete, because a gate may hold its readers.
+/// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock.
+///
+/// `None` if the file is gone or closed to this user, or if it is incomplete, because a gate may hold its readers.
 #[must_use]
 pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -93,9 +96,10 @@ pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     model.open_read_only(&name).ok()
 }
 
-/// Records a whole model before a start changes it. If an update is unfinished instead, keeps the start from losing the previous
-/// version. Returns whether ready files have changed. `changes`: the start replaces or removes the file of a record. `is_takeover`: a keeper
-/// holds readers.
+/// Records a whole model before a start changes it. Returns whether ready files changed.
+///
+/// If an update is unfinished instead, keeps the start from losing the previous version. `changes` says whether the
+/// start replaces or removes the file of a record, and `is_takeover` whether a keeper holds readers.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
@@ -111,7 +115,8 @@ pub(super) fn prepare(
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
-            // No ready file of the update may outlast it in a power loss. A full disk is reported later, or gets room from the old version.
+            // No ready file of the update may outlast this note in a power loss. A full disk is reported later, or
+            // the old version is removed to make room.
             state.write_note(PREVIOUS, &bytes, true).or_else(|_| state.remove_ready(PREVIOUS))?;
         }
         Some(_) => state.remove_ready(PREVIOUS)?,
@@ -158,14 +163,16 @@ fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<(
     roles.iter().copied().flat_map(with_role).try_for_each(|(name, it)| directories.hide(name, it.ino))
 }
 
-/// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns whether there were any.
+/// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns
+/// whether there were any.
 fn restore(directories: &Directories) -> Result<bool> {
     let Directories { model, state } = directories;
     let Some(mut old) = available(directories) else { return Ok(false) };
+
     let records = &state.read_records(model)?;
     let new = new_files(model, records, &old);
     old.retain(|name, identity| model.identity_of(name) != Some(*identity));
-    // A file that a user has put there is not this program's to replace.
+    // Never replace a file that a user put there.
     let is_taken = |name: &ObjectPath| !new.contains_key(name) && model.identity_of(name).is_some();
     if old.is_empty() || old.keys().any(is_taken) {
         return Ok(false);
@@ -180,11 +187,13 @@ fn restore(directories: &Directories) -> Result<bool> {
             directories.show_backup(name, &directories.find_backup(name, *identity).unwrap_or_default(), true)
         })
     };
+
     hide(directories, &new, &[FileRole::Configuration, FileRole::Data])?;
     show(FileRole::Index)?;
     hide(directories, &new, &[FileRole::Index])?;
     show(FileRole::Data)?;
     show(FileRole::Configuration)?;
+
     placeholder::remove_all(model);
     tracing::warn!(
         event = "earlier_version_restored",
@@ -193,19 +202,23 @@ fn restore(directories: &Directories) -> Result<bool> {
     Ok(true)
 }
 
-/// Rolls back the update that an earlier load has left unfinished, if the previous version has keys below `prefix`. Returns whether
-/// that version is visible. Does nothing while a keeper holds readers, and fails while a load has the directory.
+/// Rolls back the update that an earlier load left unfinished, if the previous version has keys below `prefix`.
+///
+/// Returns whether that version is visible. Does nothing while a keeper holds readers, and fails while a load holds
+/// the lock.
 pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> Result<bool> {
     let Ok(model) = ModelDir::open_existing(model_dir) else { return Ok(false) };
     if !read(&model).iter().any(|file| file.key.starts_with(prefix)) {
         return Ok(false);
     }
+
     let directories = Directories::lock(model.shared_with_team(), Duration::ZERO)?;
     let Directories { model, state } = &directories;
     let records = state.read_records(model)?;
     if has_held_files(model, &records) || whole_version(&directories, &records).is_some() {
         return Ok(false);
     }
+
     restore(&directories)?;
     let is_shown = identities(model).into_iter().all(|(name, it)| model.identity_of(&name) == Some(it));
     if is_shown && new_files == NewFiles::Discard {
@@ -226,7 +239,7 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
                 state.write_record(earlier, false)?;
                 state.remove_temporaries(hash)?;
             }
-            // The update has kept this file, and may have given it another key and URL.
+            // The update kept this file, and may have given it another key and URL.
             (_, Some(earlier)) if earlier.identity == record.identity => {
                 let mut record = ReadyRecord { loaded_from: earlier.loaded_from.clone(), ..record.clone() };
                 record.object.key.clone_from(&earlier.object.key);
@@ -239,16 +252,17 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     Ok(())
 }
 
-/// The file among the ready files, with one line for each process. It goes with the earlier ready files.
+/// The note with one line for each process that read the update. It is stored among the ready files, and is removed
+/// with the earlier ones.
 const READERS: &str = "readers.old";
 
-/// Tells a living process from all others that have had its id.
+/// The line that distinguishes a living process from all others that had its pid.
 fn line_of(pid: u32) -> Option<String> {
     let started = procfs::start_time(pid).ok().filter(|_| procfs::is_alive(pid))?;
     Some(format!("{pid} {started} {}", file::boot_id().ok()?))
 }
 
-/// The living programs that have read a part of the update. They would read on in the old version after a rollback.
+/// The living programs that read a part of the update. After a rollback they would continue in the old version.
 fn living(model: &ModelDir) -> Vec<u32> {
     let text =
         String::from_utf8(state_dir::read_note(model, READERS).unwrap_or_default()).unwrap_or_default();
@@ -271,7 +285,8 @@ impl ModelFiles {
         available(&self.directories).is_some()
     }
 
-    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
+    /// Rolls this load back if it is an unfinished update. This is the last step of the load: the ready files must be
+    /// written, and no gate may hold readers.
     pub fn roll_back_update(&self) -> Result<()> {
         if restore(&self.directories)? {
             self.create_link();
@@ -288,8 +303,8 @@ impl ModelFiles {
         self.hide_incomplete()
     }
 
-    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
-    /// Also forgets the programs that have read the update.
+    /// Rules out a rollback, because each file was completed, and forgets the programs that read the update. While a
+    /// power loss could still damage a file, ruling out the rollback is left to [`Self::persist`].
     pub fn confirm_update(&self) -> Result<()> {
         if !self.awaits_sync() {
             self.directories.state.remove_ready(PREVIOUS)?;
@@ -308,8 +323,8 @@ impl ModelFiles {
     }
 }
 
-/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs
-/// to release them.
+/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, while holding
+/// the lock that the keeper needs to release them.
 pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
     records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)

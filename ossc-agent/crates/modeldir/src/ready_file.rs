@@ -68,9 +68,9 @@ pub(super) struct ReadyRecord {
     pub(super) completion: Option<Completion>,
     /// The listing does not have the object; the file was kept. For an earlier version: it is kept aside.
     pub(super) is_unlisted: bool,
-    /// `verify` has found wrong bytes in the file.
+    /// `verify` found wrong bytes in the file.
     pub(super) is_wrong: bool,
-    /// The ETags of the source look like an MD5, but are none.
+    /// The ETags of the source look like MD5 digests, but are not.
     pub(super) ignores_md5: bool,
     /// One bit for each block.
     pub(super) bits: Vec<u64>,
@@ -78,7 +78,8 @@ pub(super) struct ReadyRecord {
     pub(super) crcs: Vec<u64>,
 }
 
-/// The [`Location`](crate::Location) of the load that has last listed a file. The ready files of some releases lack these fields.
+/// The [`Location`](crate::Location) of the load that last listed a file. The ready files of some releases lack these
+/// fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LoadedFrom {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -258,15 +259,18 @@ impl ReadyRecord {
             no_md5: self.ignores_md5,
             loaded_from: self.loaded_from.clone(),
         })?;
+
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
-            // As long as before the sync, so that the file can be overwritten.
+            // Pad to the same length as before the sync, so that the file can be overwritten.
             bytes.push(b' ');
         }
         bytes.push(b'\n');
+
         for word in self.bits.iter().chain(&self.crcs) {
             bytes.extend_from_slice(&word.to_le_bytes());
         }
+
         let sum = checksum(CrcAlgorithm::Crc64Xz, &bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
         Ok(bytes)
@@ -278,16 +282,18 @@ impl ReadyRecord {
         if checksum(CrcAlgorithm::Crc64Xz, body) != u64::from_le_bytes(*sum) {
             return Err(RecordError::Checksum);
         }
+
         let line = body.iter().position(|byte| *byte == b'\n').ok_or(RecordError::Header)?;
         let (header, words) = body.split_at(line);
         let words = words.get(1..).unwrap_or_default();
+
         let polynomial = Self::check_version(header)?;
         let header: Header = serde_json::from_slice(header).map_err(|_| RecordError::Header)?;
         Self::from_header(header, polynomial, words, model_path_len).ok_or(RecordError::Inconsistent)
     }
 
-    /// Checks format and version alone, because another version may have any other fields. Returns the polynomial of the
-    /// checksums.
+    /// Checks only the format and version, because another version may have any other fields. Returns the polynomial
+    /// of the checksums.
     fn check_version(header: &[u8]) -> Result<Polynomial, RecordError> {
         #[derive(Deserialize)]
         struct Version {
@@ -356,6 +362,7 @@ impl ReadyRecord {
         if !rest.is_empty() || words.len() != bit_words.checked_add(blocks)? {
             return None;
         }
+
         let numbers =
             |words: &[[u8; WORD_BYTES]]| words.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let (bits, crcs) = words.split_at(bit_words);
@@ -365,6 +372,7 @@ impl ReadyRecord {
         if beyond || (header.sealed.is_some() && ready != blocks) {
             return None;
         }
+
         let crc64 = header.crc64.map(|crc64| Digest::from_crc64(polynomial, crc64));
         Some(Self {
             name: ObjectPath::new(&header.name, model_path_len).ok()?,
@@ -392,8 +400,10 @@ impl ReadyRecord {
     }
 }
 
-/// The checksum of a file from those of its blocks, in order. All blocks but the last have the same length, so its power is computed once:
-/// 42 000 blocks take a few milliseconds, where a general combine takes seconds.
+/// Combines the checksums of a file's blocks, in order, into that of the file.
+///
+/// All blocks but the last have the same length, so its power is computed once: 42 000 blocks take a few
+/// milliseconds, where a general combine takes seconds.
 pub(super) fn combine_crcs(
     polynomial: Polynomial,
     layout: Layout,
@@ -402,10 +412,12 @@ pub(super) fn combine_crcs(
     if layout.block_count() <= 1 {
         return blocks.next().unwrap_or(0);
     }
+
     let power = |bytes| polynomial.power(8 * bytes);
     let full = power(layout.block_size().bytes());
     let last = power(layout.size() % layout.block_size().bytes());
     let tail = if last == Polynomial::ONE { full } else { last };
+
     let mut crc = 0;
     let mut left = layout.block_count();
     for block in blocks {

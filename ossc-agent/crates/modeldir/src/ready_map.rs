@@ -1,8 +1,9 @@
 //! Bitmap of the ready blocks of one file, in memory.
 //!
 //! `File::commit` sets a bit with Release, after the block's bytes are in the file. A thread that loads the bit with
-//! Acquire may let readers access the bytes. The gate calls `covers` for each held call, so ready blocks are found without a
-//! lock. `ready_file` is the form on disk. It does not have the slices that have arrived before the rest of their blocks.
+//! Acquire may let readers access the bytes. The gate calls `covers` for each held call, so ready blocks are found
+//! without a lock. `ready_file` is the form on disk, which omits the slices that arrived before the rest of their
+//! blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -40,12 +41,14 @@ impl ReadyMap {
         if block.0 >= self.layout.block_count() {
             return false;
         }
+
         let (word, bit) = word_and_bit(block.0);
         let Some(word) = self.words.get(word) else { return false };
         let newly = word.fetch_or(bit, Ordering::Release) & bit == 0;
         if newly {
             self.count.fetch_add(1, Ordering::Release);
         }
+
         self.clear_slices(block);
         newly
     }

@@ -1,8 +1,9 @@
 //! Frees the space and the names that the new files of a start need.
 //!
 //! `open` calls this before it creates any file. Nothing is removed if the space is sufficient. Edited files, and files
-//! that no agent made, are never removed. The old version goes as a whole, and only if that frees enough. If the new version is much
-//! smaller, the old one stays among the hidden files after the update, and is the first to go when a later start needs space.
+//! that no agent made, are never removed. The old version is removed as a whole, and only if that frees enough. If the
+//! new version is much smaller, the old one stays among the hidden files after the update, and is removed first when a
+//! later start needs space.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -54,6 +55,7 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
     let used: HashSet<String> = start_plan.files.iter().filter_map(used).collect();
     let listed: HashSet<String> =
         start_plan.files.iter().map(|file| directories.state.data_name(&file.name)).collect();
+
     let mut unused = UnusedFiles::default();
     for (name, bytes) in directories.state.list_data()?.into_iter().filter(|(name, _)| !used.contains(name)) {
         match state_dir::is_earlier(&name) {
@@ -72,13 +74,14 @@ pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bo
         let is_anonymous = in_memory && object.size >= MIN_ANONYMOUS_BYTES && !object.is_unpacked();
         match plan {
             FilePlan::New { .. } | FilePlan::Resume { .. } if is_anonymous => needed.add_file(0),
-            // An unpacked file has its space, and each further name of it is a hard link.
+            // An unpacked file already occupies its space, and each further name of it is a hard link.
             FilePlan::New { .. } if object.is_unpacked() => needed.add_file(0),
             FilePlan::New { .. } => needed.add_file(object.size),
             FilePlan::Resume { missing, .. } => needed.add_missing(*missing),
             FilePlan::Keep { .. } | FilePlan::Compare(_) | FilePlan::KeepEdited => {}
         }
     }
+
     let above: HashSet<&str> = start_plan.files.iter().flat_map(|file| file.name.ancestors()).collect();
     needed.new_directories = (above.len() + folders) as u64;
     needed
@@ -91,11 +94,14 @@ pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
     needed.with_reserve()
 }
 
-/// Checks the free space for the next file of a layer. The figures of an error include the bytes that are `unpacked` already.
-/// Some of those may have no space yet, so the error names no more free bytes than there were `at_start`.
+/// Checks the free space for the next file of a layer.
+///
+/// The figures of an error include the bytes that are `unpacked` already. Some of those may not be allocated yet, so
+/// the error reports no more free bytes than there were `at_start`.
 pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at_start: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
     needed.add_file(size.saturating_add(unpacked));
+
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
     let check = |most: u64| {
         let bytes = space.bytes.map(|free| free.saturating_add(unpacked).min(most));
@@ -138,6 +144,7 @@ pub(super) fn free_space(
     for (_, bytes) in earlier.chain(&unused.other_objects) {
         needed.add_reclaimed(*bytes);
     }
+
     let has_enough = needed.check(space, model.path()).is_ok();
     if !has_enough {
         let (mut with_pinned, mut pinned) = (needed, None);
@@ -161,12 +168,14 @@ pub(super) fn free_space(
             (error, _) => error,
         })?;
     }
+
     tracing::warn!(
         event = "space_reclaim_started",
         "too little free space; earlier versions are removed before the new one is complete"
     );
     let hidden: Vec<_> = unused.other_objects.drain(..).chain(unused.earlier.drain(..)).collect();
     parallel::for_each(&hidden, |(name, _)| directories.state.remove_data(name))?;
+
     if !has_enough {
         for same_role in
             replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role())
@@ -196,11 +205,13 @@ pub(super) fn files_to_keep_aside(
         let aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
         return aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
     }
+
     let old_files = start_plan.names().filter_map(|name| model.find(name).ok()?);
     let old_bytes: u64 = old_files.map(|entry| entry.stat.size).sum();
     if new_bytes.saturating_mul(2) >= old_bytes || !model.is_on_disk() {
         return Vec::new();
     }
+
     tracing::warn!(
         event = "earlier_version_kept",
         "the new version has only {} instead of {}; the old files stay as {} until the next update, or until a load needs their space",
@@ -211,7 +222,7 @@ pub(super) fn files_to_keep_aside(
     replaced.iter().map(|(name, _)| name.hash()).collect()
 }
 
-/// Visible files that are replaced or hidden when the model is published, in the order in which they lose their names.
+/// Visible files that are replaced or hidden when the model is published, in the order in which they are withdrawn.
 fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
     let replaced = start_plan.files.iter().filter_map(|file| Some((&file.name, file.plan.former()?)));
     let unlisted = start_plan.unlisted.iter().map(|unlisted| (&unlisted.name, unlisted.former));
@@ -222,7 +233,7 @@ fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
 
 /// Space for directories, journals and the log of the file system, besides the data.
 const RESERVE_BYTES: u64 = 1 << 20;
-/// The reserve of a load that creates no file. Its first start has used a part of the reserve.
+/// The reserve of a load that creates no file. Its first start already used a part of the reserve.
 const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
 /// A new file takes a page for its ready file, and one for the temporary file that replaces it.
 const RECORD_PAGES: u64 = 2;
@@ -248,7 +259,7 @@ pub(super) struct SpaceNeeded {
 }
 
 impl SpaceNeeded {
-    /// Nothing yet, on a kernel with pages of this size.
+    /// Starts from zero, on a kernel with pages of this size.
     fn new(page_size: u64) -> Self {
         Self { page_size, ..Self::default() }
     }
@@ -312,6 +323,7 @@ pub(super) fn free_names(
     let conflicts = |record: &&ReadyRecord| {
         folders.contains(record.name.as_str()) || record.name.ancestors().any(|above| files.contains(above))
     };
+
     for record in records.by_hash.values().filter(conflicts).filter(|record| scope.contains(&record.name)) {
         let entry = model.find(&record.name).ok().flatten();
         if let Some(entry) = entry.filter(|it| validate(record, &it.stat, cache_epoch) == Validity::Complete)

@@ -6,7 +6,8 @@
 //! stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file whose
 //! object moved to a store with other checksums.
 //!
-//! The inodes of a keeper's files have fanotify marks, so they are used through its descriptors ([`InheritedFds`]), and never opened.
+//! The inodes of a keeper's files carry fanotify marks, so they are used through its descriptors ([`InheritedFds`]),
+//! and never opened.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -194,6 +195,7 @@ pub(super) fn hide_incomplete(
         Ok(_) | Err(Error::PathOccupied { .. }) => return Ok(false),
         Err(error) => return Err(error),
     };
+
     let record = known.for_inode(&entry.stat);
     let may_be_complete =
         match record.map_or(Validity::Invalid, |record| validate(record, &entry.stat, cache_epoch)) {
@@ -208,6 +210,7 @@ pub(super) fn hide_incomplete(
     if may_be_complete {
         return Ok(false);
     }
+
     if record.is_none() && directories.state.find_data(name)?.is_some() {
         // The ready file describes the hidden file.
         directories.model.remove(name)?;

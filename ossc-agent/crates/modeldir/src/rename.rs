@@ -1,6 +1,8 @@
-//! Renames data files between their hidden and their visible names. A file that the agent did not make is never lost.
-//! Any process that may write in the model directory can replace a file between a check and the rename, so the moved
-//! file is checked again afterwards, and moved back if it is not the agent's.
+//! Renames data files between their hidden and their visible names.
+//!
+//! A file that the agent did not make is never lost. Any process that may write in the model directory can replace a
+//! file between a check and the rename, so the moved file is checked again afterwards, and moved back if it is not
+//! the agent's.
 
 use std::fs::File;
 use std::io;
@@ -25,7 +27,7 @@ use super::state_dir::{StateDir, earlier_name, is_earlier};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
 const NAME_MAX: usize = 255;
-/// In the name of the backup of an edited file.
+/// The marker in the name of the backup of an edited file.
 const EDITED: &str = ".edited-";
 
 /// A folder, and a name in it.
@@ -119,7 +121,8 @@ impl Directories {
         }
     }
 
-    /// Gives a file a further name that must be free. On a file system without hard links, such as exFAT, it loses the first name.
+    /// Links a file to a further name, which must be free. Falls back to a rename on a file system without hard links,
+    /// such as exFAT.
     fn link(&self, (from_dir, from): Place<'_>, (to_dir, to): Place<'_>) -> nix::Result<()> {
         match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
             // Also for the file of another user (`protected_hardlinks`, proc_sys_fs(5)).
@@ -133,8 +136,8 @@ impl Directories {
         }
     }
 
-    /// Takes its name from a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. Does nothing if
-    /// `former` has lost the name already.
+    /// Hides a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. Does nothing
+    /// if `former` no longer has the name.
     pub(super) fn withdraw(
         self: &Arc<Self>,
         name: &ObjectPath,
@@ -145,10 +148,12 @@ impl Directories {
         if !is_visible() {
             return Ok(());
         }
+
         if former.is_edited {
             self.keep_backup(name, former, rollback)?;
             return if is_visible() { self.model.remove(name) } else { Ok(()) };
         }
+
         let leaf = earlier_name(&name.hash());
         self.state.remove_data(&leaf)?;
         if self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)? {
@@ -170,6 +175,7 @@ impl Directories {
             self.link((&parent, name.file_name()), (dir, leaf))
                 .context("make a backup link of", &self.model.path_of(name))
         };
+
         if former.is_edited {
             let is_free = |leaf: &String| open_path(&parent, leaf).is_err();
             leaf = (1..).map(|number| edited_name(name.file_name(), number)).find(is_free).unwrap_or(leaf);
@@ -188,11 +194,12 @@ impl Directories {
         Ok(())
     }
 
-    /// The name under which [`Self::keep_backup`] has kept this file.
+    /// The name under which [`Self::keep_backup`] kept this file.
     pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<String> {
         if self.state.find_earlier(name).ok()?.is_some_and(|entry| entry.identity() == identity) {
             return Some(earlier_name(&name.hash()));
         }
+
         let is_backup = |leaf: &String| {
             let path = Path::new(name.parent()).join(leaf);
             let beside = self.model.parse_name(&path.to_string_lossy());
@@ -232,7 +239,8 @@ impl Directories {
         Ok(())
     }
 
-    /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected one. Returns whether it is.
+    /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected file.
+    /// Returns whether it is.
     fn move_aside(&self, name: &ObjectPath, leaf: &str, is_it: impl Fn(Entry) -> bool) -> Result<bool> {
         let (_closed, parent) = (self.state.close()?, self.model.parent_of(name)?);
         let (incoming, path, is_local) =

@@ -1,7 +1,8 @@
-//! Fills new files from equal ones that the machine has, instead of fetching them.
+//! Fills new files from equal local ones, instead of fetching them.
 //!
-//! A file of the model directory is equal by its digest or by key and ETag, under any name. A file of another directory is equal only by
-//! key and ETag: the caller has access to that object, but anybody can upload one with the CRC of a file that is closed to them.
+//! A file of the model directory is equal by its digest or by key and ETag, under any name. A file of another
+//! directory is equal only by key and ETag: the caller has access to that object, but anybody can upload one with the
+//! CRC of a file that is closed to them.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ use super::recover::{has_same_checksum, is_same_version};
 use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
-/// Files that are filled at the same time, with up to 48 processors. A disk lets one thread at a time into a file.
+/// Files that are filled at the same time, with up to 48 CPUs. A disk lets one thread at a time into a file.
 const THREADS: u32 = 16;
 
 /// The ready file of a complete file, and its directory unless that is the model directory itself.
@@ -67,7 +68,8 @@ impl<'a> Lookup<'a> {
 }
 
 impl LocalFiles {
-    /// The files of `own` that `may_copy` accepts, and those of the other directories that can be read. `None` if there is no such file.
+    /// The files of `own` that `may_copy` accepts, and those of the other directories that can be read. `None` if
+    /// there is no such file.
     pub(super) fn find(
         own: &Records,
         may_copy: impl Fn(&ObjectPath) -> bool,
@@ -81,6 +83,7 @@ impl LocalFiles {
                 files.push((record.clone(), other.clone()));
             }
         };
+
         add(own, None);
         for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
             add(&state_dir::read_unlocked(&other).unwrap_or_default(), Some(Arc::new(other)));
@@ -109,7 +112,7 @@ impl LocalFiles {
         for (record, other) in lookup.candidates(object).map(|position| &self.0[position]) {
             let is_equal = match other {
                 Some(_) => is_same_version(record, object),
-                // The plan has examined the file of the same name.
+                // The plan already examined the file of the same name.
                 None if record.name == file.name => false,
                 None => {
                     record.loaded_from.bucket == file.loaded_from.bucket && is_same_version(record, object)
@@ -120,6 +123,7 @@ impl LocalFiles {
             if !is_equal || directory.identity_of(&record.name).is_none() {
                 continue;
             }
+
             // No agent evicts a file that is open.
             let source = directory.open_read_only(&record.name).map_err(io::Error::other);
             let from = directory.path_of(&record.name);
@@ -135,7 +139,8 @@ impl LocalFiles {
     }
 }
 
-/// A CRC of 32 bits finds damage, but is too short to tell one of many files from the others, unless the ETags agree, too.
+/// Whether the checksums prove equal bytes. A CRC of 32 bits detects damage, but is too short to tell one of many files
+/// from the others, so the ETags must match, too.
 fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_short = object
         .digest

@@ -1,7 +1,7 @@
 //! Access to a model directory whose complete files move to another place.
 //!
-//! The cache of a hub's clients is such a place. A moved file keeps its inode, so its ready file still describes it, and a later
-//! start can use it again under its name in the model directory. `agent` decides where files go.
+//! The cache of a hub's clients is such a place. A moved file keeps its inode, so its ready file still describes it,
+//! and a later start can use it again under its name in the model directory. `agent` decides where files go.
 
 use std::collections::HashSet;
 use std::fs;
@@ -46,7 +46,7 @@ pub enum Condition {
     Edited,
     /// Some of its blocks are not ready.
     Incomplete,
-    /// `verify` has found wrong bytes in it, or a power loss has left a hole.
+    /// `verify` found wrong bytes in it, or a power loss left a hole.
     Damaged,
     /// The ready file describes another inode.
     Unknown,
@@ -89,6 +89,7 @@ impl FileRecord {
         let is_described = |stat: &FileStat| stat.is_file && Identity::of(stat) == self.record.identity;
         let Some(stat) = FileStat::of(file).ok().filter(is_described) else { return Condition::Unknown };
         let Some(completion) = self.record.completion else { return Condition::Incomplete };
+
         // No gate of an earlier epoch holds this open(2).
         let has_hole =
             || fs::File::open(fd_path(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
@@ -125,7 +126,7 @@ impl ModelFiles {
 }
 
 impl Staging {
-    /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has ended.
+    /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has exited.
     pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self> {
         let model = ModelDir::open(model_dir, Some(root), true, &mut Rollback::default())?;
         Ok(Self(Arc::new(Directories::lock(model.shared_with_team(), timeout)?)))
@@ -163,6 +164,7 @@ impl Staging {
                 hashes.insert(record.name.hash());
             }
         }
+
         for (name, _) in state.list_data()? {
             if hashes.contains(state_dir::hash_of(&name)) && !state_dir::is_earlier(&name) {
                 state.remove_data(&name)?;

@@ -39,7 +39,7 @@ pub enum DirectoryRole {
 /// How the objects of a start are known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ObjectsFrom {
-    /// The source has listed them.
+    /// The source listed them.
     #[default]
     Listing,
     /// The ready files of earlier loads describe them, so no file counts as unlisted.
@@ -70,7 +70,7 @@ pub struct StartOptions {
     /// Large files that are most likely complete, but were made or changed by another program, are left to
     /// [`File::compare`](crate::File::compare), so that the start does not wait for that.
     pub may_compare_later: bool,
-    /// For a download that lacks descriptors: this number of files stay open, the largest. `None` = all.
+    /// For a download that lacks descriptors: only this many files stay open, the largest ones. `None` keeps all open.
     pub descriptors: Option<usize>,
     /// The user for whom root loads ([`ModelFiles::give_to_owner`]).
     pub owner: Option<Owner>,

@@ -1,7 +1,8 @@
 //! Decides what a start does with each listed object and each existing file.
 //!
-//! This module is pure. `open/scan.rs` reports what has each name, and `open/apply.rs` carries out the plan. A visible
-//! file goes only if it is the `former` file of a [`FilePlan`], or is in [`StartPlan::unlisted`].
+//! This module is pure. `open/scan.rs` reports what it finds under each name, and `open/apply.rs` carries out the
+//! plan. A visible file is removed only if it is the `former` file of a [`FilePlan`], or is in
+//! [`StartPlan::unlisted`].
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ use super::start_options::Gating;
 use super::state_dir::hash_of;
 use ossc_base::{BlockSize, Object, natural_order};
 
-/// What has the name of a listed object.
+/// What was found under the name of a listed object.
 #[derive(Debug)]
 pub(super) enum Found {
     Nothing,
@@ -30,7 +31,7 @@ pub(super) enum Found {
         /// Bytes that have no space allocated yet.
         missing: u64,
     },
-    /// A complete file that a load has made, and that is still as its ready file describes it.
+    /// A complete file that a load created, and that is still as its ready file describes it.
     Intact {
         record: ReadyRecord,
         entry: Entry,
@@ -46,7 +47,7 @@ pub(super) struct UnlistedName {
     pub(super) hash: String,
     pub(super) name: ObjectPath,
     pub(super) known: VersionRecords,
-    /// What has the name, after an incomplete file was hidden.
+    /// The entry under the name, after an incomplete file was hidden.
     pub(super) visible: Option<Entry>,
     /// Patterns leave its object out, and a later load can use what was loaded of it.
     pub(super) stays_excluded: bool,
@@ -67,7 +68,7 @@ pub(super) struct StartPlan {
     pub(super) files: Vec<PlannedFile>,
     /// Complete files that an agent made and that the listing does not have.
     pub(super) unlisted: Vec<UnlistedFile>,
-    /// Files that earlier loads have made, complete or not, and that patterns leave out of this one.
+    /// Files that earlier loads created, complete or not, and that patterns exclude from this one.
     pub(super) excluded: Vec<ObjectPath>,
     /// Hashes of names whose ready files describe no existing file.
     pub(super) stale_records: Vec<String>,
@@ -82,8 +83,8 @@ impl StartPlan {
         self.files.push(PlannedFile { name, object, plan });
     }
 
-    /// Selects the `unused` hidden files that go when the model is published. An ungated load shares the directory with
-    /// other models, so it takes only those whose names it loads or removes.
+    /// Selects the `unused` hidden files to remove when the model is published. An ungated load shares the directory
+    /// with other models, so it selects only those whose names it loads or removes.
     pub(super) fn hidden_to_remove(
         &self,
         gating: Gating,
@@ -136,6 +137,7 @@ impl Planner<'_> {
             }
             return None;
         }
+
         // A copy of the directory has other inodes, and so has each mount of exFAT.
         let may_be_loaded = |Entry { stat, .. }: &Entry| {
             matches!(self.scope, Scope::Only(_))
@@ -146,6 +148,7 @@ impl Planner<'_> {
             plan.stale_records.push(hash);
             return None;
         };
+
         let record = known.complete_record(&entry.stat, self.cache_epoch).cloned();
         if record.is_none() {
             return Some(UnidentifiedFile { name, object: None, known, entry, block_size: self.block_size });
@@ -171,7 +174,7 @@ impl Planner<'_> {
             Found::Intact { mut record, .. }
                 if is_same_version(&record, &object) || has_same_checksum(&record, &object) =>
             {
-                // The current ready file is that of an update which the source has taken back.
+                // The current ready file belongs to an update that the source reverted.
                 record.is_unlisted |= known.current.as_ref() != Some(&record);
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
@@ -187,6 +190,7 @@ impl Planner<'_> {
                 return Some(UnidentifiedFile { name, object: Some(object), known, entry, block_size });
             }
         };
+
         self.plan.add(name, object, plan);
         None
     }
@@ -212,19 +216,21 @@ impl Planner<'_> {
             }
             return Ok(());
         };
-        // Without privileges, only its ready file proves that a load has made a file, and a power loss damages both.
+
+        // Without privileges, only its ready file proves that a load created a file, and a power loss damages both.
         let is_damaged = (object.size, object.modified) == (entry.stat.size, entry.stat.modified)
             && self.damaged.contains(&name.hash());
         let plan = match outcome {
             CompareOutcome::Foreign(what) if !is_damaged => return Err(what),
             CompareOutcome::ListedObject(record) => {
-                // The mark has it written as the current ready file.
+                // The mark forces a write of this record as the current ready file.
                 let record = ReadyRecord { is_unlisted: true, ..*record };
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
             CompareOutcome::Edited if self.keep_edited => FilePlan::KeepEdited,
             _ => FilePlan::New { former: Some(former), known: Box::new(known) },
         };
+
         self.plan.add(name, object, plan);
         Ok(())
     }

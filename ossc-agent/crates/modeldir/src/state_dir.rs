@@ -1,10 +1,11 @@
-//! State directory `MODEL_DIR/.ossc`, which keeps a load's state between runs. A lock reserves it for one load
-//! (`lock`).
+//! State directory `MODEL_DIR/.ossc`, which keeps a load's state between runs.
 //!
-//! `ready/` has one ready file for each object, and a journal while the object is incomplete. `incoming/` has the data
-//! files that no reader may see. The directory must belong to the agent's user, and no other user may write in it,
-//! otherwise nothing in it is trusted (`trust`). Other users may read it only while no file is hidden in it (`access`). Ready
-//! files are replaced by rename, so that a reader, or the next agent, sees either the old one or the new one.
+//! A lock reserves it for one load (`lock`). `ready/` holds one ready file for each object, and a journal while the
+//! object is incomplete. `incoming/` holds the data files that no reader may see.
+//!
+//! The directory must belong to the agent's user, and no other user may write in it, otherwise nothing in it is
+//! trusted (`trust`). Other users may read it only while no file is hidden in it (`access`). Ready files are replaced
+//! by rename, so that a reader, or the next agent, sees either the old one or the new one.
 
 mod access;
 mod adopt;
@@ -49,9 +50,10 @@ pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// A write of one page is never interrupted.
 const PAGE_BYTES: usize = 4096;
-/// End of the names of notes about layers, and of the hidden files that layers have left (`unpacked`).
+/// Suffixes of the notes about layers, and of the hidden files unpacked from layers (`unpacked`).
 pub(super) const LAYER_SUFFIX: &str = ".layer";
 pub(super) const UNPACKED_SUFFIX: &str = ".unpacked";
+
 /// The open and locked state directory.
 #[derive(Debug)]
 pub(super) struct StateDir {
@@ -74,7 +76,7 @@ pub(super) struct Records {
     pub(super) by_hash: HashMap<String, ReadyRecord>,
     /// Earlier complete versions, by the same hash.
     pub(super) earlier: HashMap<String, ReadyRecord>,
-    /// Checksums of files that an earlier start has read, by the same hash.
+    /// Checksums of files that an earlier start read, by the same hash.
     pub(super) compared: HashMap<String, ReadyRecord>,
     /// Damaged ready files, with the reason.
     pub(super) damaged: Vec<(PathBuf, String)>,
@@ -90,17 +92,20 @@ impl StateDir {
             true => trust::open_team_directory(model, parent, name, path, rollback),
             false => open_directory(parent, name, path, rollback),
         };
-        // The holder of the lock may give the directory to another user, so each try examines it anew.
+
+        // The holder of the lock may give the directory to another user, so each retry examines it again.
         let (lock, dir) = lock::retry(timeout, || {
             let dir = open(model.root(), STATE_DIR, &path, rollback)?;
             let (dir, has_other_users) = trust::establish(model, dir, &path)?;
             Ok((Lock::acquire(&dir, &path, has_other_users, rollback)?, dir))
         })?;
+
         let incoming = open(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
         let ready = open(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
         if model.is_team() {
             trust::remove_work_of_others(&ready).context("clean", &path)?;
         }
+
         let failed = || Error::io("set the modes in", &path);
         let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
         let access = Arc::new(access);
@@ -127,7 +132,7 @@ impl StateDir {
         }
     }
 
-    /// Names this process as a load, which keeps the lock for long.
+    /// Records in the lock file that this process is a load, which holds the lock for a long time.
     pub(super) fn record_load(&self) -> Result<()> {
         self.lock.iter().try_for_each(|lock| lock.write_pid(std::process::id())).context("lock", &self.path)
     }
@@ -142,7 +147,8 @@ impl StateDir {
         self.access.close().context("set the modes in", &self.path)
     }
 
-    /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard links.
+    /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard
+    /// links.
     pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<()> {
         let give = |dir: &File| {
             for name in file_names(dir)? {
@@ -161,7 +167,8 @@ impl StateDir {
             .context("change the owner of", &self.path)
     }
 
-    /// Reads the ready files. A visible file of an earlier version gets its own back, if a power loss has damaged that of the update.
+    /// Reads the ready files. If a power loss damaged the ready file of an update, and the earlier version is still
+    /// visible, restores the ready file of that version.
     pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records> {
         let mut records = read_records(&self.ready, &self.path.join(READY_DIR), model)?;
         for (hash, record) in &records.earlier {
@@ -185,9 +192,10 @@ impl StateDir {
         self.write_record_as(&record.name.hash(), record, sync, is_last)
     }
 
-    /// Records that a file was synced, after its ready file was. Overwrites a small ready file, because replacing 10 000
-    /// of them frees as many blocks, for which a disk that is mounted with `discard` takes half a minute. After a power
-    /// loss in this moment, a damaged ready file says no less than the old one: the file is compared by its checksum.
+    /// Records that a file was synced, after its ready file was. Overwrites a small ready file, because replacing
+    /// 10 000 of them frees as many blocks, for which a disk that is mounted with `discard` takes half a minute. After
+    /// a power loss in this moment, a damaged ready file says no less than the old one: the file is compared by its
+    /// checksum.
     pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<()> {
         let hash = record.name.hash();
         let overwrite = || -> io::Result<bool> {
@@ -200,6 +208,7 @@ impl StateDir {
             }
             Ok(is_same_size)
         };
+
         match overwrite() {
             Ok(true) => Ok(()),
             _ => self.write_record_as(&hash, record, false, true),
@@ -236,8 +245,9 @@ impl StateDir {
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
-    /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, or in [`LAYER_SUFFIX`], so it is not read as one.
-    /// With `sync`, it survives a power loss.
+    /// Stores a note among the ready files. With `sync`, it survives a power loss.
+    ///
+    /// Its name ends like that of an earlier version, or in [`LAYER_SUFFIX`], so it is not read as a ready file.
     pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
         let written = self.write_ready(name, bytes, sync, true);
         self.remove_temporaries(name).and(written)
@@ -255,6 +265,7 @@ impl StateDir {
             if sync {
                 out.sync_data()?;
             }
+
             let rename = |flags| renameat2(&*self.ready, temporary.as_str(), &*self.ready, hash, flags);
             // Fails if there is no old file, or if the file system cannot exchange names.
             if is_last || rename(RenameFlags::RENAME_EXCHANGE).is_err() {
@@ -302,7 +313,8 @@ impl StateDir {
         name.hash() + &self.data_suffix
     }
 
-    /// Gives a hidden data file that has only the hash as its name the name of this cache epoch. Some releases make such files.
+    /// Renames a hidden data file that is named by the hash alone to its name in this cache epoch. Some releases
+    /// create such files.
     pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<()> {
         if self.data_suffix.is_empty()
             || self.find_data(name)?.is_some()
@@ -338,14 +350,15 @@ impl StateDir {
         self.remove_ready(&earlier_name(hash))
     }
 
-    /// Marks the earlier version of a name as kept aside, so that it is no sign of an unfinished update. Returns whether it has that mark.
+    /// Marks the earlier version of a name as kept aside, so that it is no sign of an unfinished update. Returns
+    /// whether it carries that mark.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {
         read_record(&self.ready, &earlier_name(hash), 0).is_ok_and(|record| {
             record.is_unlisted || self.write_earlier(&ReadyRecord { is_unlisted: true, ..record }).is_ok()
         })
     }
 
-    /// Whether a hidden data file has that mark.
+    /// Whether a hidden data file is marked as kept aside.
     pub(super) fn is_aside(&self, data_name: &str) -> bool {
         is_aside(&self.ready, data_name)
     }
@@ -356,6 +369,7 @@ impl StateDir {
             let names = file_names(dir).context("list", &self.path)?.into_iter();
             Ok(Vec::from_iter(names.filter(|name| is_earlier(name) && !kept.contains(hash_of(name)))))
         };
+
         let data = list(&self.incoming)?;
         parallel::for_each(&data, |name| self.remove_data(name))?;
         parallel::for_each(&list(&self.ready)?, |name| self.remove_ready(name))?;
@@ -368,7 +382,7 @@ impl StateDir {
         open_read_write(&self.incoming, Path::new(&hash)).context("open", &self.data_path(&hash))
     }
 
-    /// Opens it for reading.
+    /// Opens the hidden data file of a name for reading.
     pub(super) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File> {
         let hash = self.data_name(name);
         open_for_reading(&self.incoming, &hash).context("open", &self.data_path(&hash))
@@ -415,7 +429,7 @@ impl StateDir {
         self.path.join(INCOMING_DIR).join(hash)
     }
 
-    /// Removes the mark of one object, if it has one.
+    /// Removes the mark that [`mark_wrong`] set on an object, if there is one.
     pub(super) fn remove_wrong_mark(&self, hash: &str) -> Result<()> {
         self.remove_ready(&format!("{hash}{WRONG_SUFFIX}"))
     }
@@ -457,12 +471,12 @@ fn open_ready(model: &ModelDir) -> io::Result<File> {
     open_dir(model.root(), Path::new(STATE_DIR).join(READY_DIR))
 }
 
-/// Reads what [`StateDir::write_note`] has stored. Needs no lock.
+/// Reads what [`StateDir::write_note`] stored. Needs no lock.
 pub(super) fn read_note(model: &ModelDir, name: &str) -> Option<Vec<u8>> {
     read_whole(&open_ready(model).ok()?, name).ok()
 }
 
-/// Reads what a comparison has recorded of one file. Needs no lock.
+/// Reads what a comparison recorded of one file. Needs no lock.
 pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
     read_record(&open_ready(model).ok()?, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
@@ -476,6 +490,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
     let (mut records, model_path_len) = (Records::default(), model.path_len());
     let names = file_names(ready).context("list", path)?;
     let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
+
     for hash in names {
         if [TEMPORARY_SUFFIX, JOURNAL_SUFFIX, LAYER_SUFFIX].iter().any(|suffix| hash.ends_with(suffix)) {
             continue;
@@ -498,6 +513,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
             (Err(reason), None) => records.damaged.push((path.join(hash), reason)),
         }
     }
+
     for mark in marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
         if let Some(record) = record {
@@ -505,6 +521,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
                 read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
         }
     }
+
     for record in records.all() {
         model.own_files().insert(&record.name, record.identity);
     }
@@ -518,6 +535,7 @@ fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyR
     if Some(&*record.name.hash()) != hash.split('.').next() {
         return Err("it describes another file".to_owned());
     }
+
     if record.completion.is_none() {
         match read_whole(ready, &format!("{hash}{JOURNAL_SUFFIX}")) {
             Ok(journal) => record.replay(&journal),
@@ -543,7 +561,7 @@ pub(super) fn is_earlier(name: &str) -> bool {
     name.ends_with(EARLIER_SUFFIX)
 }
 
-/// Whether a hidden data file is an earlier version that an update has kept aside.
+/// Whether a hidden data file is an earlier version that an update kept aside.
 fn is_aside(ready: &File, data_name: &str) -> bool {
     is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
 }
@@ -571,11 +589,14 @@ pub(super) fn hash_of(data_name: &str) -> &str {
     data_name.split('.').next().unwrap_or(data_name)
 }
 
-/// Tells the next start that the file of `record` has wrong bytes. `verify` has no lock, so it cannot write ready files. The mark is a file
-/// beside the ready file, with the identity of the inode.
+/// Tells the next start that the file of `record` contains wrong bytes.
+///
+/// `verify` holds no lock, so it cannot write ready files. The mark is a file beside the ready file, with the identity
+/// of the inode.
 pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
     let (ready, name) = (open_ready(model)?, format!("{}{WRONG_SUFFIX}", record.name.hash()));
     remove_if_exists(&ready, &name)?;
+
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
     let mut mark = create_in(&ready, &name, flags, FILE_MODE)?;
     mark.write_all(record.identity.to_text().as_bytes())?;

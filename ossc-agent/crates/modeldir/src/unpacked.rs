@@ -1,8 +1,8 @@
 //! Keeps the files of a registry's layers from their unpacking until a start adopts them.
 //!
-//! The names and sizes of such files are known only when their bytes have arrived. So they are written among the hidden files first,
-//! under their ETags, and `open` renames each in place of a new data file. Nothing flushes them, so their names have the cache epoch.
-//! The index of each layer is a note among the ready files, and stays.
+//! The names and sizes of such files are known only when their bytes have arrived. So they are first written among the
+//! hidden files, under their ETags, and `open` renames each in place of a new data file. Nothing syncs them, so their
+//! names contain the cache epoch. The index of each layer is a note among the ready files, and stays.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -32,8 +32,8 @@ use ossc_sys::file::{self, FileStat};
 
 /// The block size of an unpacked file. The size of its model is unknown when its checksums are computed.
 pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
-/// Most bytes of all layers, as their manifest claims them. The state of each block takes memory before the first one
-/// arrives.
+/// The limit on the bytes of all layers, as their manifest claims them. The state of each block takes memory before
+/// the first block arrives.
 const MAX_LAYER_BYTES: u64 = 16 << 40;
 
 /// The hidden files that belong to one ETag.
@@ -41,7 +41,7 @@ const MAX_LAYER_BYTES: u64 = 16 << 40;
 pub(super) enum Part {
     /// The bytes, before their layer is verified.
     Unverified,
-    /// The bytes, afterwards.
+    /// The bytes, after their layer is verified.
     Verified,
     /// The CRC-64 of each block, if there are several.
     Checksums,
@@ -60,7 +60,7 @@ fn suffix_of(cache_epoch: &str) -> String {
 /// A locked model directory into which layers are unpacked.
 #[derive(Debug)]
 pub struct UnpackedFiles {
-    /// Removes a new directory again, unless it has got a layer.
+    /// Removes a new directory again, unless a layer was kept in it.
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
@@ -71,18 +71,20 @@ pub struct UnpackedFiles {
 }
 
 impl UnpackedFiles {
-    /// Creates and locks the directory. Removes what an interrupted unpacking has left, except for its verified layers.
+    /// Creates and locks the directory. Removes what an interrupted unpacking left, except for its verified layers.
     pub fn open(model_dir: &Path, gating: Gating) -> Result<Self> {
         let mut rollback = Rollback::default();
         let model = ModelDir::open(model_dir, None, gating == Gating::Ungated, &mut rollback)?;
         let model = if gating == Gating::Ungated { model.shared_with_team() } else { model };
         let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
         state.record_load()?;
+
         let cache_epoch = model.cache_epoch()?.to_string();
         let suffix = suffix_of(&cache_epoch);
         remove(&state, |name| {
             !name.ends_with(&suffix) || name.contains(&format!(".{:?}.", Part::Unverified))
         })?;
+
         Ok(Self {
             free_at_start: file::FreeSpace::bytes_in(model.path()).unwrap_or(u64::MAX),
             rollback: Mutex::new(rollback),
@@ -118,6 +120,7 @@ impl UnpackedFiles {
                 cache_epoch: self.cache_epoch.as_str().into(),
             })))
         };
+
         let files =
             (0..).zip(layers).map(stream).collect::<io::Result<_>>().context("unpack layers into", path)?;
         Ok(ModelFiles::unpublished(files, OpenReport::default(), directories))
@@ -139,6 +142,7 @@ impl UnpackedFiles {
             block: Crc64::new(Polynomial::Xz),
             crcs: Vec::new(),
         };
+
         if is_kept {
             let model = &self.directories.model;
             reclaim::check_room_for_file(
@@ -163,9 +167,10 @@ impl UnpackedFiles {
         create_in(state.incoming(), &name, flags, DATA_MODE).context("create", &state.data_path(&name))
     }
 
-    /// Keeps the files of a layer that has its digest, and stores its index for [`layer_index`].
+    /// Keeps the files of a layer that matched its digest, and stores its index for [`layer_index`].
     pub fn keep_layer(&self, id: &str, index: &[u8], files: Vec<UnpackedFile<'_>>) -> Result<()> {
         std::mem::take(&mut *lock(&self.rollback)).disarm();
+
         let state = &self.directories.state;
         for file in files.iter().filter(|file| file.is_kept) {
             let [from, to] =
@@ -175,7 +180,7 @@ impl UnpackedFiles {
         state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, false)
     }
 
-    /// Records that these files are what a listing with layers of this `version` has become, for [`listed_version`].
+    /// Records that these files were unpacked from a listing of layers of this `version`, for [`listed_version`].
     pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
         self.directories.state.write_note(
             &format!("{}{LAYER_SUFFIX}", version_of(objects)),
@@ -204,6 +209,7 @@ impl UnpackedFile<'_> {
         if let Some(file) = &mut self.file {
             file.write_all(bytes).context("write into", self.files.directories.model.path())?;
         }
+
         while !bytes.is_empty() {
             let room = BLOCK_SIZE.bytes() - self.written % BLOCK_SIZE.bytes();
             let (in_block, rest) = bytes.split_at(bytes.len().min(room.try_into().unwrap_or(usize::MAX)));
@@ -222,6 +228,7 @@ impl UnpackedFile<'_> {
         if !self.written.is_multiple_of(BLOCK_SIZE.bytes()) {
             crcs.push(self.block.value());
         }
+
         let path = self.files.directories.model.path();
         if let Some(file) = self.file.take() {
             // A network file system reports a failed write when the file is closed.
@@ -234,6 +241,7 @@ impl UnpackedFile<'_> {
                     .context("write into", path)?;
             }
         }
+
         Ok(Layout::new(self.written, BLOCK_SIZE)
             .map_or(0, |layout| combine_crcs(Polynomial::Xz, layout, crcs.into_iter())))
     }
@@ -258,6 +266,7 @@ pub(super) fn block_crcs(state: &StateDir, object: &Object, cache_epoch: &str) -
     } else if object.size <= BLOCK_SIZE.bytes() {
         return Some(vec![crc64]);
     }
+
     let bytes = read(state.incoming(), &Part::Checksums.name(&object.etag, cache_epoch)).ok()?;
     let crcs: Vec<_> = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
     let layout = Layout::new(object.size, BLOCK_SIZE)?;
@@ -271,7 +280,7 @@ fn read(dir: &File, name: &str) -> io::Result<Vec<u8>> {
     open_for_reading(dir, name)?.read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// Removes the unpacked files whose names `goes` accepts.
+/// Removes the unpacked files whose names `should_remove` accepts.
 pub(super) fn remove(state: &StateDir, goes: impl Fn(&str) -> bool) -> Result<()> {
     let names = file_names(state.incoming()).context("list", &state.data_path(""))?;
     names
@@ -288,13 +297,14 @@ pub fn read_unpacked(model_dir: &Path, object: &Object) -> Option<Vec<u8>> {
     read(model.root(), &format!("{}/{}/{name}", super::object_path::STATE_DIR, state_dir::INCOMING_DIR)).ok()
 }
 
-/// What [`UnpackedFiles::keep_layer`] has stored. A power loss may have damaged it. Needs no lock.
+/// The index that [`UnpackedFiles::keep_layer`] stored. A power loss may have damaged it. Needs no lock.
 #[must_use]
 pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
     state_dir::read_note(&ModelDir::open_existing(model_dir).ok()?, &format!("{id}{LAYER_SUFFIX}"))
 }
 
-/// The [`version_of`] the listing from which a model directory has got these objects. That listing had layers in place of their files.
+/// The [`version_of`] the listing from which a model directory loaded these objects. That listing named layers in
+/// place of their files.
 #[must_use]
 pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
     let version = version_of(objects);

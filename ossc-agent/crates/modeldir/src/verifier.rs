@@ -1,7 +1,8 @@
 //! Computes the checksums of bytes on a disk.
 //!
-//! Several threads read a file, because a single reader does not keep a fast disk busy, unless its digest takes all bytes in
-//! order ([`Hasher`]). Used for the comparison at a start, for the later one, for `verify`, and for files that are being loaded.
+//! Several threads read a file, because a single reader does not keep a fast disk busy, unless its digest takes all
+//! bytes in order ([`Hasher`]). Used for the comparison at a start, for the later one, for `verify`, and for files
+//! that are being loaded.
 
 mod hasher;
 
@@ -27,7 +28,7 @@ const READ_SIZE: usize = 1 << 20;
 const MAX_THREADS: u32 = 8;
 /// Fewest pieces that a thread hashes in a row. A piece in which the range of the next thread begins is read twice.
 const MIN_PIECES_IN_A_ROW: u64 = 16;
-/// Most files that are hashed at the same time.
+/// Maximum number of files that are hashed at the same time.
 const MAX_FILES: usize = 32;
 /// Smaller files say nothing about the speed of the disk.
 const MIN_MEASURED_FILE: u64 = 16 << 20;
@@ -43,9 +44,11 @@ pub fn digest_of(file: &File, expected: &Digest) -> io::Result<Digest> {
     Ok(hasher.finish())
 }
 
-/// The checksum of each piece, in the same order. The pieces are started in this order, too, and `on_read` gets the index and the
-/// checksum of each as soon as it is known. With `expected`, the pieces are all blocks of one file, whose digest of this kind is
-/// returned as well.
+/// Returns the checksum of each piece, in the same order.
+///
+/// The pieces are started in this order, too, and `on_read` is called with the index and the checksum of each as soon
+/// as it is known. With `expected`, the pieces are all blocks of one file, whose digest of this kind is returned as
+/// well.
 pub(super) fn compute(
     pieces: &[Piece<'_>],
     expected: Option<&Digest>,
@@ -62,7 +65,7 @@ pub(super) fn compute(
             if let (Some(hasher), Some(before)) = (&mut hasher, pieces.get(own.start.wrapping_sub(1)))
                 && hasher.missing().start() < before.1.end()
             {
-                // The task before this one has that piece, and reports its error.
+                // The previous task owns that piece, and reports its error.
                 piece_crc64(*before, buffer, Some(hasher)).ok();
             }
             for (at, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
@@ -72,6 +75,7 @@ pub(super) fn compute(
             lock(&hashers).extend(hasher);
         }
     };
+
     let mut found = std::thread::scope(|scope| {
         let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
         let mut found = work();
@@ -86,7 +90,7 @@ pub(super) fn compute(
     (found.into_iter().map(|(_, sum)| sum).collect(), digest)
 }
 
-/// The indices of the pieces that one thread reads in a row: a single one, or those that begin in the range of a hasher.
+/// The indices of the pieces that one thread reads in a row: a single one, or those that begin in a hasher's range.
 fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, Option<Hasher>)> {
     let Some(expected) = expected else { return (0..pieces.len()).map(|at| (at..at + 1, None)).collect() };
     let [block_bytes, size] =
@@ -141,12 +145,13 @@ pub(super) fn read(
 
 /// Calls `hash` for each file, which returns the size of the file.
 ///
-/// A hash takes one processor, so a fast disk needs several files at once. From a slow disk they would all be finished at the
-/// very end, and a start that is interrupted before that would have achieved nothing. So the number of files doubles while
-/// processors are the limit, and halves otherwise.
+/// A hash occupies one CPU, so a fast disk needs several files at once. From a slow disk they would all finish at the
+/// very end, and a start that is interrupted before that would have achieved nothing. So the number of files doubles
+/// while the CPUs are the bottleneck, and halves otherwise.
 pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) {
     let (mut files, mut running, mut limit, hash) = (files.iter(), 0, 1_usize, &hash);
     let (sender, results) = channel();
+
     std::thread::scope(|scope| {
         loop {
             for file in files.by_ref().take(limit.saturating_sub(running)) {
@@ -169,7 +174,7 @@ pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) 
     });
 }
 
-/// Processor time of this thread.
+/// The CPU time of this thread.
 fn processor_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_THREAD);
     let micros = usage.map_or(0, |usage| (usage.user_time() + usage.system_time()).num_microseconds());

@@ -1,7 +1,8 @@
 //! A file in anonymous memory that stands in for a hidden file.
 //!
-//! It is fetched and verified like any other, but has no name, ready file or journal. The hidden file stays empty until
-//! [`File::write_behind`] fills it. It may also stand in for a complete file that a slow disk would have to read. The preloaded library gives programs the descriptors of [`File::open_for_program`].
+//! It is fetched and verified like any other file, but has no name, ready file or journal. The hidden file stays
+//! empty until [`File::write_behind`] fills it. An anonymous file may also stand in for a complete file that a slow
+//! disk would have to read. The preloaded library gives programs the descriptors of [`File::open_for_program`].
 
 use std::collections::HashSet;
 use std::fs;
@@ -21,12 +22,12 @@ use ossc_sys::file::{self, AlignedBuffer, FileStat};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
-/// What only an anonymous file has.
+/// The state that is specific to an anonymous file.
 #[derive(Debug, Default)]
 pub(super) struct Anonymous {
-    /// Whether the file gets its huge pages on request.
+    /// Whether huge pages have to be requested explicitly.
     collapses: AtomicBool,
-    /// The generations and offsets for which that was requested.
+    /// The generations and offsets for which huge pages were requested.
     collapsed: Mutex<HashSet<(u32, u64)>>,
     was_opened: AtomicBool,
     /// The descriptor leads to the published file.
@@ -43,6 +44,7 @@ impl File {
             Ok((FileStat::of(&handle)?, handle))
         };
         let (stat, handle) = create().context("create a file in memory for", &self.path)?;
+
         let collapses = AtomicBool::new(stat.write_size < PIECE_SIZE && anonymous_file::can_collapse());
         let mut file = Self::new(Parts {
             id: self.id,
@@ -58,6 +60,7 @@ impl File {
             directories: Arc::clone(&self.directories),
             cache_epoch: Arc::clone(&self.cache_epoch),
         });
+
         file.anonymous = Some(Anonymous { collapses, ..Anonymous::default() });
         file.copy_digests(self);
         Ok(file)
@@ -79,7 +82,7 @@ impl File {
         self.anonymous.as_ref().is_some_and(|it| it.collapses.load(Ordering::Relaxed))
     }
 
-    /// Requests huge pages for the block of a write. Each request interrupts all processors, so it covers a whole block.
+    /// Requests huge pages for the block of a write. Each request interrupts all CPUs, so it covers a whole block.
     pub(super) fn collapse_at(&self, offset: u64) {
         let Some(anonymous) = self.anonymous.as_ref().filter(|_| self.collapses()) else { return };
         let length = self.layout.block_size().bytes().max(PIECE_SIZE);
@@ -93,13 +96,13 @@ impl File {
         }
     }
 
-    /// A new read-only description. It prevents an eviction, so the caller checks afterwards that its bytes are ready.
+    /// Opens the file read-only. This prevents an eviction, so the caller checks afterwards that its bytes are ready.
     pub fn open_for_program(&self) -> io::Result<fs::File> {
         self.anonymous.iter().for_each(|it| it.was_opened.store(true, Ordering::Relaxed));
         fs::File::open(procfs::fd_path(self.kept()))
     }
 
-    /// Whether a program has had this anonymous file since the last call.
+    /// Whether a program used this anonymous file since the last call.
     #[must_use]
     pub fn take_use(&self) -> bool {
         let was_opened =
@@ -107,8 +110,9 @@ impl File {
         was_opened || self.is_in_use().unwrap_or(true)
     }
 
-    /// Copies this complete file into the `stored` one and publishes that, or reads a complete one into the page cache.
-    /// The memory is free when no program has this file any more. After an error, a hidden file takes no space.
+    /// Copies this complete file into `stored` and publishes it. If `stored` is already complete, reads it into the
+    /// page cache instead. The memory is freed when the last program closes this file. After an error, a hidden file
+    /// takes no space.
     pub(crate) fn write_behind(&self, stored: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         if stored.is_complete() {
             stored.read_ahead(is_cancelled);
@@ -116,9 +120,11 @@ impl File {
             stored.invalidate();
             // A damaged file is repaired under its name.
             stored.hide_incomplete()?;
+            // The error of the copy is the one to report.
             file::punch_hole(stored.kept(), stored.size()).ok();
             return Err(error);
         }
+
         if stored.is_complete() {
             let mut rollback = crate::rollback::Rollback::default();
             stored.publish(&mut rollback)?;
@@ -129,7 +135,8 @@ impl File {
         Ok(())
     }
 
-    /// A program that opens the file later then finds it as after its first load. That program reports any error.
+    /// Fills the page cache, so that a later program finds the file as after its first load.
+    /// That program reports any read error.
     fn read_ahead(&self, is_cancelled: &AtomicBool) {
         let (mut buffer, mut offset) = (vec![0; READ_SIZE], 0);
         while let (false, Ok(count @ 1..)) =
@@ -161,6 +168,7 @@ impl File {
                 stored = end;
             }
         }
+
         hidden.copy_digests(self);
         match hidden.finalize()? {
             FinalizeOutcome::Verified | FinalizeOutcome::Unverified => hidden.flush_record(),

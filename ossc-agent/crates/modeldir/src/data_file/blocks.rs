@@ -1,7 +1,7 @@
 //! Ready blocks of a file, with their checksums.
 //!
-//! Blocks are written and committed by many threads at a time, and invalidated while none of them does. A writer that began
-//! before an invalidation learns of it by the generation.
+//! Many threads write and commit blocks at a time, and blocks are invalidated only while none of them does. A writer
+//! that started before an invalidation detects it by the generation.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};

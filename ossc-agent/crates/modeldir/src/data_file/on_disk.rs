@@ -1,9 +1,10 @@
-//! Resumes, publishes, records, syncs and evicts a model file. These are the rare disk operations of a file: restoring the
-//! state that an earlier run recorded, setting the visible name, writing the ready file, and the sync that makes the
-//! file survive a power loss.
+//! Resumes, publishes, records, syncs and evicts a model file.
 //!
-//! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
-//! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
+//! These are the rare disk operations of a file: restoring the state that an earlier run recorded, setting the
+//! visible name, writing the ready file, and the sync that makes the file survive a power loss.
+//!
+//! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole
+//! operation. A disk error that reports lost bytes clears every ready bit of that file.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -66,10 +67,12 @@ impl File {
             self.truncate_journal()?;
             return self.write_record(&self.lock(), false);
         }
+
         for (block, crc) in record.ready_blocks() {
             self.mark_ready(block, crc);
         }
         let is_verified = self.restore_digests(record);
+
         let mut disk = self.lock();
         disk.completion = record.completion;
         if let Some(completion) = &mut disk.completion {
@@ -102,6 +105,7 @@ impl File {
             own_files.insert(&self.name, Identity::of(&self.stat));
             return Ok(());
         }
+
         let marked = self.open().and_then(|file| own_files.mark(&file, &self.name));
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path)
     }
@@ -114,15 +118,18 @@ impl File {
             self.visible.store(true, Ordering::Release);
             return Ok(());
         }
-        // Its hidden name would be that of the other process's file, which may have holes.
+
+        // If another process replaced the file, the hidden name refers to that process's file, which may have holes.
         let is_displaced =
             || self.open().and_then(|file| file.metadata()).map_or(true, |about| about.nlink() == 0);
         if self.directories.model.is_local() && is_displaced() {
             return Err(Error::Displaced { path: self.path.clone() });
         }
+
         if disk.completion.is_none() {
             self.set_modified()?;
         }
+
         self.directories.publish(&self.name, disk.former, rollback)?;
         self.visible.store(true, Ordering::Release);
         disk.former = None;
@@ -186,11 +193,13 @@ impl File {
         if self.is_unproven() {
             return Ok(());
         }
+
         // Without the lock, because this may wait for the disk, and the file may become complete at the same time.
         if let Err(source) = self.check_writeback() {
             return Err(self.mark_lost(&mut self.lock(), source));
         }
         self.flush_record()?;
+
         let mut disk = self.lock();
         // Another thread may still be writing the record of a file that just became complete.
         let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
@@ -215,13 +224,14 @@ impl File {
         if !self.record.set_dirty(false) {
             return Ok(());
         }
+
         let record = self.to_record(disk.completion);
         drop(disk);
         self.write_ready_file(&record, false)
     }
 
-    /// [`Self::flush_record`] for a file that has just become complete. In memory, it also removes the temporary files, which
-    /// would delay the end of the load. On a busy disk, that would delay the next ready file.
+    /// [`Self::flush_record`] for a file that has just become complete. In memory, it also removes the temporary
+    /// files, which would otherwise delay the end of the load. On a busy disk, that would delay the next ready file.
     pub fn record_completion(&self) -> Result<()> {
         if self.is_on_disk() { self.flush_record() } else { self.persist() }
     }
@@ -231,13 +241,15 @@ impl File {
         if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }
     }
 
-    /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first. If the disk lost
-    /// bytes, the file is hidden and none of its blocks is ready. With `synced`, the whole file system was synced after the
-    /// file became complete, and will be synced again for the ready file.
+    /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first.
+    ///
+    /// If the disk lost bytes, the file is hidden and none of its blocks is ready. With `synced`, the whole file
+    /// system was synced after the file became complete, and will be synced again for the ready file.
     pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<()> {
         let (Some(completion), generation) = (self.lock().completion, self.generation()) else {
             return Ok(());
         };
+
         // Without the lock, because this waits for the disk.
         let opened = self.open().context("open", &self.path)?;
         let outcome = match synced {
@@ -249,6 +261,7 @@ impl File {
                 })
             }
         };
+
         let mut disk = self.lock();
         if let Err(source) = outcome {
             return Err(self.mark_lost(&mut disk, source));
@@ -256,9 +269,11 @@ impl File {
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }
+
         let _recording = lock(&self.record.writer);
         let is_recorded = !self.record.set_dirty(true);
         disk.completion = Some(Completion { durable: true, ..completion });
+
         let record = self.to_record(disk.completion);
         let state = &self.directories.state;
         match is_recorded && synced {
@@ -269,7 +284,7 @@ impl File {
         Ok(())
     }
 
-    /// Has the kernel write the file to the disk in steps, until `is_cancelled` is true. A process cannot end during a step,
+    /// Writes the file back to the disk in steps, until `is_cancelled` is true. A process cannot exit during a step,
     /// and other programs wait behind it.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.size();
@@ -312,7 +327,7 @@ impl File {
         Error::Lost { path: self.path.clone(), source }
     }
 
-    /// Writes the ready file. A failure is logged, and the next `persist` tries again.
+    /// Writes the ready file. A failure is logged, and the next `persist` retries.
     pub(super) fn try_write_record(&self, disk: &DiskState) {
         if let Err(error) = self.write_record(disk, false) {
             tracing::warn!(
@@ -377,6 +392,7 @@ impl File {
     pub(super) fn append_to_journal(&self, block: BlockIndex, crc64: u64) {
         let journal = ignore_poison(self.journal.file.read());
         let Some(mut journal) = journal.as_ref() else { return };
+
         let key = self.journal.key.get_or_init(|| JournalKey::of(&self.to_record(None)));
         // One write(2), which is torn only if the kernel crashes.
         if let Err(error) = journal.write_all(&key.encode_entry(block, crc64)) {
@@ -419,7 +435,7 @@ impl File {
         }
     }
 
-    /// Whether another process has the file open or mapped. This process must not die of SIGIO, which it gets if the
+    /// Whether another process has the file open or mapped. This process must survive SIGIO, which it receives if the
     /// file is opened during the check.
     pub fn is_in_use(&self) -> Result<bool> {
         lease::is_open_elsewhere(self.kept().as_fd()).context("ask for a lease on", &self.path)
@@ -453,17 +469,24 @@ impl File {
         if self.is_in_use()? {
             return Ok(EvictOutcome::InUse);
         }
+
         let before = file::cached_bytes(self.kept());
         file::drop_page_cache(self.kept()).context("release the page cache of", &self.path)?;
         let after = file::cached_bytes(self.kept());
         Ok(EvictOutcome::Freed(before.unwrap_or(0).saturating_sub(after.unwrap_or(0))))
     }
 
-    /// Frees all bytes of a complete file that is not open elsewhere. The gate must hold its readers already, and none
-    /// of its blocks may be fetched until this returns. After an error either no block is ready, or all are as before.
+    /// Frees all bytes of a complete file that is not open elsewhere.
     ///
-    /// Safe if the agent dies at any step. First all blocks are marked as missing, so that each process that opens the file is held. Then
-    /// the kernel confirms that none has it open. Then the ready file records that no block is ready. Only then are the bytes freed.
+    /// The gate must hold its readers already, and none of its blocks may be fetched until this returns. After an
+    /// error either no block is ready, or all are as before.
+    ///
+    /// The order of the steps makes it safe for the agent to die at any point:
+    ///
+    /// 1. All blocks are marked as missing, so that each process that opens the file is held.
+    /// 2. The kernel confirms that no process has the file open.
+    /// 3. The ready file records that no block is ready.
+    /// 4. The bytes are freed.
     pub fn evict(&self) -> Result<EvictOutcome> {
         let mut disk = self.lock();
         // An abandoned request may still be writing.
@@ -475,12 +498,14 @@ impl File {
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
+
         // The ready file of another name would still count the evicted blocks.
         let in_use = self.is_in_use().map(|is_open| is_open || self.has_other_name());
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
             return in_use.map(|_| EvictOutcome::InUse);
         }
+
         disk.completion = None;
         self.record.set_dirty(true);
         if let Err(error) = self.write_record(&disk, true) {
@@ -488,6 +513,7 @@ impl File {
             self.restore_ready();
             return Err(error);
         }
+
         let before = self.allocated_bytes().unwrap_or(0);
         file::punch_hole(self.kept(), self.size()).context("free the space of", &self.path)?;
         self.set_modified()?;

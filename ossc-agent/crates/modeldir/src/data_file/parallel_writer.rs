@@ -1,7 +1,7 @@
 //! Writes chunks of a file in memory from several threads at the same time.
 //!
-//! The fastest way to write is pwrite(2), but the kernel lets one thread at a time into a file. So one thread writes, the
-//! next one waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
+//! The fastest way to write is pwrite(2), but the kernel lets one thread at a time into a file. So one thread writes,
+//! the next one waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -31,6 +31,7 @@ impl ParallelWriter {
         if must_wait && self.mapping(file, size).is_some_and(|mapping| mapping.write_at(bytes, offset)) {
             return Ok(());
         }
+
         let outcome = file.write_all_at(bytes, offset);
         if !must_wait {
             self.pwrites.fetch_sub(1, Ordering::Release);

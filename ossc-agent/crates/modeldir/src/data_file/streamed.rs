@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use super::{Descriptor, File};
 use ossc_base::{BlockIndex, ByteRange, lock};
 
-/// The buffers that no block uses. A new one would cost a page fault for each 4 KiB.
+/// The unused buffers. A new buffer would cost a page fault for each 4 KiB.
 pub(crate) type BufferPool = Mutex<Vec<Vec<u8>>>;
 
 /// The blocks that are being written or are ready, until the reader takes them.
@@ -22,7 +22,7 @@ pub(crate) struct StreamedBlocks {
     pool: Arc<BufferPool>,
 }
 
-/// The bytes of one block. Dropping it leaves its memory to another block.
+/// The bytes of one block. Dropping it returns the buffer to the pool.
 #[derive(Debug)]
 pub struct StreamedBlock {
     bytes: Vec<u8>,
@@ -65,6 +65,7 @@ impl StreamedBlocks {
             bytes.truncate(length);
             StreamedBlock { bytes, pool: Arc::clone(&self.pool) }
         });
+
         let target = buffer.bytes.get_mut(start..start + bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
         target.copy_from_slice(bytes);
         Ok(())

@@ -1,8 +1,8 @@
 //! Verifies a file that is being loaded against the checksums of its object.
 //!
-//! A CRC-64 is combined from those of the blocks. Any other digest needs the bytes, so `fetch` has it follow the load
-//! ([`File::hash_next_block`]) while the bytes are in the page cache. Bytes that have passed once are known by their CRC-64
-//! from then on: they are not hashed again after an eviction, or in a copy.
+//! A CRC-64 is combined from the CRCs of the blocks. Any other digest needs the bytes, so `fetch` hashes them during
+//! the load ([`File::hash_next_block`]), while they are in the page cache. Bytes that were verified once are known by
+//! their CRC-64 from then on: they are not hashed again after an eviction, or in a copy.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,9 +34,9 @@ pub enum FinalizeOutcome {
     Unhashed,
     /// The checksum differs: the bytes are wrong somewhere.
     Mismatch {
-        /// That of the object.
+        /// The checksum of the object.
         expected: Digest,
-        /// That of the file.
+        /// The checksum of the file.
         found: Digest,
     },
 }
@@ -67,7 +67,7 @@ struct Progress {
     count: usize,
 }
 
-/// The generation of the blocks, and whether the digest is the exact one. A change of either makes a [`Progress`] useless.
+/// What a [`Progress`] was computed for. A change of either field makes it useless.
 type Epoch = (u32, bool);
 
 impl Verification {
@@ -105,7 +105,7 @@ impl File {
         self.verification.digest().filter(|digest| digest.algorithm() == Algorithm::Md5)
     }
 
-    /// Whether the file has had the MD5 of its object.
+    /// Whether the file matched the MD5 of its object.
     #[must_use]
     pub fn has_matched_md5(&self) -> bool {
         self.md5().is_some() && self.verification.verified_crc64.get().is_some() && self.size() > 0
@@ -123,12 +123,12 @@ impl File {
         self.verification.digest().cloned().or_else(crc64)
     }
 
-    /// Compares no MD5, because the ETag is none. Returns whether that is new.
+    /// Disables the MD5 comparison, because the ETag is not an MD5. Returns whether it was enabled before.
     pub fn ignore_md5(&self) -> bool {
         !self.verification.ignores_md5.swap(true, Ordering::Relaxed)
     }
 
-    /// Takes over what another file of the same object is compared with.
+    /// Copies the expected digests from another file of the same object.
     pub fn copy_digests(&self, other: &Self) {
         let (from, to) = (&other.verification, &self.verification);
         if let Some(crc64) = from.crc64.get() {
@@ -146,12 +146,13 @@ impl File {
         to.ignores_md5.fetch_or(from.ignores_md5(), Ordering::Relaxed);
     }
 
-    /// Takes over what a ready file says about the bytes of this object. Returns whether they are verified.
+    /// Restores the digests of this object from a ready file. Returns whether the bytes are verified.
     pub(super) fn restore_digests(&self, record: &ReadyRecord) -> bool {
         let digest = record.object.digest.as_ref();
         if let Some(it) = digest.filter(|_| self.object.digest.is_none()) {
             self.set_object_digest(it);
         }
+
         self.verification.ignores_md5.fetch_or(record.ignores_md5, Ordering::Relaxed);
         let is_verified = record.is_verified() || record.has_digest_of(&self.object) == Some(true);
         if is_verified {
@@ -184,11 +185,13 @@ impl File {
         self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
     }
 
-    /// Adds the next bytes of a ready block to the digest; false if none is ready that no other thread hashes, or nothing is left
-    /// to do. Keeps neither writers nor readers waiting.
+    /// Adds the next bytes of a ready block to the digest. Blocks neither writers nor readers.
+    ///
+    /// Returns false if nothing is left to hash, or if other threads are hashing all the blocks that are ready.
     pub fn hash_next_block(&self) -> Result<bool> {
         let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
         let read = self.hash_range(range, &mut hasher);
+
         if let Some(progress) =
             lock(&self.verification.progress).as_mut().filter(|known| known.epoch == epoch)
         {
@@ -217,8 +220,10 @@ impl File {
     /// A hasher whose next bytes are ready, and these bytes up to the end of their block.
     fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
         self.pending_digest()?;
-        // An invalidation changes the generation and the ready blocks one after the other. It locks all blocks, so any one will do.
+        // An invalidation changes the generation and the ready blocks one after the other. It locks all blocks, so
+        // the lock of any block excludes it.
         let _writing = self.blocks.lock_shared(BlockIndex(0));
+
         let mut known = lock(&self.verification.progress);
         let (epoch, expected) = (self.epoch(), self.pending_digest()?);
         known.take_if(|known| known.epoch != epoch);
@@ -226,6 +231,7 @@ impl File {
             let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
             Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
         });
+
         let block_of = |hasher: &Hasher| BlockIndex(self.layout.blocks_of(hasher.missing()).start);
         let hasher = waiting
             .remove(waiting.iter().position(|hasher| self.blocks.ready.is_ready(block_of(hasher)))?)?;
@@ -245,9 +251,11 @@ impl File {
         Hasher::join(progress.finished)
     }
 
-    /// Compares the checksums of all blocks with those of the object, and marks the file as complete if they agree. After a
-    /// mismatch, the caller has to call `invalidate`. Takes milliseconds even for a terabyte. Opens no file, because
-    /// open(2) may wait for a virus scanner that waits for this file: [`Self::flush_record`] writes the ready file.
+    /// Compares the checksums of all blocks with those of the object, and marks the file as complete if they match.
+    ///
+    /// After a mismatch, the caller has to call `invalidate`. Takes milliseconds even for a terabyte. Opens no file,
+    /// because open(2) may wait for a virus scanner that waits for this file: [`Self::flush_record`] writes the ready
+    /// file.
     pub fn finalize(&self) -> Result<FinalizeOutcome> {
         while !self.needs_hashing() && self.hash_next_block()? {}
         self.finalize_with(self.pending_digest())
@@ -257,6 +265,7 @@ impl File {
     pub(super) fn finalize_with(&self, digest: Option<&Digest>) -> Result<FinalizeOutcome> {
         let outcome =
             |verified| if verified { FinalizeOutcome::Verified } else { FinalizeOutcome::Unverified };
+
         let mut disk = self.lock();
         if let Some(completion) = disk.completion {
             return Ok(outcome(completion.verified));
@@ -265,6 +274,7 @@ impl File {
             let (ready, blocks) = (self.blocks.ready.count(), self.layout.block_count());
             return Err(Error::Incomplete { path: self.path.clone(), ready, blocks });
         }
+
         // An abandoned request may still be writing a block that is ready, which would change the modification time.
         let no_writes = self.blocks.lock_exclusive();
         let crc64 = combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
@@ -273,6 +283,7 @@ impl File {
             let [expected, found] = [expected, crc64].map(|crc64| self.object.digest_of(crc64));
             return Ok(FinalizeOutcome::Mismatch { expected, found });
         }
+
         let modified = self.set_modified()?.into();
         if let Some(expected) = digest {
             let Some(found) = self.take_digest() else { return Ok(FinalizeOutcome::Unhashed) };
@@ -280,6 +291,7 @@ impl File {
                 return Ok(FinalizeOutcome::Mismatch { expected: expected.clone(), found });
             }
         }
+
         let verified = expected_crc64.is_some() || digest.is_some();
         if verified {
             self.verification.verified_crc64.get_or_init(|| crc64);
@@ -289,12 +301,13 @@ impl File {
         self.complete.store(true, Ordering::Release);
         self.parallel_writer.unmap();
         drop(no_writes);
+
         self.record.set_dirty(true);
         self.record.needs_cleanup.store(true, Ordering::Release);
         Ok(outcome(verified))
     }
 
-    /// Says that the file has all its bytes, but perhaps not those of the object.
+    /// Records that the file has all its bytes, but perhaps not those of the object.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
         if let Some(record) = &expected.loaded {
             _ = self.restore_digests(record);
@@ -304,8 +317,8 @@ impl File {
         self.record.set_dirty(false);
     }
 
-    /// Whether the file has to be compared with its object first ([`Self::compare`]). Until then none of its blocks is ready. But it is
-    /// neither written, nor hidden, nor truncated, because its bytes may be the only copy.
+    /// Whether the file has to be compared with its object first ([`Self::compare`]). Until then none of its blocks
+    /// is ready, but it is not written, hidden or truncated, because its bytes may be the only copy.
     #[must_use]
     pub fn is_unproven(&self) -> bool {
         self.comparison.expected().is_some()
@@ -324,6 +337,7 @@ impl File {
         let polynomial = self.object.polynomial;
         let examine = || FileStat::of(self.kept()).context("examine", &self.path);
         let mut stat = examine()?;
+
         let sums = loop {
             let file = FileToRead {
                 file: self.kept(),
@@ -335,6 +349,7 @@ impl File {
             };
             let read = Reading::resume(&self.directories, &self.cache_epoch, vec![file]).finish().pop();
             let read = read.transpose().context("read", &self.path)?;
+
             let before = std::mem::replace(&mut stat, examine()?);
             // Another program may still write to it.
             if stat.size != expected.stat.size {
@@ -344,13 +359,16 @@ impl File {
                 break sums;
             }
         };
+
         if sums.file_crc64 != expected.crc64 {
             return Ok(false);
         }
+
         self.ensure_owner_mark()?;
         fchmod(self.kept(), DATA_MODE).context("set the mode of", &self.path)?;
         self.layout.blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
         self.finalize_with(None)?;
+
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
         self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;

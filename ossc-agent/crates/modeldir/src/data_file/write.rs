@@ -24,10 +24,10 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, FileStat, has_hole};
 use ossc_sys::pages::PIECE_SIZE;
 
-/// Setting the time back locks the inode once more, for about 10 µs while other threads write. At this mean distance of the writes,
-/// that is 1 % of a processor.
+/// Restoring the modification time locks the inode once more, for about 10 µs while other threads write. At this
+/// mean interval between writes, that is 1 % of a CPU.
 const MIN_MEAN_INTERVAL: Duration = Duration::from_millis(1);
-/// Writes that may follow each other at once, as those of several connections do, also in a slow load.
+/// How many writes may arrive in a burst, as those of several connections do even in a slow load.
 const MAX_BURST: u32 = 256;
 
 /// Meters the writes of all threads (a leaky bucket).
@@ -69,9 +69,10 @@ pub enum CopyError {
 }
 
 impl File {
-    /// Fills a block from a local file, which has the bytes at the same offsets and may be open with `O_DIRECT`. They must have the
-    /// CRC-64 `expected`, if that is known. A connection may be fetching the same block, so all of it is read and checked before its
-    /// first byte is written. `buffer` grows to the size of a block.
+    /// Fills a block from a local file, which holds the bytes at the same offsets and may be open with `O_DIRECT`.
+    ///
+    /// The bytes must match the CRC-64 `expected`, if that is known. A connection may be fetching the same block, so
+    /// the whole block is read and checked before its first byte is written. `buffer` grows to the size of a block.
     pub fn copy_block(
         &self,
         source: &fs::File,
@@ -81,6 +82,7 @@ impl File {
     ) -> Result<(), CopyError> {
         let range = self.layout.range_of(block);
         let length = usize::try_from(range.len()).map_err(io::Error::other)?;
+
         // Whole sectors, also at the end of the file.
         let (room, mut filled) = (length.next_multiple_of(ALIGNMENT), 0);
         if buffer.len() < room {
@@ -92,6 +94,7 @@ impl File {
                 count => filled += count,
             }
         }
+
         let mut crc64 = Crc64::new(self.object.polynomial);
         crc64.update(&buffer[..length]);
         if expected.is_some_and(|expected| expected != crc64.value()) {
@@ -118,7 +121,7 @@ impl File {
         Ok(())
     }
 
-    /// The block of this byte. Behind the end of the file, that is a block that is never ready.
+    /// The block that contains this byte. Past the end of the file, that is a block that is never ready.
     pub(super) fn block_at(&self, offset: u64) -> BlockIndex {
         BlockIndex(u32::try_from(offset / self.layout.block_size().bytes()).unwrap_or(u32::MAX))
     }
@@ -127,6 +130,7 @@ impl File {
         if !self.lacks_bytes() || self.blocks.ready.is_ready(self.block_at(offset)) {
             return Ok(());
         }
+
         let end = u64::try_from(bytes.len()).ok().and_then(|len| offset.checked_add(len));
         let size = self.size();
         let outcome = if end.is_none_or(|end| end > size) {
@@ -140,6 +144,7 @@ impl File {
         } else {
             self.open().and_then(|file| file.write_all_at(bytes, offset))
         };
+
         self.after_write();
         outcome.map_err(|source| Error::Write { path: self.path.clone(), offset, source })
     }
@@ -188,21 +193,24 @@ impl File {
         self.parallel_writer.release(self.layout.range_of(block));
     }
 
-    /// Writes the next bytes of a part, which begins with the slice at `start` and was requested in this generation. Readers
-    /// may access each slice that is whole. Commits the block with its last slice, and returns true then.
+    /// Writes the next bytes of a part, which begins with the slice at `start` and was requested in this generation.
+    /// Readers may access each complete slice. The last slice commits the block, and the call then returns true.
     ///
-    /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded on the disk.
+    /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded
+    /// on the disk.
     pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool> {
         let (layout, ready, block) = (self.layout, &self.blocks.ready, self.block_at(start));
         let _alone = self.blocks.lock_block(block);
         if self.generation() != generation || !self.lacks_bytes() || ready.is_ready(block) {
             return Ok(false);
         }
+
         // Before the write, which may fail after some bytes.
         ready.set_slices(block, 0);
         if !bytes.is_empty() {
             self.write(offset, bytes)?;
         }
+
         let end = offset + bytes.len() as u64;
         let end = if end == layout.size() { end } else { end - end % Layout::SLICE_BYTES };
         let slices = ready.slices(block).unwrap_or(0) | layout.slices_of(block, ByteRange::new(start, end));
@@ -210,12 +218,13 @@ impl File {
             ready.set_slices(block, slices);
             return Ok(false);
         }
+
         self.commit(block, self.read_crc64(block).context("read", &self.path)?);
         Ok(true)
     }
 
-    /// Keeps the slices that a request for the whole block has written before `end`, so that parts can complete the block.
-    /// True if they were all that the block lacked.
+    /// Keeps the slices that a request for the whole block wrote before `end`, so that parts can complete the block.
+    /// Returns true if the block lacked no other slice.
     pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool> {
         self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
     }
@@ -253,7 +262,8 @@ impl File {
                 }
             }
         }
-        // The socket still has the bytes, and `write` gives the reason why the file does not take them.
+
+        // The bytes are still in the socket, and `write` reports why the file does not accept them.
         let mut buffer = [0; BUFFER_BYTES];
         let room = buffer.get_mut(..max.min(BUFFER_BYTES)).unwrap_or_default();
         let count = recv(socket.as_raw_fd(), room, MsgFlags::MSG_DONTWAIT);
@@ -262,8 +272,8 @@ impl File {
         Ok(count)
     }
 
-    /// Adds received bytes to a checksum. Returns false if the file has lost them, because another program has shortened
-    /// it.
+    /// Adds received bytes to a checksum. Returns false if the file has lost them, because another program has
+    /// shortened it.
     #[must_use]
     pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
         let _writing = self.blocks.lock_shared(self.block_at(offset));
@@ -290,24 +300,27 @@ impl File {
         self.is_new() && self.fill(&source, None).is_ok()
     }
 
-    /// Fills this new file from a local one, which `record` may describe. The copy must have the checksum of that record, or else the
-    /// digest of the object. It is read unless the record still proves the bytes.
+    /// Fills this new file from a local one, which `record` may describe. The copy must match the checksum of that
+    /// record, or else the digest of the object. The copy is read back unless the record still proves its bytes.
     pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
         let (object, layout, opened) = (&self.object, self.layout, self.open()?);
         let expected = record.map(|record| object.digest_of(record.file_crc64())).or(object.digest.clone());
         let expected = expected.ok_or(io::ErrorKind::Unsupported)?;
+
         let mut target = &*opened;
         let mut copy = || {
             let is_whole = !has_hole(source)?;
             source.rewind().and(target.rewind())?;
             // This is copy_file_range(2), which makes a reflink on XFS and Btrfs.
             io::copy(&mut source.take(object.size), &mut target)?;
+
             let stat = FileStat::of(source)?;
             if let Some(record) = record.filter(|record| is_whole && record.layout == layout)
                 && validate(record, &stat, &self.cache_epoch) == Validity::Complete
             {
                 return Ok(record.crcs.clone());
             }
+
             let pieces: Vec<_> =
                 layout.blocks().map(|it| (target, layout.range_of(it), object.polynomial)).collect();
             match verifier::compute(&pieces, Some(&expected), |_, _| ()) {
@@ -315,7 +328,8 @@ impl File {
                 _ => Err(io::Error::other("it has other bytes")),
             }
         };
-        // The bytes may be those of a file that is closed to the readers.
+
+        // Discard a failed copy: its bytes may come from a file that the readers may not access.
         let crcs =
             copy().or_else(|error| opened.set_len(0).and(opened.set_len(object.size)).and(Err(error)))?;
         layout.blocks().zip(crcs).for_each(|(block, crc)| self.commit(block, crc));

@@ -1,7 +1,7 @@
 //! Carries out the plan of a start: makes room, then opens or creates each file.
 //!
-//! `open` calls this. What the old version loses only at the switch is left to `ModelFiles::publish_all`, as a
-//! [`PendingStart`].
+//! `open` calls this. The changes to the old version that must wait for the switch are left to
+//! `ModelFiles::publish_all`, as a [`PendingStart`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -33,11 +33,11 @@ use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
-/// The unpacked files that a start has taken, by their ETags: the name, and the checksums of the blocks.
+/// The unpacked files that a start adopted, by their ETags.
 type Adopted = HashMap<String, (ObjectPath, Vec<u64>)>;
 
 impl Start {
-    /// Carries out `plan`, and creates the listed `folders`. On success the result has the steps of `rollback`.
+    /// Carries out `plan`, and creates the listed `folders`. On success the result takes over the steps of `rollback`.
     pub(super) fn apply(
         &mut self,
         mut plan: StartPlan,
@@ -46,6 +46,7 @@ impl Start {
     ) -> Result<ModelFiles> {
         let directories = Arc::clone(&self.directories);
         let Directories { model, state } = &*directories;
+
         let mut obstacles = Vec::new();
         for name in &folders {
             let entry = model.find(name)?.filter(|entry| !entry.stat.is_dir);
@@ -60,6 +61,7 @@ impl Start {
             ..OpenReport::default()
         };
         report.unlisted.sort();
+
         let mut unused = reclaim::find_unused(&directories, &plan)?;
         let needed = reclaim::space_needed(&plan, folders.len(), self.options.in_memory);
         reclaim::free_space(&directories, &mut plan, needed, &mut unused, &self.inherited)?;
@@ -141,6 +143,7 @@ impl Start {
             FilePlan::New { .. } => self.adopt_unpacked(&name, &object, adopted, rollback)?.unzip(),
             _ => (None, None),
         };
+
         // A complete file keeps the block size that it was fetched with.
         let (block_size, keeps_mode) = match &plan {
             FilePlan::Keep { record, .. } => {
@@ -152,6 +155,7 @@ impl Start {
         };
         let layout = Layout::new(object.size, block_size)
             .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })?;
+
         let former = plan.former();
         if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
             let state = &self.directories.state;
@@ -163,6 +167,7 @@ impl Start {
             }
             self.directories.add_undo(rollback, &name, move |it, _| it.state.rename_data(&current, &earlier));
         }
+
         let visible = plan.is_visible();
         let is_unchangeable = self.is_unchangeable(&name, &plan)?;
         let Directories { model, state } = &*self.directories;
@@ -177,6 +182,7 @@ impl Start {
         if !visible {
             model.make_directories(&name, false, rollback)?;
         }
+
         let path = model.path_of(&name);
         let stat = FileStat::of(&handle).context("examine", &path)?;
         // The umask or a chmod removed a bit, or a keeper all of them. A program stays executable.
@@ -186,6 +192,7 @@ impl Start {
             unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
                 .context("set the mode of", &path)?;
         }
+
         let file = File::new(Parts {
             id,
             loaded_from: self.loaded_from(&object, &plan),
@@ -204,6 +211,7 @@ impl Start {
             directories: Arc::clone(&self.directories),
             cache_epoch: Arc::clone(&self.cache_epoch),
         });
+
         match plan {
             FilePlan::Keep { record, .. } => Self::record_kept(&file, &record)?,
             FilePlan::Resume { record, .. } => file.restore(&record)?,
@@ -211,11 +219,13 @@ impl Start {
             FilePlan::Compare(unproven) => file.set_unproven(*unproven),
             FilePlan::KeepEdited => {}
         }
+
         if let Some(crcs) = crcs {
             layout.blocks().zip(crcs).for_each(|(block, crc)| file.commit(block, crc));
             file.finalize().and_then(|_| file.persist())?;
         }
-        // The ready file has taken over what `verify` found, or the file is another one.
+
+        // Either the ready file contains what `verify` found, or the file is another one.
         state.remove_wrong_mark(&file.name.hash())?;
         if file.lacks_bytes() {
             file.open_journal()?;
@@ -266,6 +276,7 @@ impl Start {
         let Directories { model, state } = &*self.directories;
         let handle = state.create_data(name, rollback)?;
         let path = model.path_of(name);
+
         self.mark(&handle, name)?;
         handle.set_len(size).context("set the size of", &path)?;
         if size > 0 && !self.options.is_sparse && !self.options.in_memory && model.is_on_disk() {
@@ -274,7 +285,7 @@ impl Start {
         Ok(handle)
     }
 
-    /// Makes the data file of a new object from its unpacked bytes, if these exist. Also returns the checksums of its blocks.
+    /// Makes the data file of a new object from its unpacked bytes, if these exist. Also returns its block checksums.
     fn adopt_unpacked(
         &self,
         name: &ObjectPath,
@@ -292,9 +303,11 @@ impl Start {
                 .context("write", &model.path_of(name))?;
             return Ok(Some((handle, crcs.clone())));
         }
+
         let Some(crcs) = unpacked::block_crcs(state, object, &self.cache_epoch) else { return Ok(None) };
         state.rename_data(&Part::Verified.name(&object.etag, &self.cache_epoch), &state.data_name(name))?;
         self.directories.add_undo(rollback, name, |it, name| it.state.remove_data(&it.state.data_name(name)));
+
         let handle = state.open_data(name)?;
         self.mark(&handle, name)?;
         adopted.insert(object.etag.as_str().to_owned(), (name.clone(), crcs.clone()));
@@ -311,12 +324,15 @@ impl Start {
         let Directories { model, state } = &*self.directories;
         let handle = state.open_data(first)?;
         let identity = Identity::of(&FileStat::of(&handle).context("examine", &model.path_of(first))?);
-        // The owner mark has room for one name. An agent knows the others by their ready files, if these have a birth time.
+
+        // The owner mark holds one name. An agent recognizes the others by their ready files, if these contain a birth
+        // time.
         let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
         let ([from, to], incoming) = ([first, name].map(|name| state.data_name(name)), state.incoming());
         if !is_provable || linkat(incoming, from.as_str(), incoming, to.as_str(), AtFlags::empty()).is_err() {
             return Ok(None);
         }
+
         self.directories.add_undo(rollback, name, move |it, _| it.state.remove_data(&to));
         model.own_files().insert(name, identity);
         state.open_data(name).map(Some)
@@ -328,7 +344,7 @@ impl Start {
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &model.path_of(name))
     }
 
-    /// Makes the ready files of the files that stay under another URL those of the earlier version, too. Such a file belongs to both
+    /// Records the files that stay under another URL as files of the earlier version, too. Such a file belongs to both
     /// versions until the update is complete.
     fn record_moved(&self, planned: &[PlannedFile]) -> Result<()> {
         if self.options.role != DirectoryRole::Model {
@@ -340,7 +356,8 @@ impl Start {
             if let FilePlan::Keep { record, .. } = plan
                 && self.has_moved(record, object)
             {
-                // A power loss must not tear this record while the new one stays, or the next update would not ask for the file.
+                // A power loss must not tear this record while the new one survives, or the next update would not
+                // ask for the file.
                 let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
                 moved.push((record, sync));
             }
@@ -364,7 +381,7 @@ impl Start {
         record.object.key != object.key || self.location(object).is_some_and(is_other_url)
     }
 
-    /// Writes the ready file of a complete file that stays, and that `record` has described so far.
+    /// Writes the ready file of a complete file that stays, and that `record` described so far.
     fn record_kept(file: &File, record: &ReadyRecord) -> Result<()> {
         file.ensure_owner_mark()?;
         file.restore(record)?;
@@ -384,20 +401,21 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<()> {
         let state = &self.directories.state;
-        // An edited file may be another inode than the one that was loaded. An earlier record of the same inode has the
-        // prefix of the loaded version, where the current one has that of an unfinished update.
+        // An edited file may be another inode than the one that was loaded. An earlier record of the same inode names
+        // the prefix of the loaded version, while the current one names that of an unfinished update.
         if let (Some(record), Some(former)) = (&known.current, former)
             && record.completion.is_some()
             && known.earlier.as_ref().is_none_or(|earlier| {
                 former.identity == record.identity && (record.is_wrong || earlier.identity != record.identity)
             })
         {
-            // A copy would not survive a power loss, but has what `verify` has found.
+            // A copy would not survive a power loss, but it contains what `verify` found.
             match record.is_wrong {
                 true => state.write_earlier(record)?,
                 false => state.make_record_earlier(&file.name.hash())?,
             }
         }
+
         self.directories
             .add_undo(rollback, &file.name, move |it, name| restore_records(&it.state, name, &known));
         if file.layout().block_count() == 0 {
@@ -415,6 +433,7 @@ fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) 
         }
         None => state.remove_record(&name.hash()),
     };
+
     let earlier = match &known.earlier {
         Some(record) => state.write_earlier(record),
         None => state.remove_earlier_record(&name.hash()),

@@ -1,4 +1,4 @@
-//! Finds what has each name that is listed or has a ready file.
+//! Examines each name that is listed or has a ready file.
 //!
 //! `open` calls this. Each finding goes to the [`Planner`], which decides on it or asks for a comparison by checksum.
 //! The scan removes no complete file. It hides incomplete files that have no gate, marks the ready files of excluded
@@ -41,6 +41,7 @@ impl Start {
             damaged: records.damaged_hashes(),
             plan: StartPlan::default(),
         };
+
         let mut take_records = |hash: &str| VersionRecords {
             current: records.by_hash.remove(hash),
             earlier: records.earlier.remove(hash),
@@ -55,6 +56,7 @@ impl Start {
                 planner.plan.stale_records.push(hash);
                 continue;
             }
+
             let earlier = records.earlier.remove(&hash);
             unidentified.extend(planner.add_unlisted(self.scan_unlisted(hash, record, earlier)?));
         }
@@ -68,6 +70,7 @@ impl Start {
                 }
                 found => found?,
             };
+
             let Some(file) = planner.add_listed(name, object.clone(), known, found) else { continue };
             if options.may_compare_later
                 && let Some(unproven) = file.to_unproven(directories, cache_epoch, &records.compared)
@@ -126,6 +129,7 @@ impl Start {
         let name = record.name.clone();
         let is_excluded = self.excluded_keys.get(name.as_str()) == Some(&record.object.key);
         let known = VersionRecords { current: Some(record), earlier };
+
         recover::hide_incomplete(&self.directories, &name, &known, &self.cache_epoch, &self.inherited)?;
         let visible = self.directories.model.find(&name).ok().flatten();
         let stays_excluded = is_excluded && self.keep_excluded(&name, &known, visible.as_ref())?;
@@ -145,6 +149,7 @@ impl Start {
             let is_valid = |record| validate(record, stat, &self.cache_epoch) != Validity::Invalid;
             return Ok(!is_ours || known.for_inode(stat).is_some_and(is_valid));
         }
+
         let state = &self.directories.state;
         let Some(hidden) = state.find_data(name)? else { return Ok(false) };
         if let Some(record) = known.for_inode(&hidden.stat).filter(|record| !record.is_unlisted) {
@@ -164,17 +169,20 @@ impl Start {
             {
                 return Ok(Found::Held { record: record.clone(), missing: missing(&stat) });
             }
-            // An error recurs below.
+            // If the lookup failed, it fails again below.
             _ => {}
         }
+
         recover::hide_incomplete(directories, name, known, cache_epoch, inherited)?;
         let Some(entry) = model.find(name)? else { return Ok(Found::Nothing) };
         if !entry.stat.is_file {
             return Err(Error::PathOccupied { path: model.path_of(name), what: entry.kind() });
         }
+
         let Some(record) = known.complete_record(&entry.stat, cache_epoch) else {
             return Ok(Found::Unknown(entry));
         };
+
         // The kernel drops bytes that it cannot write to the disk, and reports this only while it remembers the inode.
         let is_unsynced =
             model.is_on_disk() && record.completion.is_some_and(|completion| !completion.durable);
@@ -184,14 +192,16 @@ impl Start {
         Ok(Found::Intact { record: record.clone(), entry })
     }
 
-    /// Takes a hidden file of the object in place of a new one, if an interrupted load or update has left one.
+    /// Reuses a hidden file of the object in place of a new one, if an interrupted load or update left one.
     fn reuse_hidden(&self, PlannedFile { name, object, plan }: &mut PlannedFile) -> Result<()> {
         let FilePlan::New { former, known } = plan else { return Ok(()) };
         let former = *former;
         let state = &self.directories.state;
+
         let is_complete = |record, stat: &FileStat| {
             validate(record, stat, &self.cache_epoch) == Validity::Complete && is_same_version(record, object)
         };
+
         if let Some(record) = &known.current
             && let Some(Entry { stat, is_ours: true, .. }) = state.find_data(name)?
         {
@@ -207,11 +217,12 @@ impl Start {
                 return Ok(());
             }
         }
+
         if let Some(record) = &known.earlier
             && let Some(Entry { stat, is_ours: true, .. }) = state.find_earlier(name)?
             && is_complete(record, &stat)
         {
-            // The mark has it written as the current ready file.
+            // The mark forces a write of this record as the current ready file.
             let record = ReadyRecord { is_unlisted: true, ..record.clone() };
             *plan = FilePlan::Keep { record, location: FileLocation::Earlier, former };
         }

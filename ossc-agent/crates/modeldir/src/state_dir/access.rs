@@ -1,9 +1,11 @@
-//! Decides whether other users may read the state directory. They may when it has no hidden file: `cp -r`, `tar`,
-//! `find` and every program that walks through a complete model then meet no closed directory. It is closed again before
-//! a file is hidden in it.
+//! Decides whether other users may read the state directory.
 //!
-//! What it has then are ready files, which describe files that everybody may read, the lock file, and sockets, which stay
-//! closed to other users. The members of a team always have access, so that each can take over from another.
+//! They may when it contains no hidden file: `cp -r`, `tar`, `find` and every program that walks through a complete
+//! model then meet no closed directory. It is closed again before a file is hidden in it.
+//!
+//! An open state directory contains ready files, which describe files that everybody may read, the lock file, and
+//! sockets, which stay closed to other users. The members of a team always have access, so that each can take over
+//! from another.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -29,7 +31,7 @@ pub(super) struct Access {
     incoming: Arc<File>,
     ready: Arc<File>,
     is_team: bool,
-    /// Not if the file system dictates them, or if another member of the team may own the entries.
+    /// False if the file system dictates the modes, or if another member of the team may own the entries.
     can_change_modes: bool,
     /// Whether other users may read everything. Locked while a file is hidden.
     is_shared: Mutex<bool>,
@@ -71,22 +73,25 @@ impl Access {
         *lock(&self.is_shared)
     }
 
-    /// Lets other users read everything, unless a file is hidden here. Those that are kept aside are complete, and were visible.
+    /// Lets other users read everything, unless a file is hidden here. Files that are kept aside do not count: they
+    /// are complete, and were visible.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared || !file_names(&self.incoming)?.iter().all(|name| is_aside(&self.ready, name)) {
             return Ok(());
         }
+
         for name in file_names(&self.ready)? {
             self.set_file_mode(&self.ready, &name)?;
         }
         self.set_file_mode(&self.dir, LOCK_FILE)?;
+
         *is_shared = true;
         self.set_modes(true)
     }
 
-    /// Closes the directories to other users, for as long as the caller keeps the guard. A process that has opened one of
-    /// them can open no file in it any more.
+    /// Closes the directories to other users, for as long as the caller keeps the guard. Even a process that has one
+    /// of them open cannot open a file in it.
     pub(super) fn close(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
@@ -133,8 +138,9 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Becomes the owner of a directory of root, or of such a file that has only the number of `names` which
-    /// the caller knows. An inherited group stays, and a team gets the owner's rights. An `O_PATH` descriptor is enough.
+    /// Takes ownership of a directory of root, or of a file of root that has exactly the expected number of `names`.
+    ///
+    /// An inherited group stays, and a team receives the owner's rights. An `O_PATH` descriptor is enough.
     pub(crate) fn take(self, entry: &File, names: u64, is_team: bool) -> io::Result<()> {
         let about = entry.metadata()?;
         if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == names) {

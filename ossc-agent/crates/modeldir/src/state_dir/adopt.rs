@@ -1,8 +1,9 @@
 //! Takes over a state directory that another user owns or a team may write.
 //!
-//! These users could change any entry of the directory at any time, and lead root's writes to other files by hard links.
-//! So the files are moved into a new directory, which belongs to this process. Done only if they can replace every file of
-//! the model directory anyway: then trusting the ready files gives no user more power over readers.
+//! These users could change any entry of the directory at any time, and redirect root's writes to other files by hard
+//! links. So the files are moved into a new directory, which belongs to this process. That is done only if these users
+//! can replace every file of the model directory anyway: then trusting the ready files gives no user more power over
+//! readers.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
@@ -31,8 +32,8 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Mode bit of a directory that its group may change.
 const WRITABLE_BY_GROUP: u32 = 0o020;
 
-/// Whether this process can empty the state directory, and all who may write in it could replace every file of the model
-/// directory.
+/// Whether this process can empty the state directory, and all who may write in it could replace every file of the
+/// model directory.
 pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     let (model, state) = (model.root().metadata()?, state.metadata()?);
     let sharing = if model.mode() & STICKY == 0 { model.mode() & WRITABLE_BY_OTHERS } else { 0 };
@@ -44,26 +45,28 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     })
 }
 
-/// Whether a user cannot lock a state directory, because an agent of 0.1.0 has given away the directories but not the files.
+/// Whether a user cannot lock a state directory, because an agent of 0.1.0 gave away the directories but not the files.
 pub(super) fn has_files_of_root(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
-/// Whether the lock is closed to a team, and so are the ready files. Root leaves them so in the cache of a hub, and so do releases.
+/// Whether the lock, and with it the ready files, are closed to a team. Root leaves them closed in the cache of a hub,
+/// and so do releases.
 pub(super) fn has_closed_lock(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     lock.and_then(|lock| lock.metadata())
         .is_ok_and(|lock| lock.len() > 0 && lock.mode() & WRITABLE_BY_GROUP == 0)
 }
 
-/// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
+/// Moves the files of the state directory `old` into a new one, which takes over its name, and returns the new one.
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>> {
     let failed = || Error::io("take over", path);
     let locked = open_for_reading(old, LOCK_FILE).ok();
     if let Some(lock) = locked.as_ref().filter(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock))) {
         return Err(busy(lock, path));
     }
+
     let is_of_other_user = old.metadata().map_err(failed())?.uid() != geteuid().as_raw();
     let mut rollback = Rollback::default();
     let new = open_directory(model.root(), NEW_STATE_DIR, &model.path().join(NEW_STATE_DIR), &mut rollback)?;
@@ -74,6 +77,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         });
     }
     model.pass_group_on(&new).unwrap_or_default();
+
     for name in [READY_DIR, INCOMING_DIR] {
         let to = open_directory(&new, name, &path.join(name), &mut rollback)?;
         model.pass_group_on(&to).unwrap_or_default();
@@ -84,8 +88,10 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         if name == INCOMING_DIR { change_owner(&to) } else { copy_files_of_others(&to) }.map_err(failed())?;
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
+
     // The files are moved, and a start that is interrupted here continues with the new directory.
     rollback.disarm();
+
     let root = &**model.root();
     let empty_old = || -> io::Result<()> {
         for name in file_names(old)? {
@@ -113,6 +119,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             tracing::warn!(event = "old_state_dir_kept", %error, "cannot remove the empty {NEW_STATE_DIR} of a download");
         }
     }
+
     if is_of_other_user {
         tracing::info!(
             event = "download_taken_over",
@@ -135,8 +142,8 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces the ready files of other users by copies that this one can change, unless it can become their owner: the fetch threads of
-/// root have no capabilities. Removes those that it cannot read.
+/// Replaces the ready files of other users by copies that this user can change, unless it can become their owner: the
+/// fetch threads of root have no capabilities. Removes the files that it cannot read.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
         if open_path(ready, &name)?.metadata()?.uid() == geteuid().as_raw()
@@ -144,6 +151,7 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
         {
             continue;
         }
+
         let bytes = read_whole(ready, &name);
         remove_if_exists(ready, &name)?;
         if let Ok(bytes) = bytes {
@@ -154,8 +162,8 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes this user the owner of incomplete data files, because only the owner may set their times while they are filled.
-/// Removes them if this process may not do that; they are fetched again.
+/// Makes this user the owner of incomplete data files, because only the owner may set their times while they are
+/// filled. Removes them if this process may not do that; they are fetched again.
 fn change_owner(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;

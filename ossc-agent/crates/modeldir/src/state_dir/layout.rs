@@ -18,19 +18,20 @@ pub(super) const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
 pub(super) const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
 /// Mode of a model file: every user may read it, none may write it.
 pub(crate) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
-/// Folder of the state directory that has the hidden files.
+/// Folder of the state directory that holds the hidden files.
 pub const INCOMING_DIR: &str = "incoming";
 pub(super) const READY_DIR: &str = "ready";
 /// Suffix of a ready file that is being written.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Suffix of the journal of a ready file.
 pub(super) const JOURNAL_SUFFIX: &str = ".journal";
-/// Suffix of the checksums of a file that was compared. They stay until its ready file has them.
+/// Suffix of the checksums of a file that was compared. They stay until its ready file contains them.
 pub(super) const COMPARED_SUFFIX: &str = ".compared";
 /// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
 pub(super) const EARLIER_SUFFIX: &str = ".old";
 
-/// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of 2 MiB.
+/// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of
+/// 2 MiB.
 const MAX_READY_FILE_BYTES: u64 = 256 << 20;
 
 /// Modes while other users may read everything.
@@ -67,6 +68,7 @@ pub(super) fn open_directory(
         Err(Errno::EEXIST) => {}
         Err(error) => return Err(Error::io("create directory", path)(error)),
     }
+
     match open_dir(parent, name) {
         Ok(dir) => Ok(Arc::new(dir)),
         Err(error)

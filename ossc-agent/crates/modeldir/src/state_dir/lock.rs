@@ -1,8 +1,11 @@
-//! Lock file that reserves a state directory for one process. It is locked with flock(2). A load writes its pid there, for
-//! messages, and so that another process fails at once while that load is alive.
+//! Lock file that reserves a state directory for one process.
 //!
-//! A lock without such a pid is released soon, so it is waited for. Its holder checks or cleans the directory, as a keeper
-//! does after a kill. Or it is the child of a killed agent, which has a descriptor between its fork and its exec.
+//! It is locked with flock(2). A load writes its pid there, for messages, and so that another process fails at once
+//! while that load is alive.
+//!
+//! A lock without such a pid is released soon, so the next process waits for it. Its holder is checking or cleaning
+//! the directory, as a keeper does after a kill. Or the holder is the child of a killed agent, which shares the
+//! descriptor between its fork and its exec.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -24,13 +27,13 @@ use ossc_sys::file::FileStat;
 
 /// All file locks, with the processes that hold them.
 const LOCK_TABLE: &str = "/proc/locks";
-/// How long a starting agent waits for the lock of an agent that has ended: a thousand times what a fork takes.
+/// How long a starting agent waits for the lock of an agent that has exited: a thousand times what a fork takes.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Stands for the pid of a holder that is not a load. An empty file would be that of a killed creator.
 const NO_PID: u32 = 0;
-/// Bytes that are read from the lock file, which has a pid and a line end.
+/// Bytes that are read from the lock file, which contains a pid and a newline.
 const MAX_PID_BYTES: usize = 16;
 
 /// The locked file. Unlocked explicitly, because a child between fork and exec has a descriptor, too.
@@ -50,8 +53,8 @@ impl Drop for Lock {
 }
 
 impl Lock {
-    /// Locks the state directory at `path`, without a pid. Unless the directory `has_other_users`, the lock of another user does
-    /// not count.
+    /// Locks the state directory at `path`, without a pid. Unless the directory `has_other_users`, the lock of another
+    /// user does not count.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
@@ -79,6 +82,7 @@ impl Lock {
             }
             Ok::<_, Error>(lock)
         };
+
         let stat = |file: &File| FileStat::of(file).map_err(failed);
         let mut lock = open()?;
         loop {
@@ -92,6 +96,7 @@ impl Lock {
                 Err(fs::TryLockError::WouldBlock) => return Err(busy(&lock, path)),
                 Err(fs::TryLockError::Error(error)) => return Err(failed(error)),
             }
+
             // An agent whose start failed may have removed the file between our open and our lock.
             let now = open()?;
             if stat(&now)?.ino == stat(&lock)?.ino {
@@ -99,6 +104,7 @@ impl Lock {
             }
             lock = now;
         }
+
         let is_new = stat(&lock)?.size == 0;
         let lock = Arc::new(Self(lock));
         // The step holds the lock, so that no other agent starts during the rollback.
@@ -107,6 +113,7 @@ impl Lock {
             let _held = held;
             if is_new { remove_if_exists(&dir, LOCK_FILE) } else { Ok(()) }
         });
+
         lock.write_pid(NO_PID).map_err(failed)?;
         Ok(lock)
     }
@@ -118,13 +125,13 @@ impl Lock {
     }
 }
 
-/// The error for a locked file in the state directory at `path`. It has the pid of a load that is alive.
+/// The error for a locked file in the state directory at `path`. It names the pid of a load that is alive.
 pub(super) fn busy(lock: &File, path: &Path) -> Error {
     let pid = owner_pid(lock).filter(|pid| *pid != NO_PID && has_open(*pid, lock));
     Error::Busy { path: path.parent().unwrap_or(path).to_owned(), pid }
 }
 
-/// Repeats `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
+/// Retries `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
 pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T>) -> Result<T> {
     let (deadline, mut is_logged) = (Instant::now() + timeout, false);
     loop {
@@ -152,26 +159,32 @@ pub fn is_locked(model_dir: &Path) -> bool {
     lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
 }
 
-/// Whether a process of another user has the lock. Any process can lock a file that it can read (`access`).
+/// Whether a process of another user holds the lock. Any process can lock a file that it can read (`access`).
 fn is_locked_by_other_user(lock: &File) -> bool {
     let (Ok(own), Ok(locks)) = (lock.metadata(), fs::read_to_string(LOCK_TABLE)) else { return false };
     let holder = holder_in(&locks, own.dev(), own.ino(), |pid| has_open(pid, lock));
+
     // The owner of /proc/PID may be root for any process.
     let status = holder.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
     let uid = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
     uid.and_then(|ids| ids.split_whitespace().next()?.parse().ok()).is_some_and(|uid: u32| uid != own.uid())
 }
 
-/// The process that has locked a file, by lines such as `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF` (proc_locks(5)). Files of
-/// other file systems have the same inode numbers. On btrfs, stat(2) names another device than these lines, so `has_open` decides.
+/// Finds the process that locked a file, in lines such as `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`
+/// (proc_locks(5)).
+///
+/// Files of other file systems may have the same inode number. On btrfs, stat(2) reports another device than these
+/// lines, so the search falls back to `has_open`.
 fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool) -> Option<u32> {
     let device = format!("{:02x}:{:02x}", major(device), minor(device));
+
     let holders = locks.lines().filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let (on, number) = fields.get(5)?.rsplit_once(':')?;
         let is_candidate = fields.get(1) == Some(&"FLOCK") && number.parse() == Ok(ino);
         Some((fields.get(4).filter(|_| is_candidate)?.parse().ok()?, on == device))
     });
+
     let exact = holders.clone().find(|(_, is_on_device)| *is_on_device);
     exact.or_else(|| holders.clone().find(|(pid, _)| has_open(*pid))).map(|(pid, _)| pid)
 }
@@ -183,7 +196,7 @@ fn owner_pid(lock: &File) -> Option<u32> {
     str::from_utf8(bytes.get(..length)?).ok()?.trim().parse().ok()
 }
 
-/// Whether the process `pid` has this lock file open. If not, the pid of an ended agent was reused, in a container
+/// Whether the process `pid` has this lock file open. If not, the pid of an exited agent was reused, in a container
 /// possibly by this very process. If the kernel denies the check, an existing process counts as having it open.
 fn has_open(pid: u32, lock: &File) -> bool {
     let Ok(ours) = lock.metadata() else { return true };
@@ -202,9 +215,11 @@ fn has_open(pid: u32, lock: &File) -> bool {
 
 const FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
-/// A read lock on the model directory itself, which shows every user that an agent, a download or a keeper looks after it. The state
-/// directory is closed to other users during a load. No process can block this lock, because a write lock needs a descriptor that is open
-/// for writing (fcntl(2)). It lasts until it is dropped or its process ends.
+/// A read lock on the model directory, which shows every user that an agent, download or keeper manages it.
+///
+/// The state directory cannot show that, because it is closed to other users during a load. No process can block this
+/// lock, because a write lock needs a descriptor that is open for writing (fcntl(2)). It lasts until it is dropped or
+/// its process exits.
 #[derive(Debug)]
 pub struct UsageLock {
     _directory: File,
@@ -218,7 +233,7 @@ impl UsageLock {
         Some(Self { _directory: directory })
     }
 
-    /// Whether any process has the lock.
+    /// Whether any process holds the lock.
     #[must_use]
     pub fn is_held(model_dir: &Path) -> bool {
         let mut conflict = whole_file(libc::F_WRLCK);

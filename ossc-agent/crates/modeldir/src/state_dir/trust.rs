@@ -1,7 +1,8 @@
 //! Decides whether a state directory is used as it is, taken over, or refused.
 //!
-//! An agent trusts only a directory that no other user can write. A download also runs where that cannot be had: in the directory of a
-//! team, and on a file system that dictates owner or mode, such as NFS with `root_squash`, SMB or exFAT.
+//! An agent trusts only a directory that no other user can write. A download also runs where that is impossible: in
+//! the directory of a team, and on a file system that dictates owner or mode, such as NFS with `root_squash`, SMB or
+//! exFAT.
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
@@ -34,9 +35,11 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     let is_open_to_team =
         is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
     let lacks_group = model.is_team() && !is_of_team;
+
     if is_closed && (is_open_to_team || is_own && !lacks_group && !adopt::has_files_of_root(&dir)) {
         return Ok((dir, is_of_team));
     }
+
     // No agent fills such a file system. A new directory would be like this one.
     if !model.is_local()
         && let Ok(new) = probe(model)
@@ -47,9 +50,11 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     {
         return Ok((dir, true));
     }
+
     if adopt::is_allowed(model, &dir).map_err(failed())? {
         return Ok((adopt::take_over(model, &dir, path)?, model.is_team()));
     }
+
     let path = path.to_owned();
     Err(match (is_own, is_of_team) {
         (true, _) => Error::UntrustedStateDir { path, problem: "other users may write in it" },
@@ -58,8 +63,8 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     })
 }
 
-/// Opens a directory of a team's state. A new one is opened to the team while it is empty, so that another member can remove it if its
-/// creator is killed in between.
+/// Opens a directory of a team's state. A new one is opened to the team while it is empty, so that another member can
+/// remove it if its creator is killed in between.
 pub(super) fn open_team_directory(
     model: &ModelDir,
     parent: &Arc<File>,

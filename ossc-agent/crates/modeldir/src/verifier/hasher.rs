@@ -1,7 +1,8 @@
 //! Calculates a digest of any kind from the bytes of a file. Pure.
 //!
-//! A file consists of segments, each of which takes its bytes in order: the parts of a composite checksum, stretches of a CRC32,
-//! which can be combined, or else the whole file. Several threads can hash different segments ([`Hasher::split`]).
+//! A file consists of segments, each of which takes its bytes in order: the parts of a composite checksum, stretches
+//! of a CRC32, which can be combined, or else the whole file. Several threads can hash different segments
+//! ([`Hasher::split`]).
 
 use std::fmt;
 use std::ops::Range;
@@ -25,9 +26,9 @@ pub struct Hasher {
     todo: Range<usize>,
     /// Offset of the next byte.
     position: u64,
-    /// Of the current segment, once it has bytes.
+    /// The state of the current segment, once it has bytes.
     state: Option<Box<State>>,
-    /// Of the finished segments.
+    /// The values of the finished segments.
     values: Vec<Vec<u8>>,
 }
 
@@ -105,6 +106,7 @@ impl Segments {
             };
             Some(values.iter().enumerate().fold(0, append).to_be_bytes()[size_of::<u32>()..].to_vec())
         };
+
         let value = if self.expected.is_composite() {
             let mut parts = State::new(self.expected.algorithm());
             values.iter().for_each(|value| parts.update(value));
@@ -152,7 +154,8 @@ impl Hasher {
         expected.is_composite() || crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT
     }
 
-    /// Begins a digest as hashers of adjacent ranges. All but the last have at least `min_bytes`, and none is empty unless the file is.
+    /// Begins a digest as hashers of adjacent ranges. All but the last cover at least `min_bytes`, and none is empty
+    /// unless the file is.
     pub(crate) fn split(expected: &Digest, size: u64, min_bytes: u64) -> Vec<Self> {
         let Self { segments, todo: all, .. } = Self::new(expected, size);
         let (mut hashers, mut first) = (Vec::new(), 0);
@@ -187,6 +190,7 @@ impl Hasher {
             let (now, later) = bytes.split_at(room.min(bytes.len()));
             self.state.get_or_insert_with(|| self.segments.begin()).update(now);
             self.position += now.len() as u64;
+
             if self.position == end {
                 self.finish_segment();
             }
