@@ -106,14 +106,12 @@ fn compare_batch(
     let known: Vec<Option<FileChecksums>> =
         unidentified.iter().map(|found| found.recorded_checksums(cache_epoch, compared)).collect();
     let mut opened = Vec::new();
-    for (at, (found, known)) in unidentified.iter().zip(&known).enumerate() {
-        if let Some(layout) = found.layout().filter(|_| known.is_none()) {
-            opened.push((
-                at,
-                found,
-                layout,
-                inherited.open_read_only(model, &found.name, found.entry.stat.ino)?,
-            ));
+    for (index, (found, known)) in unidentified.iter().zip(&known).enumerate() {
+        if let Some(layout) = found.layout()
+            && known.is_none()
+        {
+            let file = inherited.open_read_only(model, &found.name, found.entry.stat.ino)?;
+            opened.push((index, found, layout, file));
         }
     }
 
@@ -129,12 +127,14 @@ fn compare_batch(
 
     // A file that cannot be read has no checksums, so that it matches no known version.
     let mut read: HashMap<_, _> =
-        opened.iter().zip(sums).filter_map(|((at, ..), sums)| Some((*at, sums.ok()?))).collect();
+        opened.iter().zip(sums).filter_map(|((index, ..), sums)| Some((*index, sums.ok()?))).collect();
+
     let mut outcomes = Vec::with_capacity(unidentified.len());
-    for ((at, found), known) in unidentified.into_iter().enumerate().zip(known) {
+    for ((index, found), known) in unidentified.into_iter().enumerate().zip(known) {
         let is_linked_elsewhere =
             found.links(directories) > names.get(&found.entry.stat.ino).copied().unwrap_or(1);
-        let outcome = found.classify(known.or_else(|| read.remove(&at)), is_linked_elsewhere, cache_epoch);
+        let checksums = known.or_else(|| read.remove(&index));
+        let outcome = found.classify(checksums, is_linked_elsewhere, cache_epoch);
         outcomes.push((found, outcome));
     }
     Ok(outcomes)
@@ -210,7 +210,7 @@ impl FileChecksums {
         cache_epoch: &str,
     ) -> ReadyRecord {
         let blocks = self.layout.block_count();
-        let full = |word: u32| match blocks - word * u64::BITS {
+        let full_word = |word: u32| match blocks - word * u64::BITS {
             left if left < u64::BITS => (1u64 << left) - 1,
             _ => u64::MAX,
         };
@@ -227,7 +227,7 @@ impl FileChecksums {
             is_unlisted: false,
             is_wrong: false,
             ignores_md5: false,
-            bits: (0..blocks.div_ceil(u64::BITS)).map(full).collect(),
+            bits: (0..blocks.div_ceil(u64::BITS)).map(full_word).collect(),
             crcs: self.block_crcs.clone(),
         }
     }
@@ -275,11 +275,15 @@ impl UnidentifiedFile {
         let digest = &record.object.digest;
 
         let is_known = |wanted| digest.as_ref().is_some_and(|digest| digest.is_comparable(wanted));
-        (is_valid
+        let is_usable = is_valid
             && self.wanted_digest().is_none_or(is_known)
             && polynomial == self.polynomial()
-            && self.layout().is_none_or(|layout| layout == record.layout))
-        .then(|| FileChecksums::new(polynomial, record.layout, record.crcs.clone(), digest.clone()))
+            && self.layout().is_none_or(|layout| layout == record.layout);
+        if !is_usable {
+            return None;
+        }
+
+        Some(FileChecksums::new(polynomial, record.layout, record.crcs.clone(), digest.clone()))
     }
 
     /// Number of names of the file.
@@ -307,8 +311,11 @@ impl UnidentifiedFile {
             // The gate holds the readers of an inode for one file only, and the names of a layer's file share theirs.
             && (self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1)
             && self.recorded_checksums(cache_epoch, compared).is_none();
-        let crc64 =
-            object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64)).filter(|_| is_plausible)?;
+        let crc64 = object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64))?;
+        if !is_plausible {
+            return None;
+        }
+
         Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64, loaded: loaded.cloned() })
     }
 
@@ -470,9 +477,10 @@ impl<'a> Reading<'a> {
         let (in_order, others): (Vec<_>, Vec<_>) =
             self.files.iter().partition(|(file, _)| file.digest.is_some());
         self.read(&others, None);
-        verifier::hash_files(&in_order, |one| {
-            let (file, progress) = one;
-            let digest = self.read(&[*one], file.digest);
+        verifier::hash_files(&in_order, |entry| {
+            let (file, progress) = entry;
+            let digest = self.read(&[*entry], file.digest);
+
             let mut progress = lock(progress);
             progress.digest = digest;
             if progress.missing == 0 && file.stat.size >= MIN_RECORDED_FILE {
@@ -480,11 +488,15 @@ impl<'a> Reading<'a> {
             }
             file.stat.size
         });
-        let found = |(file, progress): &ReadFile<'_>| {
+
+        let take_result = |(file, progress): &ReadFile<'_>| {
             let mut progress = lock(progress);
-            progress.error.take().map_or_else(|| Ok(file.checksums(&progress)), Err)
+            match progress.error.take() {
+                Some(error) => Err(error),
+                None => Ok(file.checksums(&progress)),
+            }
         };
-        self.files.iter().map(found).collect()
+        self.files.iter().map(take_result).collect()
     }
 
     /// Reads the missing blocks. With `expected`, which requires a single file, also returns a digest of that kind.
@@ -514,7 +526,9 @@ impl<'a> Reading<'a> {
             *known = Some(crc64);
         }
         progress.missing -= 1;
-        let (size, is_due) = (file.stat.size, progress.recorded_at.elapsed() >= RECORD_INTERVAL);
+
+        let size = file.stat.size;
+        let is_due = progress.recorded_at.elapsed() >= RECORD_INTERVAL;
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
         let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
         if size < MIN_RECORDED_FILE || file.digest.is_some() || !(is_due || is_last) {

@@ -158,10 +158,11 @@ impl ControlSocket {
         let prefix = format!("{}.", self.name);
         for entry in fs::read_dir(unix_socket::path_in(dir, "."))? {
             let name = entry?.file_name();
-            name.to_str()
-                .filter(|name| name.starts_with(&prefix))
-                .map(|name| remove_if_exists(dir, name))
-                .transpose()?;
+            if let Some(name) = name.to_str()
+                && name.starts_with(&prefix)
+            {
+                remove_if_exists(dir, name)?;
+            }
         }
         Ok(())
     }
@@ -183,5 +184,6 @@ impl ConnectOutcome {
 /// The user at the other end, if that is neither root nor the user of this process.
 pub fn unauthorized_uid(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     let uid = unix_socket::peer_uid(socket)?;
-    Ok((uid != 0 && uid != geteuid().as_raw()).then_some(uid))
+    let is_authorized = uid == 0 || uid == geteuid().as_raw();
+    Ok(if is_authorized { None } else { Some(uid) })
 }

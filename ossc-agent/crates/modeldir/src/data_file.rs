@@ -224,14 +224,16 @@ impl File {
         }
 
         let found = fs::symlink_metadata(&self.path);
-        match if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { found } {
+        let found = if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { found };
+        match found {
             Ok(meta) if meta.nlink() == 0 => Some(ExternalChange::Deleted),
             Ok(meta) if (meta.dev(), meta.ino()) != (self.stat.dev, self.stat.ino) => {
                 Some(ExternalChange::Replaced)
             }
             Ok(meta) if meta.len() != self.layout.size() => Some(ExternalChange::Resized),
             Ok(_) => None,
-            Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(ExternalChange::Deleted),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Some(ExternalChange::Deleted),
+            Err(_) => None,
         }
     }
 
@@ -317,10 +319,13 @@ impl File {
     pub(super) fn set_modified(&self) -> Result<std::time::SystemTime> {
         let set = || {
             let file = self.open()?;
-            match (!self.is_unchangeable).then(|| file.set_modified(self.object.modified)) {
-                Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
-                _ => file.metadata()?.modified(),
+            if !self.is_unchangeable
+                && let Err(error) = file.set_modified(self.object.modified)
+                && error.kind() != io::ErrorKind::PermissionDenied
+            {
+                return Err(error);
             }
+            file.metadata()?.modified()
         };
         set().context("set the modification time of", &self.path)
     }
@@ -353,12 +358,16 @@ impl File {
         if let Some(file) = shared.upgrade() {
             return Ok(file);
         }
-        let (model, state) = (&self.directories.model, &self.directories.state);
+
+        let model = &self.directories.model;
+        let state = &self.directories.state;
         // A download shows only complete files.
-        let opened = match (self.is_visible(), self.is_unchangeable) {
-            (true, _) => model.open_read_only(&self.name),
-            (false, true) => state.open_data_read_only(&self.name),
-            (false, false) => state.open_data(&self.name),
+        let opened = if self.is_visible() {
+            model.open_read_only(&self.name)
+        } else if self.is_unchangeable {
+            state.open_data_read_only(&self.name)
+        } else {
+            state.open_data(&self.name)
         };
         let file = Arc::new(opened.map_err(io::Error::other)?);
 

@@ -60,7 +60,7 @@ pub fn state_dir(model_dir: &Path) -> io::Result<File> {
 pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
     let suffixes = [PLACEHOLDER_SUFFIX, ossc_preload::protocol::PLACEHOLDER_SUFFIX];
     readlinkat(at, name)
-        .is_ok_and(|target| suffixes.iter().any(|it| target.as_bytes().ends_with(it.as_bytes())))
+        .is_ok_and(|target| suffixes.iter().any(|suffix| target.as_bytes().ends_with(suffix.as_bytes())))
 }
 
 /// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the
@@ -103,9 +103,9 @@ pub(super) fn is_unsupported(error: Errno) -> bool {
 
 /// Names in a directory, without `.` and `..`.
 pub(super) fn file_names(dir: &File) -> io::Result<Vec<String>> {
-    let again = open_dir(dir, ".")?;
+    let reopened = open_dir(dir, ".")?;
     let mut names = Vec::new();
-    for entry in Dir::from_fd(again.into())?.iter() {
+    for entry in Dir::from_fd(reopened.into())?.iter() {
         match entry?.file_name().to_str() {
             Ok("." | "..") => {}
             Ok(name) => names.push(name.to_owned()),

@@ -188,7 +188,10 @@ impl Error {
     /// Fails if there are obstacles.
     pub(super) fn reject_occupied(mut obstacles: Vec<(PathBuf, &'static str)>) -> Result<(), Self> {
         if obstacles.len() <= 1 {
-            return obstacles.pop().map_or(Ok(()), |(path, what)| Err(Self::PathOccupied { path, what }));
+            return match obstacles.pop() {
+                Some((path, what)) => Err(Self::PathOccupied { path, what }),
+                None => Ok(()),
+            };
         }
 
         obstacles.sort();

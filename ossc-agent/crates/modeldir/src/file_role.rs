@@ -104,7 +104,11 @@ pub fn unsharded_name(name: &str) -> String {
 pub fn series_of(name: &str) -> Option<((&str, &str), usize)> {
     let (first, rest) = name.rsplit_once("-of-")?;
     let stem = first.trim_end_matches(|letter: char| letter.is_ascii_digit());
-    let count = rest.split('.').next()?.parse().ok().filter(|_| stem.len() < first.len())?;
+    if stem.len() == first.len() {
+        return None;
+    }
+
+    let count = rest.split('.').next()?.parse().ok()?;
     Some(((stem, rest), count))
 }
 

@@ -19,7 +19,8 @@ use ossc_base::{Object, total_size};
 /// The load checks them like any file of an earlier load. Returns the bytes that it still has to fetch.
 pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
     let mut missing: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
-    let (model, mut rollback) = (ModelDir::open_existing(model_dir)?, Rollback::default());
+    let model = ModelDir::open_existing(model_dir)?;
+    let mut rollback = Rollback::default();
     let state = StateDir::open(&model, Duration::ZERO, &mut rollback)?;
     rollback.disarm();
 
@@ -77,6 +78,8 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
 /// Counts how often each inode number occurs. A file with more links than that has a name outside of the model.
 pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
     let mut names = HashMap::new();
-    inodes.for_each(|ino| *names.entry(ino).or_default() += 1);
+    for ino in inodes {
+        *names.entry(ino).or_default() += 1;
+    }
     names
 }

@@ -18,7 +18,7 @@ use super::object_path::{self, ObjectPath};
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, validate};
 use super::state_dir;
-use super::verifier::{self, Piece};
+use super::verifier;
 use ossc_base::{ByteRange, Digest, Object};
 use ossc_sys::file::FileStat;
 
@@ -138,7 +138,9 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
 
     let mut unlisted = Vec::new();
     for record in records.by_hash.into_values().filter(|record| record.object.key.starts_with(prefix)) {
-        unlisted.extend(inspect_file(&model, record, &cache_epoch)?.ok());
+        if let Ok(file) = inspect_file(&model, record, &cache_epoch)? {
+            unlisted.push(file);
+        }
     }
     unlisted.sort_by(|a, b| a.path.cmp(&b.path));
 
@@ -171,8 +173,8 @@ fn inspect_file(
                 return Ok(Err(InvalidReason::WrongBytes));
             }
             Validity::Complete => {
-                let (verified, durable) =
-                    record.completion.map_or((false, false), |s| (s.verified, s.durable));
+                let verified = record.completion.is_some_and(|completion| completion.verified);
+                let durable = record.completion.is_some_and(|completion| completion.durable);
                 Completeness::Complete { verified, durable }
             }
             Validity::Partial => Completeness::Partial { ready: record.ready_bytes() },
@@ -181,7 +183,8 @@ fn inspect_file(
                 continue;
             }
         };
-        let (object, path) = (record.object.clone(), model.path_of(name));
+        let object = record.object.clone();
+        let path = model.path_of(name);
         return Ok(Ok(InspectedFile { object, path, state, record, relative_path }));
     }
     Ok(Err(reason))
@@ -264,22 +267,21 @@ impl InspectedFile {
             .unzip();
 
         let crc64 = self.recorded_crc64();
-        let expected = expected.filter(|_| crc64.is_some());
+        let expected = if crc64.is_some() { expected } else { None };
         let in_order = expected.filter(|digest| !self.object.can_combine(digest));
         let (found, digest) = verifier::compute(&pieces, in_order, |_, _| ());
         let digest = digest.or_else(|| expected.and(crc64).map(|crc64| self.object.digest_of(crc64)));
-        let corrupt = |(((_, range, _), expected), found): ((Piece<'_>, u64), std::io::Result<u64>)| {
+
+        let mut corrupt = Vec::new();
+        for (((_, range, _), recorded), found) in pieces.into_iter().zip(recorded).zip(found) {
             let read_error = match found {
-                Ok(crc64) if crc64 == expected => return None,
+                Ok(crc64) if crc64 == recorded => continue,
                 Ok(_) => None,
                 Err(error) => Some(error.to_string()),
             };
-            Some(CorruptBlock { range, read_error })
-        };
-        Ok(Scrub {
-            corrupt: pieces.into_iter().zip(recorded).zip(found).filter_map(corrupt).collect(),
-            digest,
-        })
+            corrupt.push(CorruptBlock { range, read_error });
+        }
+        Ok(Scrub { corrupt, digest })
     }
 
     /// Makes the next start fetch the file again. Only the user of the last load and root may do that.

@@ -58,8 +58,9 @@ impl JournalKey {
         journal.as_chunks::<ENTRY_BYTES>().0.iter().filter_map(move |entry| {
             let mut numbers = entry.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
             let block = BlockIndex(u32::try_from(numbers.next()?).ok()?);
-            let (crc64, sum) = (numbers.next()?, numbers.next()?);
-            (sum == self.entry_checksum(block, crc64)).then_some((block, crc64))
+            let crc64 = numbers.next()?;
+            let stored_checksum = numbers.next()?;
+            if stored_checksum == self.entry_checksum(block, crc64) { Some((block, crc64)) } else { None }
         })
     }
 
@@ -73,9 +74,8 @@ impl ReadyRecord {
     /// Adds the blocks of a journal. Only incomplete files have one.
     pub(super) fn replay(&mut self, journal: &[u8]) {
         let blocks = self.layout.block_count();
-        for (block, crc64) in
-            JournalKey::of(self).decode_entries(journal).filter(|(block, _)| block.0 < blocks)
-        {
+        let entries = JournalKey::of(self).decode_entries(journal);
+        for (block, crc64) in entries.filter(|(block, _)| block.0 < blocks) {
             let word = self.bits.get_mut((block.0 / u64::BITS) as usize);
             if let (Some(word), Some(crc)) = (word, self.crcs.get_mut(block.0 as usize)) {
                 *word |= 1 << (block.0 % u64::BITS);

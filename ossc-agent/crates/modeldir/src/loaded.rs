@@ -114,7 +114,8 @@ pub struct LoadedFile {
 /// Needs no lock, and opens none of them.
 pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
-    let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
+    let cache_epoch = model.cache_epoch()?;
+    let records = state_dir::read_unlocked(&model)?;
     let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
 
@@ -123,13 +124,13 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
         let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());
         let name = &complete().next()?.name;
         let stat = model.find(name).ok().flatten().map(|entry| entry.stat);
-        let of_inode = |identity| complete().find(|record| record.identity == identity);
+        let record_of = |identity| complete().find(|record| record.identity == identity);
         let record = if previous.is_empty() {
             let stat = stat.as_ref()?;
             // A copy of the directory has other inodes.
-            of_inode(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
+            record_of(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
         } else {
-            of_inode(*previous.get(name)?)?
+            record_of(*previous.get(name)?)?
         };
 
         Some(LoadedFile {
@@ -154,7 +155,9 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
 #[must_use]
 pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> {
     let model = ModelDir::open_existing(model_dir).ok()?;
-    let (cache_epoch, records) = (model.cache_epoch().ok()?, state_dir::read_unlocked(&model).ok()?);
+    let cache_epoch = model.cache_epoch().ok()?;
+    let records = state_dir::read_unlocked(&model).ok()?;
+
     let is_unverified = |object: &Object| {
         let name = model.parse_name(&object.name)?;
         let stat = model.find(&name).ok()??.stat;
@@ -165,18 +168,26 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
             return None;
         }
         let Some(record) = record.filter(|record| is_same_version(record, object)) else {
-            let is_equal =
-                |digest| Some(digest_of(&model.open_read_only(&name).ok()?, digest).ok()? == *digest);
-            return (object.size == 0 || is_equal(object.digest.as_ref()?)?).then_some(false);
+            if object.size > 0 {
+                let expected = object.digest.as_ref()?;
+                let found = digest_of(&model.open_read_only(&name).ok()?, expected).ok()?;
+                if found != *expected {
+                    return None;
+                }
+            }
+            return Some(false);
         };
-        let is_equal = validate(record, &stat, &cache_epoch) == Validity::Complete || {
+
+        if validate(record, &stat, &cache_epoch) != Validity::Complete {
             let file = model.open_read_only(&name).ok()?;
             let piece = |(block, _)| (&file, record.layout.range_of(block), object.polynomial);
-            let (found, _) =
-                verifier::compute(&Vec::from_iter(record.ready_blocks().map(piece)), None, |_, _| ());
-            found.iter().flatten().eq(&record.crcs)
-        };
-        is_equal.then_some(!record.is_verified() && object.size > 0)
+            let pieces: Vec<_> = record.ready_blocks().map(piece).collect();
+            let (found, _) = verifier::compute(&pieces, None, |_, _| ());
+            if !found.iter().flatten().eq(&record.crcs) {
+                return None;
+            }
+        }
+        Some(!record.is_verified() && object.size > 0)
     };
 
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));

@@ -128,19 +128,28 @@ impl ModelDir {
     /// Without the set-group-ID bit, this user must be able to pass the group on, and it must not be the private group
     /// of the owner, which has the same number (`USERGROUPS_ENAB`, login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
-        let about = self.root.metadata().ok()?;
-        let (mode, group) = (Mode::from_bits_truncate(about.mode()), Gid::from_raw(about.gid()));
+        let metadata = self.root.metadata().ok()?;
+        let mode = Mode::from_bits_truncate(metadata.mode());
+        let group = Gid::from_raw(metadata.gid());
+
         let is_member =
             || geteuid().is_root() || getegid() == group || getgroups().is_ok_and(|own| own.contains(&group));
-        let is_inherited =
-            mode.contains(Mode::S_ISGID) || about.gid() != about.uid() && self.is_local() && is_member();
-        (mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP && is_inherited).then(|| about.gid())
+        let is_inherited = mode.contains(Mode::S_ISGID)
+            || metadata.gid() != metadata.uid() && self.is_local() && is_member();
+        let members_may_replace = mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP;
+
+        if members_may_replace && is_inherited { Some(metadata.gid()) } else { None }
     }
 
     /// Gives a new directory the group of the team, if there is one.
     pub(super) fn pass_group_on(&self, dir: &File) -> nix::Result<()> {
-        let is_other = |team: &u32| self.is_team && dir.metadata().is_ok_and(|about| about.gid() != *team);
-        self.team().filter(is_other).map_or(Ok(()), |team| fchown(dir, None, Some(Gid::from_raw(team))))
+        if let Some(team) = self.team()
+            && self.is_team
+            && dir.metadata().is_ok_and(|metadata| metadata.gid() != team)
+        {
+            fchown(dir, None, Some(Gid::from_raw(team)))?;
+        }
+        Ok(())
     }
 
     /// See [`Self::shared_with_team`].
@@ -301,7 +310,8 @@ impl ModelDir {
             let leaf = directory.rsplit('/').next().unwrap_or(directory).to_owned();
             let is_new = match mkdirat(&*parent, leaf.as_str(), DIRECTORY_MODE) {
                 Ok(()) => {
-                    let (parent, leaf) = (Arc::clone(&parent), leaf.clone());
+                    let parent = Arc::clone(&parent);
+                    let leaf = leaf.clone();
                     rollback.push(move || Ok(unlinkat(&*parent, leaf.as_str(), UnlinkatFlags::RemoveDir)?));
                     true
                 }
@@ -369,7 +379,10 @@ impl Entry {
         let stat = FileStat::of(&found)?;
         let is_ours = own_files.contains(&found, name, &stat)?;
         let is_link = !stat.is_file && !stat.is_dir && found.metadata()?.is_symlink();
-        Ok((!is_link || !is_placeholder(&found, "")).then_some(Self { stat, is_ours, is_link }))
+        if is_link && is_placeholder(&found, "") {
+            return Ok(None);
+        }
+        Ok(Some(Self { stat, is_ours, is_link }))
     }
 
     pub(super) fn identity(&self) -> Identity {
@@ -378,11 +391,14 @@ impl Entry {
 
     /// Its kind, for messages.
     pub(super) fn kind(&self) -> &'static str {
-        match (self.stat.is_dir, self.stat.is_file) {
-            (true, _) => "a directory",
-            (_, true) => "a file",
-            _ if self.is_link => "a symbolic link",
-            _ => "neither a file nor a directory",
+        if self.stat.is_dir {
+            "a directory"
+        } else if self.stat.is_file {
+            "a file"
+        } else if self.is_link {
+            "a symbolic link"
+        } else {
+            "neither a file nor a directory"
         }
     }
 }

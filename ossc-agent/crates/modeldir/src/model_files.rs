@@ -80,8 +80,8 @@ impl ModelFiles {
     /// The file of the object with this name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&Arc<File>> {
-        let at = self.files.binary_search_by(|file| natural_order(file.name(), name)).ok()?;
-        self.files.get(at)
+        let index = self.files.binary_search_by(|file| natural_order(file.name(), name)).ok()?;
+        self.files.get(index)
     }
 
     /// Names of files in the model directory that are not part of the model; at most 100.
@@ -118,27 +118,35 @@ impl ModelFiles {
         }
 
         if self.has_earlier.load(Ordering::Acquire) {
-            self.sync_update()?;
-            self.has_earlier.store(false, Ordering::Release);
-            let state = &self.directories.state;
-            let kept = Mutex::new(self.kept_earlier.clone());
-            parallel::for_each(&self.aside, |hash| {
-                if state.keep_aside(hash) {
-                    lock(&kept).insert(hash.clone());
-                }
-                Ok(())
-            })?;
-
-            let files = state.remove_all_earlier(&lock(&kept))?;
-            if files > 0 {
-                tracing::info!(
-                    event = "earlier_versions_removed",
-                    files,
-                    "removed files of an earlier version or of another model"
-                );
-            }
+            self.retire_earlier_versions()?;
         }
+
         self.directories.state.share()
+    }
+
+    /// Syncs the update, and then removes the files of earlier versions or keeps them aside.
+    fn retire_earlier_versions(&self) -> Result<()> {
+        self.sync_update()?;
+        self.has_earlier.store(false, Ordering::Release);
+
+        let state = &self.directories.state;
+        let kept = Mutex::new(self.kept_earlier.clone());
+        parallel::for_each(&self.aside, |hash| {
+            if state.keep_aside(hash) {
+                lock(&kept).insert(hash.clone());
+            }
+            Ok(())
+        })?;
+
+        let files = state.remove_all_earlier(&lock(&kept))?;
+        if files > 0 {
+            tracing::info!(
+                event = "earlier_versions_removed",
+                files,
+                "removed files of an earlier version or of another model"
+            );
+        }
+        Ok(())
     }
 
     /// Whether each file is complete.
@@ -206,12 +214,14 @@ impl ModelFiles {
         let mut shown = HashMap::new();
         // An index makes an engine notice the shards that are absent, so it stays until all others have placeholders.
         for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
-            roles.iter().try_for_each(|role| self.withdraw_replaced(*role)).map_err(io::Error::other)?;
-            for file in
-                self.files.iter().filter(|file| !file.is_visible() && roles.contains(&file.name.role()))
-            {
-                let (parent, hidden) =
-                    (model.parent_of(&file.name).map_err(io::Error::other)?, state.data_name(&file.name));
+            for role in roles {
+                self.withdraw_replaced(*role).map_err(io::Error::other)?;
+            }
+
+            let hidden_files = self.files.iter().filter(|file| !file.is_visible());
+            for file in hidden_files.filter(|file| roles.contains(&file.name.role())) {
+                let parent = model.parent_of(&file.name).map_err(io::Error::other)?;
+                let hidden = state.data_name(&file.name);
                 placeholder::create_for_library(&parent, &file.name, &hidden)?;
                 shown.insert(hidden.into(), file.id());
             }
@@ -222,14 +232,18 @@ impl ModelFiles {
 
     /// Hides the files with this role that the load replaces or removes. They are kept for a rollback.
     fn withdraw_replaced(&self, role: FileRole) -> Result<()> {
-        let (mut pending, mut withdrawn) = (self.pending(), Rollback::default());
+        let mut pending = self.pending();
+        let mut withdrawn = Rollback::default();
+
         for file in self.files.iter().filter(|file| file.name.role() == role) {
             file.withdraw_former(&mut withdrawn)?;
         }
 
         let unlisted: Vec<_> = pending.unlisted.extract_if(.., |file| file.name.role() == role).collect();
         for file in unlisted {
-            file.record.iter().try_for_each(|record| self.directories.state.write_earlier(record))?;
+            if let Some(record) = &file.record {
+                self.directories.state.write_earlier(record)?;
+            }
             self.directories.withdraw(&file.name, file.former, &mut withdrawn)?;
             self.directories.state.remove_record(&file.name.hash())?;
         }
@@ -295,7 +309,10 @@ impl ModelFiles {
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
 
         pairs.sort_by_cached_key(|(file, stored)| (stored.is_complete(), file.name.role()));
-        pairs.into_iter().try_for_each(|(file, hidden)| file.write_behind(hidden, is_cancelled))?;
+
+        for (file, stored) in pairs {
+            file.write_behind(stored, is_cancelled)?;
+        }
         if self.is_complete() { self.publish_all() } else { Ok(()) }
     }
 
@@ -310,7 +327,9 @@ impl ModelFiles {
     /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
     /// incomplete file for the gate. After an error the names are as before, and the load has to end.
     pub fn publish_all(&self) -> Result<()> {
-        let (mut pending, mut switch, directories) = (self.pending(), Rollback::default(), &self.directories);
+        let mut pending = self.pending();
+        let mut switch = Rollback::default();
+        let directories = &self.directories;
         let state = &directories.state;
 
         for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
@@ -326,18 +345,25 @@ impl ModelFiles {
         // A single file is exchanged, so that its name is never missing.
         let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
         hidden.sort_by_cached_key(|file| file.name.role());
-        let (indexes, others) =
-            hidden.split_at(hidden.partition_point(|file| file.name.role() == FileRole::Index));
-        let replaced =
-            others.iter().filter(|_| !is_exchanged).filter_map(|file| Some((&file.name, file.former()?)));
-        let mut old: Vec<_> =
-            replaced.chain(pending.unlisted.iter().map(|it| (&it.name, it.former))).collect();
+        let index_count = hidden.partition_point(|file| file.name.role() == FileRole::Index);
+        let (new_indexes, new_others) = hidden.split_at(index_count);
+
+        let mut old = Vec::new();
+        if !is_exchanged {
+            old.extend(new_others.iter().filter_map(|file| Some((&file.name, file.former()?))));
+        }
+        old.extend(pending.unlisted.iter().map(|file| (&file.name, file.former)));
         old.sort_by_cached_key(|(name, _)| Reverse(name.role()));
-        let (old, old_indexes) =
-            old.split_at(old.partition_point(|(name, _)| name.role() != FileRole::Index));
-        for (old, new) in [(old, indexes), (old_indexes, others)] {
-            old.iter().try_for_each(|(name, former)| directories.withdraw(name, *former, &mut switch))?;
-            new.iter().try_for_each(|file| file.publish(&mut switch))?;
+        let other_count = old.partition_point(|(name, _)| name.role() != FileRole::Index);
+        let (old_others, old_indexes) = old.split_at(other_count);
+
+        for (old, new) in [(old_others, new_indexes), (old_indexes, new_others)] {
+            for (name, former) in old {
+                directories.withdraw(name, *former, &mut switch)?;
+            }
+            for file in new {
+                file.publish(&mut switch)?;
+            }
         }
 
         switch.disarm();
@@ -348,7 +374,10 @@ impl ModelFiles {
 
         stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
         placeholder::remove_all(&directories.model);
-        old_folders.iter().rev().for_each(|name| directories.model.remove_if_empty(name));
+        for name in old_folders.iter().rev() {
+            directories.model.remove_if_empty(name);
+        }
+
         // The model is visible, and leftover files do no harm.
         let removed = parallel::for_each(&stale_records, |hash| state.remove_record(hash))
             .and(parallel::for_each(&unused, |name| state.remove_data(name)));
@@ -365,13 +394,19 @@ impl ModelFiles {
     /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited
     /// files are renamed.
     pub(super) fn discard_replaced(&self) -> Result<()> {
-        [FileRole::Configuration, FileRole::Data, FileRole::Index]
-            .into_iter()
-            .try_for_each(|role| self.withdraw_replaced(role))?;
+        for role in [FileRole::Configuration, FileRole::Data, FileRole::Index] {
+            self.withdraw_replaced(role)?;
+        }
+
         // A model that stays in memory is never published as a whole, so nothing else would remove these.
-        let (pending, state) = (self.pending(), &self.directories.state);
-        pending.stale_records.iter().try_for_each(|hash| state.remove_record(hash))?;
-        pending.unused.iter().try_for_each(|name| state.remove_data(name))?;
+        let pending = self.pending();
+        let state = &self.directories.state;
+        for hash in &pending.stale_records {
+            state.remove_record(hash)?;
+        }
+        for name in &pending.unused {
+            state.remove_data(name)?;
+        }
         self.remove_earlier_version()
     }
 
@@ -393,7 +428,11 @@ impl ModelFiles {
     /// it is visible already, or if the id is unknown.
     pub fn publish(&self, id: FileId) -> Result<()> {
         let mut rollback = Rollback::default();
-        self.file(id).map_or(Ok(()), |file| file.publish(&mut rollback)).map(|()| drop(rollback.disarm()))
+        if let Some(file) = self.file(id) {
+            file.publish(&mut rollback)?;
+        }
+        rollback.disarm();
+        Ok(())
     }
 
     /// Hides incomplete files, calls `on_hidden`, and undoes the changes of this start. The directory is then as
@@ -417,11 +456,14 @@ impl ModelFiles {
     /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if
     /// that user owns the model directory. No reader may still be waiting. The next agent takes the state over again.
     pub fn give_to_owner(&self) -> Result<()> {
-        let (model, state) = (&self.directories.model, &self.directories.state);
-        let has_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
-        let Some(owner) = self.owner.filter(has_directory) else { return Ok(()) };
+        let Directories { model, state } = &*self.directories;
+        let owns_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
+        let Some(owner) = self.owner.filter(owns_directory) else { return Ok(()) };
+
         let team = model.team();
-        let (owner, is_team) = (Owner { group: team.unwrap_or(owner.group), ..owner }, team.is_some());
+        let owner = Owner { group: team.unwrap_or(owner.group), ..owner };
+        let is_team = team.is_some();
+
         let names = count_names(self.files.iter().map(|file| file.inode().ino));
         for file in &self.files {
             let names = names.get(&file.inode().ino).copied().unwrap_or(1);

@@ -29,8 +29,8 @@ const DIRECTORY: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::
 
 /// Creates the link of a model directory. A failure is logged.
 pub fn create(model_dir: &Path) {
-    if let Ok(open) = open(model_dir, DIRECTORY, Mode::empty()) {
-        create_for(&open.into());
+    if let Ok(directory) = open(model_dir, DIRECTORY, Mode::empty()) {
+        create_for(&directory.into());
     }
 }
 
@@ -55,8 +55,8 @@ pub(crate) fn create_for(model_dir: &File) {
 
 /// Removes the link of a model directory that does not show the whole model.
 pub fn remove(model_dir: &Path) {
-    if let Ok(open) = open(model_dir, DIRECTORY, Mode::empty()) {
-        remove_for(&open.into());
+    if let Ok(directory) = open(model_dir, DIRECTORY, Mode::empty()) {
+        remove_for(&directory.into());
     }
 }
 

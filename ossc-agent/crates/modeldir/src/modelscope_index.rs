@@ -42,8 +42,10 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
     let number = |bytes: &mut &[u8], size: usize| {
         Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
-    // The memo has `None` for lists and dictionaries.
-    let (mut strings, mut memo, mut top) = (Vec::new(), BTreeMap::new(), None);
+    let mut strings = Vec::new();
+    // The memo and the top of the stack hold `None` for lists and dictionaries.
+    let mut memo = BTreeMap::new();
+    let mut top = None;
     loop {
         let opcode = *bytes.split_off_first()?;
         // The size of the argument, for the opcodes that exist in a short and a long form.
@@ -52,8 +54,9 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
             // SHORT_BINUNICODE, BINUNICODE.
             0x8c | b'X' => {
                 let length = number(&mut bytes, size)?;
-                top = Some(str::from_utf8(bytes.split_off(..length)?).ok()?);
-                strings.extend(top);
+                let text = str::from_utf8(bytes.split_off(..length)?).ok()?;
+                top = Some(text);
+                strings.push(text);
             }
             // BINGET, LONG_BINGET.
             b'h' | b'j' => strings.push((*memo.get(&number(&mut bytes, size)?)?)?),

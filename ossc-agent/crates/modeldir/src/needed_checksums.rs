@@ -35,8 +35,9 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
     let loaded =
         records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
-    let gone =
-        loaded.filter(|it| it.size >= MIN_RENAMED_SIZE && !listed.contains(&(&it.key, it.etag.as_str())));
+    let gone = loaded.filter(|object| {
+        object.size >= MIN_RENAMED_SIZE && !listed.contains(&(&object.key, object.etag.as_str()))
+    });
     let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
 
     let is_unproven = |object: &Object| {
@@ -65,9 +66,9 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
             && model.find(&name).ok().flatten().is_some_and(is_intact)
     };
 
-    let unproven: Vec<_> = (0..objects.len()).filter(|at| is_unproven(&objects[*at])).collect();
+    let unproven: Vec<_> = (0..objects.len()).filter(|index| is_unproven(&objects[*index])).collect();
     let others: Vec<_> =
-        unproven.iter().copied().filter(|at| !is_small_and_rewritten(&objects[*at])).collect();
+        unproven.iter().copied().filter(|index| !is_small_and_rewritten(&objects[*index])).collect();
 
     Ok(if unproven.len() - others.len() > MAX_SMALL_REWRITTEN { others } else { unproven })
 }

@@ -132,9 +132,13 @@ impl FileTree {
                 return conflict(other, &object.key);
             }
         }
-        let above_files = self.files.iter().flat_map(|(name, o)| name.ancestors().map(move |a| (a, &o.key)));
+
+        let above_files = self
+            .files
+            .iter()
+            .flat_map(|(name, object)| name.ancestors().map(move |above| (above, &object.key)));
         let above_dirs =
-            self.directories.iter().flat_map(|(key, name)| name.ancestors().map(move |a| (a, key)));
+            self.directories.iter().flat_map(|(key, name)| name.ancestors().map(move |above| (above, key)));
         let themselves = self.directories.iter().map(|(key, name)| (name.as_str(), key));
         for (directory, key) in above_files.chain(above_dirs).chain(themselves) {
             if let Some(file) = files.get(directory) {

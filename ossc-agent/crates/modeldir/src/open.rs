@@ -242,7 +242,11 @@ impl Start {
         // Opening the file of a keeper would wait for a gate.
         let may_copy = |name: &ObjectPath| {
             !self.is_takeover
-                || self.directories.model.identity_of(name).is_some_and(|it| !self.inherited.contains(it.ino))
+                || self
+                    .directories
+                    .model
+                    .identity_of(name)
+                    .is_some_and(|file| !self.inherited.contains(file.ino))
         };
         match self.options.role {
             DirectoryRole::Model => LocalFiles::find(records, may_copy, &self.options.other_copies),
@@ -285,15 +289,17 @@ pub fn hide_incomplete_with(
     let undescribed = records.undescribed(model).into_iter().map(|name| (name, None));
     let Records { by_hash, mut earlier, .. } = records;
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));
-    let hide = |(name, current): (ObjectPath, Option<ReadyRecord>)| {
-        let known = VersionRecords { current, earlier: earlier.remove(&name.hash()) };
-        recover::hide_incomplete(&directories, &name, &known, &cache_epoch, &InheritedFds::default())
-    };
     // Continues after a failure, and returns the first error.
     let mut is_any_hidden = false;
-    let results = described.chain(undescribed).map(hide);
-    let outcome =
-        results.map(|result| result.map(|hidden| is_any_hidden |= hidden)).fold(Ok(()), Result::and);
+    let mut outcome = Ok(());
+    for (name, current) in described.chain(undescribed) {
+        let known = VersionRecords { current, earlier: earlier.remove(&name.hash()) };
+        match recover::hide_incomplete(&directories, &name, &known, &cache_epoch, &InheritedFds::default()) {
+            Ok(is_hidden) => is_any_hidden |= is_hidden,
+            Err(error) => outcome = outcome.and(Err(error)),
+        }
+    }
+
     if is_any_hidden {
         remove_link(directories.model.root());
     }

@@ -30,7 +30,8 @@ const SWITCH: &str = "placeholders";
 
 /// Makes each file of this model directory that is hidden from here on leave a placeholder. The caller holds the lock.
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
-    let (state, flags) = (state_dir(model_dir)?, OFlag::O_WRONLY | OFlag::O_CREAT);
+    let state = state_dir(model_dir)?;
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT;
     let switch = create_in(&state, SWITCH, flags, Mode::S_IWUSR)?;
     // Other users may copy the directory of a complete model.
     switch.set_permissions(Permissions::from_mode(0o644))
@@ -42,13 +43,14 @@ pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
     const GROUP_READ_SEARCH: u32 = 0o050;
     const GROUP_WRITE: u32 = 0o020;
     let state = state_dir(model_dir)?;
-    let about = state.metadata()?;
+    let metadata = state.metadata()?;
     // Another owner could replace the entries, and a team or an earlier group keeps its access.
-    if about.uid() != geteuid().as_raw() || about.mode() & 0o077 != 0 {
+    if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
         return Ok(());
     }
-    let (socket, incoming) =
-        (open_path(&state, ControlSocket::READERS.name())?, open_path(&state, INCOMING_DIR)?);
+
+    let socket = open_path(&state, ControlSocket::READERS.name())?;
+    let incoming = open_path(&state, INCOMING_DIR)?;
     for (entry, rights) in [(socket, GROUP_WRITE), (incoming, GROUP_READ_SEARCH), (state, GROUP_READ_SEARCH)]
     {
         chown(fd_path(&entry), None, Some(group))?;
@@ -78,7 +80,8 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
 
 /// Puts a placeholder that names the `hidden` file at a free name, or in the place of another one.
 pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str) -> io::Result<()> {
-    let (leaf, up) = (name.file_name(), "../".repeat(name.as_str().matches('/').count()));
+    let leaf = name.file_name();
+    let up = "../".repeat(name.as_str().matches('/').count());
     let target = format!(
         "{leaf}/{up}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
         ossc_preload::protocol::PLACEHOLDER_SUFFIX
@@ -107,9 +110,10 @@ pub(super) fn remove_all(model: &ModelDir) {
 
 /// Removes the placeholders of a load that has ended, unless another load holds the lock.
 pub fn remove_placeholders(model_dir: &Path) {
-    let locked =
-        ModelDir::open_existing(model_dir).and_then(|model| Directories::lock(model, Duration::ZERO));
-    locked.iter().for_each(|directories| remove_all(&directories.model));
+    let Ok(model) = ModelDir::open_existing(model_dir) else { return };
+    if let Ok(directories) = Directories::lock(model, Duration::ZERO) {
+        remove_all(&directories.model);
+    }
 }
 
 /// Whether a name of this directory has a placeholder, so that programs find no whole model there.

@@ -50,7 +50,8 @@ pub enum NewFiles {
 
 /// The visible files, unless a load is unfinished. An update that was not synced before a power loss is unfinished.
 fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
-    let (cache_epoch, is_update) = (model.cache_epoch().ok()?, !read(model).is_empty());
+    let cache_epoch = model.cache_epoch().ok()?;
+    let is_update = !read(model).is_empty();
     if is_update && !records.damaged.is_empty() {
         return None;
     }
@@ -58,7 +59,10 @@ fn whole_version(Directories { model, state }: &Directories, records: &Records) 
     let file = |record: &ReadyRecord| {
         let is_stored = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
         let is_shown = is_stored && state.find_data(&record.name).ok()?.is_none();
-        let identity = model.identity_of(&record.name).filter(|_| is_shown)?;
+        let identity = model.identity_of(&record.name)?;
+        if !is_shown {
+            return None;
+        }
         Some(PreviousFile { name: record.name.as_str().to_owned(), key: record.object.key.clone(), identity })
     };
     records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
@@ -108,8 +112,9 @@ pub(super) fn prepare(
     is_takeover: bool,
     rollback: &mut Rollback,
 ) -> Result<bool> {
-    let (Directories { model, state }, has_changes) =
-        (&**directories, records.by_hash.values().any(&changes));
+    let Directories { model, state } = &**directories;
+    let has_changes = records.by_hash.values().any(&changes);
+
     match whole_version(directories, records) {
         Some(files) if has_changes => {
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
@@ -117,12 +122,14 @@ pub(super) fn prepare(
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
             // No ready file of the update may outlast this note in a power loss. A full disk is reported later, or
             // the old version is removed to make room.
-            state.write_note(PREVIOUS, &bytes, true).or_else(|_| state.remove_ready(PREVIOUS))?;
+            if state.write_note(PREVIOUS, &bytes, true).is_err() {
+                state.remove_ready(PREVIOUS)?;
+            }
         }
         Some(_) => state.remove_ready(PREVIOUS)?,
         // An agent continues its update where it is.
         None if !has_changes && !is_ungated => {}
-        None if !is_takeover && living(model).is_empty() => return restore(directories),
+        None if !is_takeover && living_readers(model).is_empty() => return restore(directories),
         // The complete files that a third version changes would take the place of the previous version.
         None => {
             let mut new = available(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
@@ -136,12 +143,14 @@ pub(super) fn prepare(
 
 /// The previous version, if all of its files exist, visible or hidden.
 fn available(directories: &Directories) -> Option<Inodes> {
-    let (model, previous) = (&directories.model, identities(&directories.model));
+    let model = &directories.model;
+    let previous = identities(model);
     let exists = |(name, identity): (_, &Identity)| {
         model.identity_of(name) == Some(*identity) || directories.find_backup(name, *identity).is_some()
     };
     // Other file systems cannot exchange names, and no agent fills them.
-    (model.is_local() && !previous.is_empty() && previous.iter().all(exists)).then_some(previous)
+    let is_available = model.is_local() && !previous.is_empty() && previous.iter().all(exists);
+    if is_available { Some(previous) } else { None }
 }
 
 /// The visible files of loads that are not of the `old` version.
@@ -154,13 +163,20 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
         Some((name, entry.identity()))
     };
     let all = described.chain(records.undescribed(model).into_iter().filter_map(marked));
-    all.filter(|(name, it)| old.get(name) != Some(it) && model.identity_of(name) == Some(*it)).collect()
+    all.filter(|(name, identity)| {
+        old.get(name) != Some(identity) && model.identity_of(name) == Some(*identity)
+    })
+    .collect()
 }
 
 /// Hides the files that have these roles, in this order.
 fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<()> {
-    let with_role = |role| new.iter().filter(move |(name, _)| name.role() == role);
-    roles.iter().copied().flat_map(with_role).try_for_each(|(name, it)| directories.hide(name, it.ino))
+    for role in roles {
+        for (name, identity) in new.iter().filter(|(name, _)| name.role() == *role) {
+            directories.hide(name, identity.ino)?;
+        }
+    }
+    Ok(())
 }
 
 /// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns
@@ -177,15 +193,20 @@ fn restore(directories: &Directories) -> Result<bool> {
     if old.is_empty() || old.keys().any(is_taken) {
         return Ok(false);
     }
-    let show = |role| {
-        old.iter().filter(|(name, _)| name.role() == role).try_for_each(|(name, identity)| {
+
+    let show = |role| -> Result<()> {
+        for (name, identity) in old.iter().filter(|(name, _)| name.role() == role) {
             let hash = name.hash();
-            if let Some(record) = records.earlier.get(&hash).filter(|_| !records.by_hash.contains_key(&hash))
+            if let Some(record) = records.earlier.get(&hash)
+                && !records.by_hash.contains_key(&hash)
             {
                 state.write_record(record, false)?;
             }
-            directories.show_backup(name, &directories.find_backup(name, *identity).unwrap_or_default(), true)
-        })
+
+            let backup = directories.find_backup(name, *identity).unwrap_or_default();
+            directories.show_backup(name, &backup, true)?;
+        }
+        Ok(())
     };
 
     hide(directories, &new, &[FileRole::Configuration, FileRole::Data])?;
@@ -220,7 +241,8 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
     }
 
     restore(&directories)?;
-    let is_shown = identities(model).into_iter().all(|(name, it)| model.identity_of(&name) == Some(it));
+    let is_shown =
+        identities(model).into_iter().all(|(name, identity)| model.identity_of(&name) == Some(identity));
     if is_shown && new_files == NewFiles::Discard {
         discard_hidden(&directories)?;
     }
@@ -230,7 +252,10 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
 /// Removes the hidden files of a load and its damaged ready files, and gives the visible ones their ready files back.
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     let records @ Records { by_hash, earlier, .. } = &state.read_records(model)?;
-    records.damaged_hashes().iter().try_for_each(|hash| state.remove_record(hash))?;
+    for hash in &records.damaged_hashes() {
+        state.remove_record(hash)?;
+    }
+
     for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
         let visible = model.identity_of(&record.name);
         match (visible, earlier.get(hash)) {
@@ -258,14 +283,18 @@ const READERS: &str = "readers.old";
 
 /// The line that distinguishes a living process from all others that had its pid.
 fn line_of(pid: u32) -> Option<String> {
-    let started = procfs::start_time(pid).ok().filter(|_| procfs::is_alive(pid))?;
+    let started = procfs::start_time(pid).ok()?;
+    if !procfs::is_alive(pid) {
+        return None;
+    }
     Some(format!("{pid} {started} {}", file::boot_id().ok()?))
 }
 
 /// The living programs that read a part of the update. After a rollback they would continue in the old version.
-fn living(model: &ModelDir) -> Vec<u32> {
-    let text =
-        String::from_utf8(state_dir::read_note(model, READERS).unwrap_or_default()).unwrap_or_default();
+fn living_readers(model: &ModelDir) -> Vec<u32> {
+    let note = state_dir::read_note(model, READERS).unwrap_or_default();
+    let text = String::from_utf8(note).unwrap_or_default();
+
     let pid = |line: &str| {
         line.split(' ').next()?.parse().ok().filter(|pid| line_of(*pid).as_deref() == Some(line))
     };
@@ -275,7 +304,7 @@ fn living(model: &ModelDir) -> Vec<u32> {
 /// A living program that has read a part of an unfinished update.
 #[must_use]
 pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
-    living(&ModelDir::open_existing(model_dir).ok()?).pop()
+    living_readers(&ModelDir::open_existing(model_dir).ok()?).pop()
 }
 
 impl ModelFiles {
@@ -297,9 +326,12 @@ impl ModelFiles {
     /// Makes a complete update an unfinished one: its new files are hidden, and none of their blocks is ready.
     pub fn revoke_update(&self) -> Result<()> {
         let old = identities(&self.directories.model);
-        let new =
-            self.files.iter().filter(|file| old.get(&file.name).is_none_or(|it| it.ino != file.inode().ino));
-        new.filter(|file| !file.has_other_name()).for_each(|file| file.invalidate());
+        for file in &self.files {
+            let is_new = old.get(&file.name).is_none_or(|identity| identity.ino != file.inode().ino);
+            if is_new && !file.has_other_name() {
+                file.invalidate();
+            }
+        }
         self.hide_incomplete()
     }
 
@@ -317,7 +349,8 @@ impl ModelFiles {
         if !self.has_previous_version() {
             return Ok(());
         }
-        let pids = living(&self.directories.model).into_iter().chain(pids.iter().copied());
+
+        let pids = living_readers(&self.directories.model).into_iter().chain(pids.iter().copied());
         let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
         self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), false)
     }

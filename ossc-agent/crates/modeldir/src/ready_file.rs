@@ -209,9 +209,12 @@ impl StoredDigest {
     /// `None` for an algorithm of a later release.
     fn to_digest(&self) -> Option<Digest> {
         let (_, algorithm) = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm)?;
-        // The record does not say how the size was found.
-        let by_parts = |digest: Digest, size| digest.by_parts(size, Certainty::Inferred);
-        Some(self.part_size.into_iter().fold(Digest::from_hex(*algorithm, &self.value)?, by_parts))
+        let digest = Digest::from_hex(*algorithm, &self.value)?;
+        match self.part_size {
+            // The record does not say how the size was found.
+            Some(size) => Some(digest.by_parts(size, Certainty::Inferred)),
+            None => Some(digest),
+        }
     }
 }
 
@@ -337,16 +340,18 @@ impl ReadyRecord {
 
     /// Whether the complete file has the digest of this object; `None` if only its bytes can tell, or nothing.
     pub(super) fn has_digest_of(&self, object: &Object) -> Option<bool> {
-        let digest = object.digest.as_ref().filter(|_| self.completion.is_some())?;
+        let digest = object.digest.as_ref()?;
+        self.completion?;
+
         if self.is_wrong || self.object.size != object.size {
             return Some(false);
         }
         if self.object.can_combine(digest) {
             return Some(digest.crc64() == Some(self.file_crc64()));
         }
-        let known =
-            self.object.digest.as_ref().filter(|known| self.is_verified() && known.is_comparable(digest));
-        known.map(|known| known == digest)
+
+        let known = self.object.digest.as_ref()?;
+        if self.is_verified() && known.is_comparable(digest) { Some(known == digest) } else { None }
     }
 
     fn from_header(
@@ -366,10 +371,12 @@ impl ReadyRecord {
         let numbers =
             |words: &[[u8; WORD_BYTES]]| words.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let (bits, crcs) = words.split_at(bit_words);
-        let (bits, crcs): (Vec<u64>, Vec<u64>) = (numbers(bits), numbers(crcs));
+        let bits: Vec<u64> = numbers(bits);
+        let crcs: Vec<u64> = numbers(crcs);
+
         let ready: usize = bits.iter().map(|word| word.count_ones() as usize).sum();
-        let beyond = bits.last().is_some_and(|last| blocks % 64 != 0 && last >> (blocks % 64) != 0);
-        if beyond || (header.sealed.is_some() && ready != blocks) {
+        let has_excess_bits = bits.last().is_some_and(|last| blocks % 64 != 0 && last >> (blocks % 64) != 0);
+        if has_excess_bits || (header.sealed.is_some() && ready != blocks) {
             return None;
         }
 

@@ -44,13 +44,13 @@ impl ReadyMap {
 
         let (word, bit) = word_and_bit(block.0);
         let Some(word) = self.words.get(word) else { return false };
-        let newly = word.fetch_or(bit, Ordering::Release) & bit == 0;
-        if newly {
+        let is_new = word.fetch_or(bit, Ordering::Release) & bit == 0;
+        if is_new {
             self.count.fetch_add(1, Ordering::Release);
         }
 
         self.clear_slices(block);
-        newly
+        is_new
     }
 
     /// Marks slices of a block that is not ready as present.
@@ -156,12 +156,12 @@ impl ReadyMap {
         let (first, bit) = word_and_bit(from);
         // Bits below `from` in its own word are ignored.
         let mut below = bit - 1;
-        for (at, word) in self.words.iter().enumerate().skip(first) {
+        for (index, word) in self.words.iter().enumerate().skip(first) {
             let missing = !word.load(Ordering::Acquire) & !below;
             below = 0;
             if missing != 0 {
-                let block = u32::try_from(at).ok()?.checked_mul(WORD_BITS)? + missing.trailing_zeros();
-                return (block < self.layout.block_count()).then_some(block);
+                let block = u32::try_from(index).ok()?.checked_mul(WORD_BITS)? + missing.trailing_zeros();
+                return if block < self.layout.block_count() { Some(block) } else { None };
             }
         }
         None

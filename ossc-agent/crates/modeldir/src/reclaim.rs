@@ -58,10 +58,12 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
 
     let mut unused = UnusedFiles::default();
     for (name, bytes) in directories.state.list_data()?.into_iter().filter(|(name, _)| !used.contains(name)) {
-        match state_dir::is_earlier(&name) {
-            true => unused.earlier.push((name, bytes)),
-            false if listed.contains(&name) => unused.in_place.push((name, bytes)),
-            false => unused.other_objects.push((name, bytes)),
+        if state_dir::is_earlier(&name) {
+            unused.earlier.push((name, bytes));
+        } else if listed.contains(&name) {
+            unused.in_place.push((name, bytes));
+        } else {
+            unused.other_objects.push((name, bytes));
         }
     }
     Ok(unused)
@@ -90,7 +92,9 @@ pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bo
 /// The free space that a load needs for new files of these sizes.
 pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
     let mut needed = SpaceNeeded::new(page_size() as u64);
-    sizes.into_iter().for_each(|size| needed.add_file(size));
+    for size in sizes {
+        needed.add_file(size);
+    }
     needed.with_reserve()
 }
 
@@ -120,53 +124,24 @@ pub(super) fn free_space(
 ) -> Result<()> {
     let model = &directories.model;
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
-    unused.in_place.iter().for_each(|(_, bytes)| needed.add_reclaimed(*bytes));
+    for (_, bytes) in &unused.in_place {
+        needed.add_reclaimed(*bytes);
+    }
     if needed.check(space, model.path()).is_ok() {
         return Ok(());
     }
-    // A file keeps its space while a program has it open, while it has another name or a clone, and in a lower layer of overlayfs.
-    let is_pinned = |dir: &File, path: &Path| {
-        let Ok(about) = open_path(dir, path).and_then(|found| found.metadata()) else { return false };
-        // Only the owner may ask for a lease (fcntl(2)), so the file of another user may be open.
-        let may_be_open = |file: &File| {
-            lease::is_open_elsewhere(file.as_fd())
-                .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
-        };
-        let is_in_use =
-            |file| file::has_shared_extents(&file) || model.has_local_leases() && may_be_open(&file);
-        // Opening the file of a keeper would wait for a gate.
-        about.nlink() > 1
-            || model.is_on_overlay()
-            || !inherited.contains(about.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use)
-    };
-    let earlier =
-        unused.earlier.iter().filter(|(name, _)| !is_pinned(directories.state.incoming(), name.as_ref()));
+
+    let earlier = unused
+        .earlier
+        .iter()
+        .filter(|(name, _)| !is_pinned(model, inherited, directories.state.incoming(), name.as_ref()));
     for (_, bytes) in earlier.chain(&unused.other_objects) {
         needed.add_reclaimed(*bytes);
     }
 
     let has_enough = needed.check(space, model.path()).is_ok();
     if !has_enough {
-        let (mut with_pinned, mut pinned) = (needed, None);
-        for (name, former) in replaced_files(start_plan) {
-            let entry =
-                model.find(name).ok().flatten().filter(|it| it.is_ours && it.identity() == former.identity);
-            let bytes = entry.map_or(0, |entry| entry.stat.allocated);
-            with_pinned.add_reclaimed(bytes);
-            if bytes > 0 && is_pinned(model.root(), name.as_path()) {
-                pinned = pinned.max(Some((bytes, name.as_str().to_owned())));
-            } else {
-                needed.add_reclaimed(bytes);
-            }
-        }
-        with_pinned.check(space, model.path())?;
-        needed.check(space, model.path()).map_err(|error| match (error, pinned) {
-            (
-                Error::NoSpace { path, need, have, .. } | Error::NoMemory { path, need, have, .. },
-                Some((_, name)),
-            ) => Error::SpaceInUse { path, name, need, have },
-            (error, _) => error,
-        })?;
+        check_without_old_version(model, start_plan, needed, space, inherited)?;
     }
 
     tracing::warn!(
@@ -177,23 +152,82 @@ pub(super) fn free_space(
     parallel::for_each(&hidden, |(name, _)| directories.state.remove_data(name))?;
 
     if !has_enough {
-        for same_role in
-            replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role())
-        {
-            parallel::for_each(same_role, |(name, _)| model.remove(name))?;
-        }
-        start_plan
-            .stale_records
-            .extend(start_plan.unlisted.extract_if(.., |it| !it.former.is_edited).map(|it| it.name.hash()));
-        for file in &mut start_plan.files {
-            file.plan.forget_former();
-        }
+        remove_old_version(model, start_plan)?;
     }
     Ok(())
 }
 
-/// Hashes of the names whose earlier versions stay after this load of `new_bytes`. An update to less than half the bytes may be an
-/// upload that has only begun, so its old files stay until the next update. Memory is too scarce for that.
+/// Whether a file would keep its space after its removal.
+///
+/// It does while a program has it open, while it has another name or a clone, and in a lower layer of overlayfs.
+fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path) -> bool {
+    let Ok(metadata) = open_path(dir, path).and_then(|found| found.metadata()) else { return false };
+
+    // Only the owner may ask for a lease (fcntl(2)), so the file of another user may be open.
+    let may_be_open = |file: &File| {
+        lease::is_open_elsewhere(file.as_fd())
+            .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    let is_in_use = |file| file::has_shared_extents(&file) || model.has_local_leases() && may_be_open(&file);
+
+    // Opening the file of a keeper would wait for a gate.
+    metadata.nlink() > 1
+        || model.is_on_overlay()
+        || !inherited.contains(metadata.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use)
+}
+
+/// Fails unless the load fits once the visible files of the old version are removed.
+fn check_without_old_version(
+    model: &ModelDir,
+    start_plan: &StartPlan,
+    mut needed: SpaceNeeded,
+    space: FreeSpace,
+    inherited: &InheritedFds,
+) -> Result<()> {
+    let mut with_pinned = needed;
+    let mut largest_pinned = None;
+    for (name, former) in replaced_files(start_plan) {
+        let bytes = match model.find(name) {
+            Ok(Some(entry)) if entry.is_ours && entry.identity() == former.identity => entry.stat.allocated,
+            _ => 0,
+        };
+
+        with_pinned.add_reclaimed(bytes);
+        if bytes > 0 && is_pinned(model, inherited, model.root(), name.as_path()) {
+            largest_pinned = largest_pinned.max(Some((bytes, name.as_str().to_owned())));
+        } else {
+            needed.add_reclaimed(bytes);
+        }
+    }
+
+    with_pinned.check(space, model.path())?;
+    needed.check(space, model.path()).map_err(|error| match (error, largest_pinned) {
+        (
+            Error::NoSpace { path, need, have, .. } | Error::NoMemory { path, need, have, .. },
+            Some((_, name)),
+        ) => Error::SpaceInUse { path, name, need, have },
+        (error, _) => error,
+    })
+}
+
+/// Removes the unedited visible files of the old version, role by role, and drops them from the plan.
+fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()> {
+    for same_role in replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role()) {
+        parallel::for_each(same_role, |(name, _)| model.remove(name))?;
+    }
+
+    let removed = start_plan.unlisted.extract_if(.., |file| !file.former.is_edited);
+    start_plan.stale_records.extend(removed.map(|file| file.name.hash()));
+    for file in &mut start_plan.files {
+        file.plan.forget_former();
+    }
+    Ok(())
+}
+
+/// Hashes of the names whose earlier versions stay after this load of `new_bytes`.
+///
+/// An update to less than half the bytes may be an upload that has only begun, so its old files stay until the next
+/// update. Memory is too scarce for that.
 pub(super) fn files_to_keep_aside(
     Directories { model, state }: &Directories,
     start_plan: &StartPlan,
@@ -289,19 +323,28 @@ impl SpaceNeeded {
 
     /// Fails if the load does not fit.
     fn check(self, space: FreeSpace, path: &Path) -> Result<()> {
-        if self.new_files > 0 || self.bytes > 0 {
-            let need = self.with_reserve();
-            if let Some(have) = space.bytes.filter(|have| *have < need) {
-                let (path, is_minimum) = (path.to_owned(), self.is_minimum);
-                return Err(match space.is_memory {
-                    true => Error::NoMemory { path, need, have, is_minimum },
-                    false => Error::NoSpace { path, need, have, is_minimum },
-                });
-            }
-            let need = self.new_files * INODES_PER_FILE + self.new_directories + INODES_RESERVED;
-            if let Some(have) = space.inodes.filter(|have| *have < need) {
-                return Err(Error::NoInodes { path: path.to_owned(), need, have });
-            }
+        if self.new_files == 0 && self.bytes == 0 {
+            return Ok(());
+        }
+
+        let need = self.with_reserve();
+        if let Some(have) = space.bytes
+            && have < need
+        {
+            let path = path.to_owned();
+            let is_minimum = self.is_minimum;
+            return Err(if space.is_memory {
+                Error::NoMemory { path, need, have, is_minimum }
+            } else {
+                Error::NoSpace { path, need, have, is_minimum }
+            });
+        }
+
+        let need = self.new_files * INODES_PER_FILE + self.new_directories + INODES_RESERVED;
+        if let Some(have) = space.inodes
+            && have < need
+        {
+            return Err(Error::NoInodes { path: path.to_owned(), need, have });
         }
         Ok(())
     }
@@ -325,17 +368,16 @@ pub(super) fn free_names(
     };
 
     for record in records.by_hash.values().filter(conflicts).filter(|record| scope.contains(&record.name)) {
-        let entry = model.find(&record.name).ok().flatten();
-        if let Some(entry) = entry.filter(|it| validate(record, &it.stat, cache_epoch) == Validity::Complete)
+        if let Ok(Some(entry)) = model.find(&record.name)
+            && validate(record, &entry.stat, cache_epoch) == Validity::Complete
         {
             state.write_earlier(record)?;
             let former = VisibleFile { identity: entry.identity(), is_edited: false };
             directories.withdraw(&record.name, former, rollback)?;
         }
     }
-    for name in
-        records.by_hash.values().flat_map(|record| record.name.ancestors()).filter(|it| files.contains(it))
-    {
+    let old_folders = records.by_hash.values().flat_map(|record| record.name.ancestors());
+    for name in old_folders.filter(|folder| files.contains(folder)) {
         if let Some(name) = model.parse_name(name) {
             model.remove_empty_folders(&name);
         }

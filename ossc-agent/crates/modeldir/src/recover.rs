@@ -128,7 +128,9 @@ impl FilePlan {
 
 /// Checks a ready file against the metadata of the inode and the current cache epoch. Pure.
 pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str) -> Validity {
-    let (same_epoch, same_size) = (record.cache_epoch == cache_epoch, record.object.size == stat.size);
+    let same_epoch = record.cache_epoch == cache_epoch;
+    let same_size = record.object.size == stat.size;
+
     match record.completion {
         _ if record.identity != Identity::of(stat) => Validity::Invalid,
         Some(completion) if !same_epoch && !completion.durable => Validity::Invalid,
@@ -197,16 +199,16 @@ pub(super) fn hide_incomplete(
     };
 
     let record = known.for_inode(&entry.stat);
-    let may_be_complete =
-        match record.map_or(Validity::Invalid, |record| validate(record, &entry.stat, cache_epoch)) {
-            Validity::Complete | Validity::Changed => true,
-            Validity::Partial => false,
-            Validity::Invalid if record.is_some_and(|record| record.completion.is_none()) => false,
-            // A keeper holds only incomplete files, and opening one would trigger the gate.
-            Validity::Invalid => {
-                !inherited.contains(entry.stat.ino) && !has_hole(directories, name, &entry.stat, inherited)?
-            }
-        };
+    let validity = record.map_or(Validity::Invalid, |record| validate(record, &entry.stat, cache_epoch));
+    let may_be_complete = match validity {
+        Validity::Complete | Validity::Changed => true,
+        Validity::Partial => false,
+        Validity::Invalid if record.is_some_and(|record| record.completion.is_none()) => false,
+        // A keeper holds only incomplete files, and opening one would trigger the gate.
+        Validity::Invalid => {
+            !inherited.contains(entry.stat.ino) && !has_hole(directories, name, &entry.stat, inherited)?
+        }
+    };
     if may_be_complete {
         return Ok(false);
     }
@@ -267,7 +269,7 @@ impl InheritedFds {
 
     /// Removes and returns the descriptor for this inode number.
     pub(super) fn take(&mut self, ino: u64) -> Option<File> {
-        let at = self.0.iter().position(|(known, _)| *known == ino)?;
-        Some(self.0.swap_remove(at).1)
+        let index = self.0.iter().position(|(known, _)| *known == ino)?;
+        Some(self.0.swap_remove(index).1)
     }
 }

@@ -67,7 +67,8 @@ impl Directories {
         name: &ObjectPath,
         step: impl FnOnce(&Self, &ObjectPath) -> Result<()> + Send + 'static,
     ) {
-        let (directories, name) = (Arc::clone(self), name.clone());
+        let directories = Arc::clone(self);
+        let name = name.clone();
         rollback.push(move || step(&directories, &name).map_err(io::Error::other));
     }
 
@@ -78,8 +79,11 @@ impl Directories {
         former: Option<VisibleFile>,
         rollback: &mut Rollback,
     ) -> Result<()> {
-        let (parent, incoming) = (self.model.parent_of(name)?, self.state.incoming());
-        let (hidden, path) = (self.state.data_name(name), self.model.path_of(name));
+        let parent = self.model.parent_of(name)?;
+        let incoming = self.state.incoming();
+        let hidden = self.state.data_name(name);
+        let path = self.model.path_of(name);
+
         let rename = |flags| {
             renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags).context("publish", &path)
         };
@@ -106,13 +110,18 @@ impl Directories {
 
     /// Renames a file. The new name must be free, or have a placeholder.
     fn move_to(&self, from: Place<'_>, to: Place<'_>) -> nix::Result<()> {
-        match renameat2(from.0, from.1, to.0, to.1, RenameFlags::RENAME_NOREPLACE) {
-            // In one step, because a running program must not miss the name.
-            Err(Errno::EEXIST) if is_placeholder(to.0, to.1) => renameat(from.0, from.1, to.0, to.1),
+        let (from_dir, from_name) = from;
+        let (to_dir, to_name) = to;
+
+        match renameat2(from_dir, from_name, to_dir, to_name, RenameFlags::RENAME_NOREPLACE) {
+            // Replace the placeholder in one step, because a running program must not miss the name.
+            Err(Errno::EEXIST) if is_placeholder(to_dir, to_name) => {
+                renameat(from_dir, from_name, to_dir, to_name)
+            }
             // NFS and others only rename without flags.
             Err(Errno::EINVAL) => {
                 self.link(from, to)?;
-                match unlinkat(from.0, from.1, UnlinkatFlags::NoRemoveDir) {
+                match unlinkat(from_dir, from_name, UnlinkatFlags::NoRemoveDir) {
                     Err(Errno::ENOENT) => Ok(()),
                     removed => removed,
                 }
@@ -170,7 +179,8 @@ impl Directories {
         former: VisibleFile,
         rollback: &mut Rollback,
     ) -> Result<()> {
-        let (parent, mut leaf) = (self.model.parent_of(name)?, earlier_name(&name.hash()));
+        let parent = self.model.parent_of(name)?;
+        let mut leaf = earlier_name(&name.hash());
         let link = |dir: &File, leaf: &str| {
             self.link((&parent, name.file_name()), (dir, leaf))
                 .context("make a backup link of", &self.model.path_of(name))
@@ -215,7 +225,9 @@ impl Directories {
         self.model.remove_empty_folders(name);
         self.model.make_directories(name, false, &mut created)?;
         created.disarm();
-        let (parent, incoming) = (self.model.parent_of(name)?, self.state.incoming());
+
+        let parent = self.model.parent_of(name)?;
+        let incoming = self.state.incoming();
         let folder = if is_earlier(leaf) { incoming } else { &parent };
         let shown = match self.move_to((folder, leaf), (&parent, name.file_name())) {
             Err(Errno::EEXIST) if may_replace => {
@@ -230,9 +242,9 @@ impl Directories {
     /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing
     /// if another file has the visible name.
     pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<()> {
-        let is_it = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
-        if self.model.find(name)?.is_some_and(is_it)
-            && self.move_aside(name, &self.state.data_name(name), is_it)?
+        let is_expected = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
+        if self.model.find(name)?.is_some_and(is_expected)
+            && self.move_aside(name, &self.state.data_name(name), is_expected)?
         {
             placeholder::create(&self.model, &*self.model.parent_of(name)?, name);
         }
@@ -241,18 +253,22 @@ impl Directories {
 
     /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected file.
     /// Returns whether it is.
-    fn move_aside(&self, name: &ObjectPath, leaf: &str, is_it: impl Fn(Entry) -> bool) -> Result<bool> {
-        let (_closed, parent) = (self.state.close()?, self.model.parent_of(name)?);
-        let (incoming, path, is_local) =
-            (self.state.incoming(), self.model.path_of(name), self.model.is_local());
-        // Elsewhere a rename may take no flags, and may change the inode number.
+    fn move_aside(&self, name: &ObjectPath, leaf: &str, is_expected: impl Fn(Entry) -> bool) -> Result<bool> {
+        let _closed = self.state.close()?;
+        let parent = self.model.parent_of(name)?;
+        let incoming = self.state.incoming();
+        let path = self.model.path_of(name);
+        let is_local = self.model.is_local();
+
+        // On other file systems a rename may take no flags, and may change the inode number.
         let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
         renameat2(&*parent, name.file_name(), incoming, leaf, flags).context("hide", &path)?;
-        if !is_local || self.state.find_hidden(name, leaf)?.is_some_and(is_it) {
+
+        if !is_local || self.state.find_hidden(name, leaf)?.is_some_and(is_expected) {
             return Ok(true);
         }
-        let moved = self.move_to((incoming, leaf), (&parent, name.file_name()));
-        moved.map(|()| false).context("move back", &path)
+        self.move_to((incoming, leaf), (&parent, name.file_name())).context("move back", &path)?;
+        Ok(false)
     }
 }
 

@@ -49,7 +49,9 @@ impl<'a> Lookup<'a> {
 
             let crc64 = record.file_crc64().to_be_bytes();
             lookup.by_checksum.entry(crc64.to_vec()).or_default().push(position);
-            if let Some(digest) = record.object.digest.as_ref().filter(|digest| digest.value() != crc64) {
+            if let Some(digest) = &record.object.digest
+                && digest.value() != crc64
+            {
                 lookup.by_checksum.entry(digest.value().to_vec()).or_default().push(position);
             }
         }
@@ -77,10 +79,10 @@ impl LocalFiles {
     ) -> Option<Self> {
         let mut files = Vec::new();
         let mut add = |records: &Records, other: Option<Arc<ModelDir>>| {
-            for record in
-                records.all().filter(|it| it.completion.is_some() && (other.is_some() || may_copy(&it.name)))
-            {
-                files.push((record.clone(), other.clone()));
+            for record in records.all() {
+                if record.completion.is_some() && (other.is_some() || may_copy(&record.name)) {
+                    files.push((record.clone(), other.clone()));
+                }
             }
         };
 
@@ -88,7 +90,8 @@ impl LocalFiles {
         for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
             add(&state_dir::read_unlocked(&other).unwrap_or_default(), Some(Arc::new(other)));
         }
-        (!files.is_empty()).then_some(Self(files))
+
+        if files.is_empty() { None } else { Some(Self(files)) }
     }
 
     /// Copies equal files into the hidden files that have no byte yet, on several threads.
@@ -108,7 +111,9 @@ impl LocalFiles {
 
     /// Copies an equal file into a new one of the directory `model`.
     fn copy(&self, lookup: &Lookup<'_>, model: &ModelDir, file: &File) {
-        let (object, name) = (file.object(), file.name.as_str());
+        let object = file.object();
+        let name = file.name.as_str();
+
         for (record, other) in lookup.candidates(object).map(|position| &self.0[position]) {
             let is_equal = match other {
                 Some(_) => is_same_version(record, object),
@@ -129,10 +134,23 @@ impl LocalFiles {
             let from = directory.path_of(&record.name);
             match source.and_then(|source| file.fill(&source, Some(record))) {
                 Ok(()) => {
-                    return tracing::info!(event = "file_reused", file = name, ?from, bytes = %ByteSize(object.size), "copied an equal file of this machine");
+                    tracing::info!(
+                        event = "file_reused",
+                        file = name,
+                        ?from,
+                        bytes = %ByteSize(object.size),
+                        "copied an equal file of this machine"
+                    );
+                    return;
                 }
                 Err(error) => {
-                    tracing::warn!(event = "file_reuse_failed", file = name, ?from, %error, "cannot copy an equal file; fetching the object")
+                    tracing::warn!(
+                        event = "file_reuse_failed",
+                        file = name,
+                        ?from,
+                        %error,
+                        "cannot copy an equal file; fetching the object"
+                    );
                 }
             }
         }
@@ -145,6 +163,6 @@ fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_short = object
         .digest
         .as_ref()
-        .is_some_and(|it| matches!(it.algorithm(), Algorithm::Crc32 | Algorithm::Crc32c));
+        .is_some_and(|digest| matches!(digest.algorithm(), Algorithm::Crc32 | Algorithm::Crc32c));
     (!is_short || record.object.etag == object.etag) && has_same_checksum(record, object)
 }

@@ -139,10 +139,13 @@ impl Staging {
 
     /// Gives the file of a record its name in the model directory again, as a further hard link.
     pub fn link(&self, record: &FileRecord, file: &fs::File) -> Result<()> {
-        let (model, name, mut rollback) = (&self.0.model, &record.record.name, Rollback::default());
+        let model = &self.0.model;
+        let name = &record.record.name;
+        let mut rollback = Rollback::default();
         model.make_directories(name, false, &mut rollback)?;
-        let (parent, flags) = (model.parent_of(name)?, AtFlags::AT_SYMLINK_FOLLOW);
-        linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), flags)
+
+        let parent = model.parent_of(name)?;
+        linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), AtFlags::AT_SYMLINK_FOLLOW)
             .context("link", &model.path_of(name))?;
         rollback.disarm();
         Ok(())
@@ -150,7 +153,10 @@ impl Staging {
 
     /// Removes ready files together with the hidden data files of their names, unless a visible file has the name.
     pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<()> {
-        self.discard_data(records)?.iter().try_for_each(|hash| self.0.state.remove_record(hash))
+        for hash in &self.discard_data(records)? {
+            self.0.state.remove_record(hash)?;
+        }
+        Ok(())
     }
 
     /// Removes only the hidden data files. Returns the hashes of the names.
@@ -158,7 +164,9 @@ impl Staging {
         &self,
         records: impl IntoIterator<Item = &'a FileRecord>,
     ) -> Result<HashSet<String>> {
-        let (Directories { model, state }, mut hashes) = (&*self.0, HashSet::new());
+        let Directories { model, state } = &*self.0;
+
+        let mut hashes = HashSet::new();
         for FileRecord { record, .. } in records {
             if model.find(&record.name)?.is_none() {
                 hashes.insert(record.name.hash());

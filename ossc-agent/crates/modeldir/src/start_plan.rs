@@ -92,11 +92,12 @@ impl StartPlan {
     ) -> Vec<String> {
         let excluded: HashSet<_> = self.excluded.iter().map(ObjectPath::hash).collect();
         let own: HashSet<_> = self.names().map(ObjectPath::hash).chain(self.stale_records.clone()).collect();
-        let goes = |name: &String| match gating {
+
+        let is_removed = |name: &String| match gating {
             Gating::Gated => !excluded.contains(hash_of(name)),
             Gating::Ungated => own.contains(hash_of(name)),
         };
-        unused.filter(goes).collect()
+        unused.filter(is_removed).collect()
     }
 
     /// The names that the start loads or removes.

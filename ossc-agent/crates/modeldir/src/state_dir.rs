@@ -88,9 +88,12 @@ impl StateDir {
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
-        let open = |parent: &Arc<File>, name, path: &Path, rollback: &mut Rollback| match model.is_team() {
-            true => trust::open_team_directory(model, parent, name, path, rollback),
-            false => open_directory(parent, name, path, rollback),
+        let open = |parent: &Arc<File>, name, path: &Path, rollback: &mut Rollback| {
+            if model.is_team() {
+                trust::open_team_directory(model, parent, name, path, rollback)
+            } else {
+                open_directory(parent, name, path, rollback)
+            }
         };
 
         // The holder of the lock may give the directory to another user, so each retry examines it again.
@@ -114,7 +117,9 @@ impl StateDir {
             let access = Arc::clone(&access);
             rollback.push(move || access.share());
         }
-        let (own_files, data_suffix) = (Arc::clone(model.own_files()), model.data_suffix().to_owned());
+
+        let own_files = Arc::clone(model.own_files());
+        let data_suffix = model.data_suffix().to_owned();
         Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock: Some(lock), _usage: usage })
     }
 
@@ -134,7 +139,10 @@ impl StateDir {
 
     /// Records in the lock file that this process is a load, which holds the lock for a long time.
     pub(super) fn record_load(&self) -> Result<()> {
-        self.lock.iter().try_for_each(|lock| lock.write_pid(std::process::id())).context("lock", &self.path)
+        if let Some(lock) = &self.lock {
+            lock.write_pid(std::process::id()).context("lock", &self.path)?;
+        }
+        Ok(())
     }
 
     /// Lets other users read the directory, unless it has a hidden file.
@@ -159,12 +167,11 @@ impl StateDir {
             }
             owner.take(dir, 1, is_team)
         };
-        self.access
-            .directories()
-            .into_iter()
-            .rev()
-            .try_for_each(give)
-            .context("change the owner of", &self.path)
+
+        for dir in self.access.directories().into_iter().rev() {
+            give(dir).context("change the owner of", &self.path)?;
+        }
+        Ok(())
     }
 
     /// Reads the ready files. If a power loss damaged the ready file of an update, and the earlier version is still
@@ -287,8 +294,10 @@ impl StateDir {
     /// need.
     pub(super) fn remove_temporaries(&self, hash: &str) -> Result<()> {
         let temporary = format!("{}{TEMPORARY_SUFFIX}", self.data_suffix);
-        let mut suffixes = [JOURNAL_SUFFIX, &temporary, COMPARED_SUFFIX].into_iter();
-        suffixes.try_for_each(|suffix| self.remove_ready(&format!("{hash}{suffix}")))
+        for suffix in [JOURNAL_SUFFIX, &temporary, COMPARED_SUFFIX] {
+            self.remove_ready(&format!("{hash}{suffix}"))?;
+        }
+        Ok(())
     }
 
     /// Removes the ready file of one object with its journal and temporary file, if they exist.
@@ -487,7 +496,8 @@ pub(super) fn read_current(model: &ModelDir, name: &ObjectPath) -> Option<ReadyR
 }
 
 fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> {
-    let (mut records, model_path_len) = (Records::default(), model.path_len());
+    let mut records = Records::default();
+    let model_path_len = model.path_len();
     let names = file_names(ready).context("list", path)?;
     let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
 
@@ -495,10 +505,11 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
         if [TEMPORARY_SUFFIX, JOURNAL_SUFFIX, LAYER_SUFFIX].iter().any(|suffix| hash.ends_with(suffix)) {
             continue;
         }
-        if let Some(of) = hash.strip_suffix(COMPARED_SUFFIX) {
+        if let Some(name_hash) = hash.strip_suffix(COMPARED_SUFFIX) {
             // A file without valid checksums is read again.
-            let record = read_record(ready, &hash, model_path_len).ok();
-            records.compared.extend(record.map(|record| (of.to_owned(), record)));
+            if let Ok(record) = read_record(ready, &hash, model_path_len) {
+                records.compared.insert(name_hash.to_owned(), record);
+            }
             continue;
         }
         match (read_record(ready, &hash, model_path_len), hash.strip_suffix(EARLIER_SUFFIX)) {
@@ -594,7 +605,8 @@ pub(super) fn hash_of(data_name: &str) -> &str {
 /// `verify` holds no lock, so it cannot write ready files. The mark is a file beside the ready file, with the identity
 /// of the inode.
 pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
-    let (ready, name) = (open_ready(model)?, format!("{}{WRONG_SUFFIX}", record.name.hash()));
+    let ready = open_ready(model)?;
+    let name = format!("{}{WRONG_SUFFIX}", record.name.hash());
     remove_if_exists(&ready, &name)?;
 
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
@@ -603,5 +615,6 @@ pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<(
     fchmod(&mark, SHARED_FILE_MODE)?;
     // Root may verify the download of another user.
     fchown(&mark, Some(ready.metadata()?.uid()), None)?;
-    mark.sync_all().and_then(|()| ready.sync_all())
+    mark.sync_all()?;
+    ready.sync_all()
 }

@@ -98,8 +98,11 @@ impl UnpackedFiles {
     /// directory locked.
     pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
         let path = self.directories.model.path();
-        let (model, state) = (ModelDir::open_existing(path)?, self.directories.state.without_locks());
-        let (directories, pool) = (Arc::new(Directories { model, state }), Arc::default());
+        let model = ModelDir::open_existing(path)?;
+        let state = self.directories.state.without_locks();
+        let directories = Arc::new(Directories { model, state });
+        let pool = Arc::default();
+
         let fits = total_size(&layers) <= MAX_LAYER_BYTES;
         let too_large = || io::Error::other(format!("they have more than {}", ByteSize(MAX_LAYER_BYTES)));
         let stream = |(id, object): (u32, Object)| -> io::Result<_> {
@@ -145,12 +148,9 @@ impl UnpackedFiles {
 
         if is_kept {
             let model = &self.directories.model;
-            reclaim::check_room_for_file(
-                model,
-                size,
-                self.bytes.fetch_add(size, Ordering::Relaxed),
-                self.free_at_start,
-            )?;
+            let unpacked_before = self.bytes.fetch_add(size, Ordering::Relaxed);
+            reclaim::check_room_for_file(model, size, unpacked_before, self.free_at_start)?;
+
             let file = self.create_part(&unpacked.etag, Part::Unverified)?;
             if size > 0 && model.is_on_disk() {
                 file::preallocate(&file, size).context("reserve space in", model.path())?;
@@ -161,7 +161,8 @@ impl UnpackedFiles {
     }
 
     fn create_part(&self, etag: &ETag, part: Part) -> Result<File> {
-        let (state, name) = (&self.directories.state, part.name(etag, &self.cache_epoch));
+        let state = &self.directories.state;
+        let name = part.name(etag, &self.cache_epoch);
         state.remove_data(&name)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
         create_in(state.incoming(), &name, flags, DATA_MODE).context("create", &state.data_path(&name))
@@ -173,8 +174,8 @@ impl UnpackedFiles {
 
         let state = &self.directories.state;
         for file in files.iter().filter(|file| file.is_kept) {
-            let [from, to] =
-                [Part::Unverified, Part::Verified].map(|part| part.name(&file.etag, &self.cache_epoch));
+            let from = Part::Unverified.name(&file.etag, &self.cache_epoch);
+            let to = Part::Verified.name(&file.etag, &self.cache_epoch);
             state.rename_data(&from, &to)?;
         }
         state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, false)
@@ -182,11 +183,8 @@ impl UnpackedFiles {
 
     /// Records that these files were unpacked from a listing of layers of this `version`, for [`listed_version`].
     pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
-        self.directories.state.write_note(
-            &format!("{}{LAYER_SUFFIX}", version_of(objects)),
-            version.as_bytes(),
-            true,
-        )
+        let name = format!("{}{LAYER_SUFFIX}", version_of(objects));
+        self.directories.state.write_note(&name, version.as_bytes(), true)
     }
 }
 
@@ -214,7 +212,9 @@ impl UnpackedFile<'_> {
             let room = BLOCK_SIZE.bytes() - self.written % BLOCK_SIZE.bytes();
             let (in_block, rest) = bytes.split_at(bytes.len().min(room.try_into().unwrap_or(usize::MAX)));
             self.block.update(in_block);
-            (self.written, bytes) = (self.written + in_block.len() as u64, rest);
+            self.written += in_block.len() as u64;
+            bytes = rest;
+
             if self.written.is_multiple_of(BLOCK_SIZE.bytes()) {
                 self.crcs.push(std::mem::replace(&mut self.block, Crc64::new(Polynomial::Xz)).value());
             }
@@ -259,11 +259,16 @@ impl Drop for UnpackedFile<'_> {
 
 /// The checksums of the blocks of an object, if its bytes are unpacked and verified.
 pub(super) fn block_crcs(state: &StateDir, object: &Object, cache_epoch: &str) -> Option<Vec<u64>> {
-    let crc64 = object.crc64().filter(|_| object.is_unpacked() && object.size > 0)?;
+    let crc64 = object.crc64()?;
+    if !object.is_unpacked() || object.size == 0 {
+        return None;
+    }
+
     let verified = open_path(state.incoming(), Part::Verified.name(&object.etag, cache_epoch)).ok()?;
     if verified.metadata().ok()?.len() != object.size {
         return None;
-    } else if object.size <= BLOCK_SIZE.bytes() {
+    }
+    if object.size <= BLOCK_SIZE.bytes() {
         return Some(vec![crc64]);
     }
 
@@ -272,21 +277,23 @@ pub(super) fn block_crcs(state: &StateDir, object: &Object, cache_epoch: &str) -
     let layout = Layout::new(object.size, BLOCK_SIZE)?;
     let fits = crcs.len() == layout.block_count() as usize
         && combine_crcs(Polynomial::Xz, layout, crcs.iter().copied()) == crc64;
-    fits.then_some(crcs)
+    if fits { Some(crcs) } else { None }
 }
 
 fn read(dir: &File, name: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    open_for_reading(dir, name)?.read_to_end(&mut bytes).map(|_| bytes)
+    open_for_reading(dir, name)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Removes the unpacked files whose names `should_remove` accepts.
-pub(super) fn remove(state: &StateDir, goes: impl Fn(&str) -> bool) -> Result<()> {
-    let names = file_names(state.incoming()).context("list", &state.data_path(""))?;
-    names
-        .iter()
-        .filter(|name| name.ends_with(UNPACKED_SUFFIX) && goes(name))
-        .try_for_each(|name| state.remove_data(name))
+pub(super) fn remove(state: &StateDir, should_remove: impl Fn(&str) -> bool) -> Result<()> {
+    for name in file_names(state.incoming()).context("list", &state.data_path(""))? {
+        if name.ends_with(UNPACKED_SUFFIX) && should_remove(&name) {
+            state.remove_data(&name)?;
+        }
+    }
+    Ok(())
 }
 
 /// The bytes of a small object that is unpacked, and that no start has adopted. Needs no lock.
@@ -308,7 +315,11 @@ pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
 #[must_use]
 pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
     let version = version_of(objects);
-    let recorded =
-        objects.iter().any(Object::is_unpacked).then(|| layer_index(model_dir, &version)).flatten();
-    recorded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or(version)
+    if objects.iter().any(Object::is_unpacked)
+        && let Some(bytes) = layer_index(model_dir, &version)
+        && let Ok(recorded) = String::from_utf8(bytes)
+    {
+        return recorded;
+    }
+    version
 }

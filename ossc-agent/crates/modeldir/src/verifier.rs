@@ -56,7 +56,9 @@ pub(super) fn compute(
 ) -> (Vec<io::Result<u64>>, Option<Digest>) {
     let tasks = tasks(pieces, expected);
     let threads = tasks.len().min(ossc_sys::processors::threads(MAX_THREADS) as usize);
-    let (tasks, hashers) = (Mutex::new(tasks.into_iter()), Mutex::new(Vec::new()));
+    let tasks = Mutex::new(tasks.into_iter());
+    let hashers = Mutex::new(Vec::new());
+
     let work = || {
         let buffer = &mut AlignedBuffer::new(READ_SIZE);
         let mut found = Vec::new();
@@ -68,9 +70,12 @@ pub(super) fn compute(
                 // The previous task owns that piece, and reports its error.
                 piece_crc64(*before, buffer, Some(hasher)).ok();
             }
-            for (at, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
+            for (index, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
                 let crc64 = piece_crc64(*piece, buffer, hasher.as_mut());
-                found.push((at, crc64.inspect(|crc64| on_read(at, *crc64))));
+                if let Ok(crc64) = &crc64 {
+                    on_read(index, *crc64);
+                }
+                found.push((index, crc64));
             }
             lock(&hashers).extend(hasher);
         }
@@ -85,16 +90,21 @@ pub(super) fn compute(
         }
         found
     });
-    found.sort_by_key(|(at, _)| *at);
+
+    found.sort_by_key(|(index, _)| *index);
     let digest = Hasher::join(std::mem::take(&mut *lock(&hashers)));
     (found.into_iter().map(|(_, sum)| sum).collect(), digest)
 }
 
 /// The indices of the pieces that one thread reads in a row: a single one, or those that begin in a hasher's range.
 fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, Option<Hasher>)> {
-    let Some(expected) = expected else { return (0..pieces.len()).map(|at| (at..at + 1, None)).collect() };
-    let [block_bytes, size] =
-        [pieces.first(), pieces.last()].map(|piece| piece.map_or(0, |piece| piece.1.end()));
+    let Some(expected) = expected else {
+        return (0..pieces.len()).map(|index| (index..index + 1, None)).collect();
+    };
+
+    let block_bytes = pieces.first().map_or(0, |(_, range, _)| range.end());
+    let size = pieces.last().map_or(0, |(_, range, _)| range.end());
+
     let first_from = |offset| pieces.partition_point(|(_, range, _)| range.start() < offset);
     let task = |hasher: Hasher| {
         (first_from(hasher.missing().start())..first_from(hasher.missing().end()), Some(hasher))
@@ -108,7 +118,8 @@ pub(super) fn piece_crc64(
     buffer: &mut [u8],
     mut hasher: Option<&mut Hasher>,
 ) -> io::Result<u64> {
-    let (mut crc64, mut offset) = (Crc64::new(polynomial), range.start());
+    let mut crc64 = Crc64::new(polynomial);
+    let mut offset = range.start();
     read(file, range, buffer, |bytes| {
         crc64.update(bytes);
         if let Some(hasher) = &mut hasher {
@@ -126,21 +137,30 @@ pub(super) fn read(
     buffer: &mut [u8],
     mut use_bytes: impl FnMut(&[u8]),
 ) -> io::Result<()> {
-    let mut at = range.start();
-    while at < range.end() {
-        let left = usize::try_from(range.end() - at).unwrap_or(usize::MAX).min(buffer.len());
+    let mut offset = range.start();
+    while offset < range.end() {
+        let left = usize::try_from(range.end() - offset).unwrap_or(usize::MAX).min(buffer.len());
         // Whole sectors, also at the end of the file, where fewer bytes are returned.
         let length = left.next_multiple_of(ALIGNMENT).min(buffer.len());
-        let got = match file.read_at(buffer.get_mut(..length).unwrap_or_default(), at) {
+        let count = match file.read_at(buffer.get_mut(..length).unwrap_or_default(), offset) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(got) => got.min(left),
+            Ok(count) => count.min(left),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        use_bytes(buffer.get(..got).unwrap_or_default());
-        at += got as u64;
+
+        use_bytes(buffer.get(..count).unwrap_or_default());
+        offset += count as u64;
     }
     Ok(())
+}
+
+/// What limited the speed at which a file was hashed.
+enum Bottleneck {
+    Cpu,
+    Disk,
+    /// The file was too small to tell.
+    Unknown,
 }
 
 /// Calls `hash` for each file, which returns the size of the file.
@@ -149,7 +169,10 @@ pub(super) fn read(
 /// very end, and a start that is interrupted before that would have achieved nothing. So the number of files doubles
 /// while the CPUs are the bottleneck, and halves otherwise.
 pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) {
-    let (mut files, mut running, mut limit, hash) = (files.iter(), 0, 1_usize, &hash);
+    let hash = &hash;
+    let mut files = files.iter();
+    let mut running = 0;
+    let mut limit = 1_usize;
     let (sender, results) = channel();
 
     std::thread::scope(|scope| {
@@ -159,15 +182,24 @@ pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) 
                 running += 1;
                 scope.spawn(move || {
                     let started = Instant::now();
-                    let is_measured = hash(file) >= MIN_MEASURED_FILE;
-                    sender.send(is_measured.then(|| processor_time() * 2 > started.elapsed()))
+                    let bottleneck = if hash(file) < MIN_MEASURED_FILE {
+                        Bottleneck::Unknown
+                    } else if cpu_time() * 2 > started.elapsed() {
+                        Bottleneck::Cpu
+                    } else {
+                        Bottleneck::Disk
+                    };
+                    sender.send(bottleneck)
                 });
             }
-            match (running > 0).then(|| results.recv()) {
-                Some(Ok(Some(true))) => limit = MAX_FILES.min(limit * 2),
-                Some(Ok(Some(false))) => limit = limit.div_ceil(2),
-                Some(Ok(None)) => {}
-                Some(Err(_)) | None => return,
+            if running == 0 {
+                return;
+            }
+            match results.recv() {
+                Ok(Bottleneck::Cpu) => limit = MAX_FILES.min(limit * 2),
+                Ok(Bottleneck::Disk) => limit = limit.div_ceil(2),
+                Ok(Bottleneck::Unknown) => {}
+                Err(_) => return,
             }
             running -= 1;
         }
@@ -175,7 +207,7 @@ pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) 
 }
 
 /// The CPU time of this thread.
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_THREAD);
     let micros = usage.map_or(0, |usage| (usage.user_time() + usage.system_time()).num_microseconds());
     Duration::from_micros(micros.unsigned_abs())

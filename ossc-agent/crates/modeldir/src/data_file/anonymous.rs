@@ -84,7 +84,11 @@ impl File {
 
     /// Requests huge pages for the block of a write. Each request interrupts all CPUs, so it covers a whole block.
     pub(super) fn collapse_at(&self, offset: u64) {
-        let Some(anonymous) = self.anonymous.as_ref().filter(|_| self.collapses()) else { return };
+        let Some(anonymous) = &self.anonymous else { return };
+        if !self.collapses() {
+            return;
+        }
+
         let length = self.layout.block_size().bytes().max(PIECE_SIZE);
         let range = ByteRange::at(offset - offset % length, length).clip(self.size());
         let is_first = lock(&anonymous.collapsed).insert((self.generation(), range.start()));
@@ -98,7 +102,9 @@ impl File {
 
     /// Opens the file read-only. This prevents an eviction, so the caller checks afterwards that its bytes are ready.
     pub fn open_for_program(&self) -> io::Result<fs::File> {
-        self.anonymous.iter().for_each(|it| it.was_opened.store(true, Ordering::Relaxed));
+        if let Some(anonymous) = &self.anonymous {
+            anonymous.was_opened.store(true, Ordering::Relaxed);
+        }
         fs::File::open(procfs::fd_path(self.kept()))
     }
 
@@ -129,7 +135,9 @@ impl File {
             let mut rollback = crate::rollback::Rollback::default();
             stored.publish(&mut rollback)?;
             rollback.disarm();
-            self.anonymous.iter().for_each(|it| it.is_stored.store(true, Ordering::Relaxed));
+            if let Some(anonymous) = &self.anonymous {
+                anonymous.is_stored.store(true, Ordering::Relaxed);
+            }
             anonymous_file::replace(self.kept(), stored.kept()).context("free the memory of", &self.path)?;
         }
         Ok(())
@@ -138,7 +146,8 @@ impl File {
     /// Fills the page cache, so that a later program finds the file as after its first load.
     /// That program reports any read error.
     fn read_ahead(&self, is_cancelled: &AtomicBool) {
-        let (mut buffer, mut offset) = (vec![0; READ_SIZE], 0);
+        let mut buffer = vec![0; READ_SIZE];
+        let mut offset = 0;
         while let (false, Ok(count @ 1..)) =
             (is_cancelled.load(Ordering::Relaxed), self.read_at(offset, &mut buffer))
         {
@@ -150,7 +159,9 @@ impl File {
         let differs = |block: &_| hidden.block_crc64(*block) != self.block_crc64(*block);
         let missing: Vec<_> = self.layout.blocks().filter(differs).collect();
         hidden.invalidate_blocks(&missing);
-        let (mut buffer, mut stored) = (AlignedBuffer::default(), 0);
+
+        let mut buffer = AlignedBuffer::default();
+        let mut flushed = 0;
         for block in missing {
             if is_cancelled.load(Ordering::Relaxed) {
                 return Ok(());
@@ -163,9 +174,9 @@ impl File {
             })?;
             // Dirty pages would take memory, and would slow down the writes of other programs.
             let end = self.layout.range_of(block).end();
-            if end - stored >= WRITEBACK_STEP as u64 || end == self.size() {
-                file::write_back(hidden.kept(), ByteRange::new(stored, end)).context("write", &self.path)?;
-                stored = end;
+            if end - flushed >= WRITEBACK_STEP as u64 || end == self.size() {
+                file::write_back(hidden.kept(), ByteRange::new(flushed, end)).context("write", &self.path)?;
+                flushed = end;
             }
         }
 

@@ -73,8 +73,8 @@ impl Blocks {
 
     /// `None` unless the block is ready.
     pub(super) fn crc64(&self, block: BlockIndex) -> Option<u64> {
-        let crc = self.crcs.get(block.0 as usize).filter(|_| self.ready.is_ready(block));
-        crc.map(|crc| crc.load(Ordering::Relaxed))
+        let crc = self.crcs.get(block.0 as usize)?;
+        if self.ready.is_ready(block) { Some(crc.load(Ordering::Relaxed)) } else { None }
     }
 
     /// The checksums of all blocks. Valid for those that were ready before the call.

@@ -87,13 +87,14 @@ impl File {
             self.record.needs_cleanup.store(!completion.durable, Ordering::Release);
             self.complete.store(true, Ordering::Release);
         }
-        let now = self.to_record(disk.completion);
-        let is_known = now.object == record.object
-            && now.loaded_from == record.loaded_from
-            && now.completion == record.completion
+
+        let current = self.to_record(disk.completion);
+        let is_known = current.object == record.object
+            && current.loaded_from == record.loaded_from
+            && current.completion == record.completion
             && !record.is_unlisted;
         // As a last write, which a power loss does not tear on ext4. The next checkpoint reports a failure.
-        let save = || self.directories.state.write_record_as(&self.name.hash(), &now, false, true);
+        let save = || self.directories.state.write_record_as(&self.name.hash(), &current, false, true);
         self.record.set_dirty(!is_known && save().is_err());
         Ok(())
     }
@@ -121,7 +122,7 @@ impl File {
 
         // If another process replaced the file, the hidden name refers to that process's file, which may have holes.
         let is_displaced =
-            || self.open().and_then(|file| file.metadata()).map_or(true, |about| about.nlink() == 0);
+            || self.open().and_then(|file| file.metadata()).map_or(true, |metadata| metadata.nlink() == 0);
         if self.directories.model.is_local() && is_displaced() {
             return Err(Error::Displaced { path: self.path.clone() });
         }
@@ -146,14 +147,17 @@ impl File {
     /// Takes the visible name from the [`Self::former`] file, long before this one is published.
     pub(crate) fn withdraw_former(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
-        disk.former.map_or(Ok(()), |former| self.directories.withdraw(&self.name, former, rollback))?;
+        if let Some(former) = disk.former {
+            self.directories.withdraw(&self.name, former, rollback)?;
+        }
         disk.former = None;
         Ok(())
     }
 
     /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
     pub(crate) fn is_overtaken(&self) -> bool {
-        let (former, directories) = (self.former().map(|former| former.identity), &self.directories);
+        let former = self.former().map(|former| former.identity);
+        let directories = &self.directories;
         let is_other = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
         !self.is_visible()
             && (matches!(directories.state.find_data(&self.name), Ok(None))
@@ -205,10 +209,15 @@ impl File {
         let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
         let is_recorded = disk.completion.is_some() && !self.record.is_dirty.load(Ordering::Acquire);
         if is_recorded && self.record.needs_cleanup.swap(false, Ordering::AcqRel) {
-            self.remove_temporaries()
-                .inspect_err(|_| self.record.needs_cleanup.store(true, Ordering::Release))?;
+            if let Err(error) = self.remove_temporaries() {
+                self.record.needs_cleanup.store(true, Ordering::Release);
+                return Err(error);
+            }
+
             let expected = self.object.modified.into();
-            if let Some(completion) = disk.completion.as_mut().filter(|found| found.modified != expected) {
+            if let Some(completion) = &mut disk.completion
+                && completion.modified != expected
+            {
                 completion.modified = self.set_modified()?.into();
                 self.record.set_dirty(true);
             }
@@ -252,14 +261,11 @@ impl File {
 
         // Without the lock, because this waits for the disk.
         let opened = self.open().context("open", &self.path)?;
-        let outcome = match synced {
-            true => file::check_writeback(&opened),
-            false => {
-                self.write_back(is_cancelled).and_then(|()| match is_cancelled.load(Ordering::Relaxed) {
-                    true => Ok(()),
-                    false => opened.sync_all(),
-                })
-            }
+        let outcome = if synced {
+            file::check_writeback(&opened)
+        } else {
+            self.write_back(is_cancelled)
+                .and_then(|()| if is_cancelled.load(Ordering::Relaxed) { Ok(()) } else { opened.sync_all() })
         };
 
         let mut disk = self.lock();
@@ -276,9 +282,10 @@ impl File {
 
         let record = self.to_record(disk.completion);
         let state = &self.directories.state;
-        match is_recorded && synced {
-            true => state.write_synced_record(&record)?,
-            false => state.write_record(&record, !synced)?,
+        if is_recorded && synced {
+            state.write_synced_record(&record)?;
+        } else {
+            state.write_record(&record, !synced)?;
         }
         self.record.set_dirty(false);
         Ok(())
@@ -288,12 +295,14 @@ impl File {
     /// and other programs wait behind it.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.size();
-        let steps = (0..size)
-            .step_by(WRITEBACK_STEP)
-            .map(|at| ByteRange::new(at, size.min(at + WRITEBACK_STEP as u64)));
-        steps
-            .take_while(|_| !is_cancelled.load(Ordering::Relaxed))
-            .try_for_each(|step| file::write_back(&*self.open()?, step))
+        for start in (0..size).step_by(WRITEBACK_STEP) {
+            if is_cancelled.load(Ordering::Relaxed) {
+                break;
+            }
+            let step = ByteRange::new(start, size.min(start + WRITEBACK_STEP as u64));
+            file::write_back(&*self.open()?, step)?;
+        }
+        Ok(())
     }
 
     /// Syncs the written bytes to the disk and drops them from the page cache. If the disk lost bytes, no block of the
@@ -307,9 +316,11 @@ impl File {
 
     /// Fails if the disk has lost bytes of this file and the kernel has not reported that loss yet.
     fn check_writeback(&self) -> io::Result<()> {
-        // A file that cannot be opened has lost no bytes by that.
-        let opened = self.open().ok().filter(|_| self.is_on_disk());
-        opened.map_or(Ok(()), |opened| file::check_writeback(&opened))
+        match self.open() {
+            Ok(opened) if self.is_on_disk() => file::check_writeback(&opened),
+            // A failure to open the file does not mean that it lost bytes.
+            _ => Ok(()),
+        }
     }
 
     /// Marks every block of a file that the disk could not store as not ready, hides the file, and returns the error
@@ -352,7 +363,11 @@ impl File {
         if self.is_anonymous() {
             return Ok(());
         }
-        self.directories.state.write_record(record, sync).inspect_err(|_| _ = self.record.set_dirty(true))
+        let written = self.directories.state.write_record(record, sync);
+        if written.is_err() {
+            self.record.set_dirty(true);
+        }
+        written
     }
 
     /// The current state. Bits are loaded before checksums, because a checksum is stored before its bit.
@@ -444,7 +459,7 @@ impl File {
     /// Whether the file has a further hard link, as one that another version of the model shares.
     #[must_use]
     pub fn has_other_name(&self) -> bool {
-        self.open().and_then(|file| file.metadata()).is_ok_and(|about| about.nlink() > 1)
+        self.open().and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.nlink() > 1)
     }
 
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
@@ -491,10 +506,12 @@ impl File {
         let mut disk = self.lock();
         // An abandoned request may still be writing.
         let exclusive = self.blocks.lock_exclusive();
-        let Some(completion) = disk.completion.filter(|_| self.size() > 0) else {
+        let Some(completion) = disk.completion else { return Ok(EvictOutcome::NotEvictable) };
+        if self.size() == 0 {
             return Ok(EvictOutcome::NotEvictable);
-        };
-        // Its entries match the same version and inode, so a restart would take the evicted blocks as ready.
+        }
+
+        // The journal matches the same version and inode, so a restart would take the evicted blocks as ready.
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);

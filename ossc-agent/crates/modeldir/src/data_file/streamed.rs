@@ -57,7 +57,9 @@ impl StreamedBlocks {
         bytes: &[u8],
     ) -> io::Result<()> {
         let index_of = |offset: u64| usize::try_from(offset - range.start()).map_err(io::Error::other);
-        let (start, length) = (index_of(offset)?, index_of(range.end())?);
+        let start = index_of(offset)?;
+        let length = index_of(range.end())?;
+
         let mut blocks = lock(&self.blocks);
         let buffer = blocks.entry(block).or_insert_with(|| {
             let unused = lock(&self.pool).pop().filter(|bytes| bytes.len() >= length);
@@ -86,14 +88,20 @@ impl File {
     /// Removes a ready block of a streamed file. The block still counts as ready, so it is not fetched again.
     #[must_use]
     pub fn take_block(&self, block: BlockIndex) -> Option<StreamedBlock> {
-        lock(&self.streamed_blocks().filter(|_| self.ready().is_ready(block))?.blocks).remove(&block)
+        let streamed = self.streamed_blocks()?;
+        if !self.ready().is_ready(block) {
+            return None;
+        }
+        lock(&streamed.blocks).remove(&block)
     }
 
     /// Lets the reader of a streamed file begin again: no block is ready, and those in flight do not count.
     pub fn rewind(&self) {
         let exclusive = self.blocks.lock_exclusive();
         exclusive.invalidate(None);
-        self.streamed_blocks().inspect(|streamed| lock(&streamed.blocks).clear());
+        if let Some(streamed) = self.streamed_blocks() {
+            lock(&streamed.blocks).clear();
+        }
     }
 
     /// Completes a streamed file whose reader has verified all bytes.

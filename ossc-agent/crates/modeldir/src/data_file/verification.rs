@@ -68,7 +68,12 @@ struct Progress {
 }
 
 /// What a [`Progress`] was computed for. A change of either field makes it useless.
-type Epoch = (u32, bool);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Epoch {
+    /// The generation of the blocks.
+    generation: u32,
+    has_exact_digest: bool,
+}
 
 impl Verification {
     fn expected_crc64(&self) -> Option<u64> {
@@ -88,9 +93,12 @@ impl Verification {
 impl File {
     /// Sets a digest of the whole object, from its source. Only the first CRC-64 and the first other digest count.
     pub fn set_object_digest(&self, digest: &Digest) {
-        match digest.crc64().filter(|_| self.object.can_combine(digest)) {
-            Some(crc64) => _ = self.verification.crc64.get_or_init(|| crc64),
-            None => _ = self.verification.digest.get_or_init(|| digest.clone()),
+        if let Some(crc64) = digest.crc64()
+            && self.object.can_combine(digest)
+        {
+            self.verification.crc64.get_or_init(|| crc64);
+        } else {
+            self.verification.digest.get_or_init(|| digest.clone());
         }
     }
 
@@ -130,7 +138,9 @@ impl File {
 
     /// Copies the expected digests from another file of the same object.
     pub fn copy_digests(&self, other: &Self) {
-        let (from, to) = (&other.verification, &self.verification);
+        let from = &other.verification;
+        let to = &self.verification;
+
         if let Some(crc64) = from.crc64.get() {
             _ = to.crc64.set(*crc64);
         }
@@ -148,9 +158,10 @@ impl File {
 
     /// Restores the digests of this object from a ready file. Returns whether the bytes are verified.
     pub(super) fn restore_digests(&self, record: &ReadyRecord) -> bool {
-        let digest = record.object.digest.as_ref();
-        if let Some(it) = digest.filter(|_| self.object.digest.is_none()) {
-            self.set_object_digest(it);
+        if let Some(digest) = &record.object.digest
+            && self.object.digest.is_none()
+        {
+            self.set_object_digest(digest);
         }
 
         self.verification.ignores_md5.fetch_or(record.ignores_md5, Ordering::Relaxed);
@@ -169,8 +180,9 @@ impl File {
 
     /// The digest that has to be calculated before the file is complete.
     fn pending_digest(&self) -> Option<&Digest> {
-        let is_known = || self.verification.verified_crc64.get().is_some() || self.size() == 0;
-        self.verification.digest().filter(|_| !is_known() && !self.is_complete())
+        let digest = self.verification.digest()?;
+        let is_known = self.verification.verified_crc64.get().is_some() || self.size() == 0;
+        if is_known || self.is_complete() { None } else { Some(digest) }
     }
 
     /// Whether [`Self::finalize`] leaves the digest to [`Self::hash_next_block`].
@@ -225,7 +237,8 @@ impl File {
         let _writing = self.blocks.lock_shared(BlockIndex(0));
 
         let mut known = lock(&self.verification.progress);
-        let (epoch, expected) = (self.epoch(), self.pending_digest()?);
+        let epoch = self.epoch();
+        let expected = self.pending_digest()?;
         known.take_if(|known| known.epoch != epoch);
         let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
             let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
@@ -233,14 +246,19 @@ impl File {
         });
 
         let block_of = |hasher: &Hasher| BlockIndex(self.layout.blocks_of(hasher.missing()).start);
-        let hasher = waiting
-            .remove(waiting.iter().position(|hasher| self.blocks.ready.is_ready(block_of(hasher)))?)?;
-        let (missing, block) = (hasher.missing(), self.layout.range_of(block_of(&hasher)));
+        let index = waiting.iter().position(|hasher| self.blocks.ready.is_ready(block_of(hasher)))?;
+        let hasher = waiting.remove(index)?;
+
+        let missing = hasher.missing();
+        let block = self.layout.range_of(block_of(&hasher));
         Some((epoch, hasher, ByteRange::new(missing.start(), missing.end().min(block.end()))))
     }
 
     fn epoch(&self) -> Epoch {
-        (self.generation(), self.verification.exact_digest.get().is_some())
+        Epoch {
+            generation: self.generation(),
+            has_exact_digest: self.verification.exact_digest.get().is_some(),
+        }
     }
 
     /// The digest of all blocks, if it is calculated.
@@ -271,7 +289,8 @@ impl File {
             return Ok(outcome(completion.verified));
         }
         if !self.blocks.ready.is_full() {
-            let (ready, blocks) = (self.blocks.ready.count(), self.layout.block_count());
+            let ready = self.blocks.ready.count();
+            let blocks = self.layout.block_count();
             return Err(Error::Incomplete { path: self.path.clone(), ready, blocks });
         }
 
@@ -279,8 +298,11 @@ impl File {
         let no_writes = self.blocks.lock_exclusive();
         let crc64 = combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
         let expected_crc64 = self.verification.expected_crc64();
-        if let Some(expected) = expected_crc64.filter(|expected| *expected != crc64) {
-            let [expected, found] = [expected, crc64].map(|crc64| self.object.digest_of(crc64));
+        if let Some(expected) = expected_crc64
+            && expected != crc64
+        {
+            let expected = self.object.digest_of(expected);
+            let found = self.object.digest_of(crc64);
             return Ok(FinalizeOutcome::Mismatch { expected, found });
         }
 
@@ -355,7 +377,9 @@ impl File {
             if stat.size != expected.stat.size {
                 return Ok(false);
             }
-            if let Some(sums) = read.filter(|_| stat.modified == before.modified) {
+            if let Some(sums) = read
+                && stat.modified == before.modified
+            {
                 break sums;
             }
         };
@@ -366,7 +390,9 @@ impl File {
 
         self.ensure_owner_mark()?;
         fchmod(self.kept(), DATA_MODE).context("set the mode of", &self.path)?;
-        self.layout.blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
+        for (block, crc64) in self.layout.blocks().zip(&sums.block_crcs) {
+            self.mark_ready(block, *crc64);
+        }
         self.finalize_with(None)?;
 
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
@@ -386,6 +412,7 @@ pub(super) struct PendingComparison {
 impl PendingComparison {
     /// `None` if the file needs no comparison, or has passed it.
     fn expected(&self) -> Option<&UnprovenFile> {
-        self.expected.get().filter(|_| !self.has_matched.load(Ordering::Acquire))
+        let expected = self.expected.get()?;
+        if self.has_matched.load(Ordering::Acquire) { None } else { Some(expected) }
     }
 }

@@ -84,10 +84,11 @@ impl File {
         let length = usize::try_from(range.len()).map_err(io::Error::other)?;
 
         // Whole sectors, also at the end of the file.
-        let (room, mut filled) = (length.next_multiple_of(ALIGNMENT), 0);
+        let room = length.next_multiple_of(ALIGNMENT);
         if buffer.len() < room {
             *buffer = AlignedBuffer::new(room);
         }
+        let mut filled = 0;
         while filled < length {
             match source.read_at(&mut buffer[filled..room], range.start() + filled as u64)? {
                 0 => return Err(CopyError::Checksum),
@@ -199,7 +200,10 @@ impl File {
     /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded
     /// on the disk.
     pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool> {
-        let (layout, ready, block) = (self.layout, &self.blocks.ready, self.block_at(start));
+        let layout = self.layout;
+        let ready = &self.blocks.ready;
+        let block = self.block_at(start);
+
         let _alone = self.blocks.lock_block(block);
         if self.generation() != generation || !self.lacks_bytes() || ready.is_ready(block) {
             return Ok(false);
@@ -282,12 +286,12 @@ impl File {
             return true;
         }
         let mapping = self.parallel_writer.mapping(self.kept(), self.size());
-        let is_complete = mapping.is_some_and(|mapping| mapping.add_to_checksum(offset, len, crc64));
-        if !is_complete {
+        let was_added = mapping.is_some_and(|mapping| mapping.add_to_checksum(offset, len, crc64));
+        if !was_added {
             // The next call maps the file again.
             self.parallel_writer.unmap();
         }
-        is_complete
+        was_added
     }
 
     /// Whether the file is hidden, and has none of its bytes.
@@ -303,7 +307,9 @@ impl File {
     /// Fills this new file from a local one, which `record` may describe. The copy must match the checksum of that
     /// record, or else the digest of the object. The copy is read back unless the record still proves its bytes.
     pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
-        let (object, layout, opened) = (&self.object, self.layout, self.open()?);
+        let object = &self.object;
+        let layout = self.layout;
+        let opened = self.open()?;
         let expected = record.map(|record| object.digest_of(record.file_crc64())).or(object.digest.clone());
         let expected = expected.ok_or(io::ErrorKind::Unsupported)?;
 
@@ -315,14 +321,16 @@ impl File {
             io::copy(&mut source.take(object.size), &mut target)?;
 
             let stat = FileStat::of(source)?;
-            if let Some(record) = record.filter(|record| is_whole && record.layout == layout)
+            if let Some(record) = record
+                && is_whole
+                && record.layout == layout
                 && validate(record, &stat, &self.cache_epoch) == Validity::Complete
             {
                 return Ok(record.crcs.clone());
             }
 
             let pieces: Vec<_> =
-                layout.blocks().map(|it| (target, layout.range_of(it), object.polynomial)).collect();
+                layout.blocks().map(|block| (target, layout.range_of(block), object.polynomial)).collect();
             match verifier::compute(&pieces, Some(&expected), |_, _| ()) {
                 (crcs, Some(digest)) if digest == expected => crcs.into_iter().collect(),
                 _ => Err(io::Error::other("it has other bytes")),
@@ -332,7 +340,10 @@ impl File {
         // Discard a failed copy: its bytes may come from a file that the readers may not access.
         let crcs =
             copy().or_else(|error| opened.set_len(0).and(opened.set_len(object.size)).and(Err(error)))?;
-        layout.blocks().zip(crcs).for_each(|(block, crc)| self.commit(block, crc));
+
+        for (block, crc64) in layout.blocks().zip(crcs) {
+            self.commit(block, crc64);
+        }
         if let Some(record) = record {
             self.restore_digests(record);
             // After a failure, the fetcher finalizes the file.

@@ -34,7 +34,13 @@ use ossc_base::{FileId, Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// The unpacked files that a start adopted, by their ETags.
-type Adopted = HashMap<String, (ObjectPath, Vec<u64>)>;
+type Adopted = HashMap<String, AdoptedFile>;
+
+/// The first file that was made from some unpacked bytes.
+struct AdoptedFile {
+    name: ObjectPath,
+    block_crcs: Vec<u64>,
+}
 
 impl Start {
     /// Carries out `plan`, and creates the listed `folders`. On success the result takes over the steps of `rollback`.
@@ -49,8 +55,11 @@ impl Start {
 
         let mut obstacles = Vec::new();
         for name in &folders {
-            let entry = model.find(name)?.filter(|entry| !entry.stat.is_dir);
-            obstacles.extend(entry.map(|entry| (model.path_of(name), entry.kind())));
+            if let Some(entry) = model.find(name)?
+                && !entry.stat.is_dir
+            {
+                obstacles.push((model.path_of(name), entry.kind()));
+            }
         }
         Error::reject_occupied(obstacles)?;
 
@@ -65,7 +74,10 @@ impl Start {
         let mut unused = reclaim::find_unused(&directories, &plan)?;
         let needed = reclaim::space_needed(&plan, folders.len(), self.options.in_memory);
         reclaim::free_space(&directories, &mut plan, needed, &mut unused, &self.inherited)?;
-        plan.files.iter().for_each(|file| report.count(file));
+
+        for file in &plan.files {
+            report.count(file);
+        }
         let mut aside = Vec::new();
         if self.options.role == DirectoryRole::Model {
             aside = reclaim::files_to_keep_aside(&directories, &plan, &unused, self.total_bytes);
@@ -112,20 +124,21 @@ impl Start {
     fn open_files(&mut self, planned: Vec<PlannedFile>, rollback: &mut Rollback) -> Result<Vec<Arc<File>>> {
         let mut by_size: Vec<_> = planned.iter().map(|file| Reverse(file.object.size)).zip(0..).collect();
         by_size.sort_unstable();
+        let max_descriptors = self.options.descriptors.unwrap_or(usize::MAX);
         let on_demand: HashSet<usize> =
-            by_size.iter().skip(self.options.descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
-        let (mut files, mut adopted) = (Vec::new(), Adopted::new());
-        for (at, file) in planned.into_iter().enumerate() {
-            if !matches!(file.plan, FilePlan::KeepEdited) {
-                let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
-                files.push(Arc::new(self.open_file(
-                    id,
-                    file,
-                    !on_demand.contains(&at),
-                    &mut adopted,
-                    rollback,
-                )?));
+            by_size.iter().skip(max_descriptors).map(|(_, index)| *index).collect();
+
+        let mut files = Vec::new();
+        let mut adopted = Adopted::new();
+        for (index, file) in planned.into_iter().enumerate() {
+            if matches!(file.plan, FilePlan::KeepEdited) {
+                continue;
             }
+
+            let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
+            let keeps_descriptor = !on_demand.contains(&index);
+            let file = self.open_file(id, file, keeps_descriptor, &mut adopted, rollback)?;
+            files.push(Arc::new(file));
         }
         Ok(files)
     }
@@ -158,27 +171,23 @@ impl Start {
 
         let former = plan.former();
         if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
-            let state = &self.directories.state;
-            let earlier = earlier_name(&name.hash());
-            let current = state.data_name(&name);
-            state.rename_data(&earlier, &current)?;
-            if former.is_some() {
-                state.make_record_earlier(&name.hash())?;
-            }
-            self.directories.add_undo(rollback, &name, move |it, _| it.state.rename_data(&current, &earlier));
+            self.reinstate_earlier(&name, former, rollback)?;
         }
 
         let visible = plan.is_visible();
         let is_unchangeable = self.is_unchangeable(&name, &plan)?;
         let Directories { model, state } = &*self.directories;
         let handle = match plan.inode().map(|ino| self.inherited.take(ino)) {
-            None => unpacked.map_or_else(|| self.create_data_file(&name, object.size, rollback), Ok),
-            Some(Some(handle)) => Ok(handle),
-            _ if is_unchangeable && visible => model.open_read_only(&name),
-            _ if is_unchangeable => state.open_data_read_only(&name),
-            _ if visible => model.open_read_write(&name),
-            _ => state.open_data(&name),
-        }?;
+            None => match unpacked {
+                Some(handle) => handle,
+                None => self.create_data_file(&name, object.size, rollback)?,
+            },
+            Some(Some(inherited)) => inherited,
+            _ if is_unchangeable && visible => model.open_read_only(&name)?,
+            _ if is_unchangeable => state.open_data_read_only(&name)?,
+            _ if visible => model.open_read_write(&name)?,
+            _ => state.open_data(&name)?,
+        };
         if !visible {
             model.make_directories(&name, false, rollback)?;
         }
@@ -221,8 +230,11 @@ impl Start {
         }
 
         if let Some(crcs) = crcs {
-            layout.blocks().zip(crcs).for_each(|(block, crc)| file.commit(block, crc));
-            file.finalize().and_then(|_| file.persist())?;
+            for (block, crc64) in layout.blocks().zip(crcs) {
+                file.commit(block, crc64);
+            }
+            file.finalize()?;
+            file.persist()?;
         }
 
         // Either the ready file contains what `verify` found, or the file is another one.
@@ -233,7 +245,26 @@ impl Start {
         Ok(file)
     }
 
-    /// The location that has listed an object.
+    /// Makes the earlier version of `name` its hidden data file again.
+    fn reinstate_earlier(
+        &self,
+        name: &ObjectPath,
+        former: Option<VisibleFile>,
+        rollback: &mut Rollback,
+    ) -> Result<()> {
+        let state = &self.directories.state;
+        let earlier = earlier_name(&name.hash());
+        let current = state.data_name(name);
+
+        state.rename_data(&earlier, &current)?;
+        if former.is_some() {
+            state.make_record_earlier(&name.hash())?;
+        }
+        self.directories.add_undo(rollback, name, move |it, _| it.state.rename_data(&current, &earlier));
+        Ok(())
+    }
+
+    /// The location that listed an object.
     fn location(&self, object: &Object) -> Option<&Location> {
         match self.options.objects_from {
             ObjectsFrom::Listing => self.options.locations.get(usize::from(object.source.0)),
@@ -294,7 +325,7 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<Option<(std::fs::File, Vec<u64>)>> {
         let Directories { model, state } = &*self.directories;
-        if let Some((first, crcs)) = adopted.get(object.etag.as_str()) {
+        if let Some(AdoptedFile { name: first, block_crcs: crcs }) = adopted.get(object.etag.as_str()) {
             if let Some(handle) = self.link_data_file(first, name, rollback)? {
                 return Ok(Some((handle, crcs.clone())));
             }
@@ -310,7 +341,10 @@ impl Start {
 
         let handle = state.open_data(name)?;
         self.mark(&handle, name)?;
-        adopted.insert(object.etag.as_str().to_owned(), (name.clone(), crcs.clone()));
+        adopted.insert(
+            object.etag.as_str().to_owned(),
+            AdoptedFile { name: name.clone(), block_crcs: crcs.clone() },
+        );
         Ok(Some((handle, crcs)))
     }
 
@@ -328,7 +362,9 @@ impl Start {
         // The owner mark holds one name. An agent recognizes the others by their ready files, if these contain a birth
         // time.
         let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
-        let ([from, to], incoming) = ([first, name].map(|name| state.data_name(name)), state.incoming());
+        let from = state.data_name(first);
+        let to = state.data_name(name);
+        let incoming = state.incoming();
         if !is_provable || linkat(incoming, from.as_str(), incoming, to.as_str(), AtFlags::empty()).is_err() {
             return Ok(None);
         }
@@ -376,8 +412,9 @@ impl Start {
 
     /// Whether an object has another key or URL than the one from which its file was loaded.
     fn has_moved(&self, record: &ReadyRecord, object: &Object) -> bool {
-        let is_other_url =
-            |it: &Location| record.loaded_from.url.as_ref().map_or(it.needs_url, |url| *url != it.url);
+        let is_other_url = |location: &Location| {
+            record.loaded_from.url.as_ref().map_or(location.needs_url, |url| *url != location.url)
+        };
         record.object.key != object.key || self.location(object).is_some_and(is_other_url)
     }
 
@@ -410,9 +447,10 @@ impl Start {
             })
         {
             // A copy would not survive a power loss, but it contains what `verify` found.
-            match record.is_wrong {
-                true => state.write_earlier(record)?,
-                false => state.make_record_earlier(&file.name.hash())?,
+            if record.is_wrong {
+                state.write_earlier(record)?;
+            } else {
+                state.make_record_earlier(&file.name.hash())?;
             }
         }
 

@@ -58,7 +58,10 @@ impl Start {
             }
 
             let earlier = records.earlier.remove(&hash);
-            unidentified.extend(planner.add_unlisted(self.scan_unlisted(hash, record, earlier)?));
+            let unlisted = self.scan_unlisted(hash, record, earlier)?;
+            if let Some(file) = planner.add_unlisted(unlisted) {
+                unidentified.push(file);
+            }
         }
 
         let mut obstacles = Vec::new();
@@ -81,13 +84,14 @@ impl Start {
             }
         }
 
-        for (file, outcome) in compare::compare_files(
+        let compared = compare::compare_files(
             directories,
             unidentified,
             &self.inherited,
             cache_epoch,
             &records.compared,
-        )? {
+        )?;
+        for (file, outcome) in compared {
             let path = directories.model.path_of(&file.name);
             if let Err(what) = planner.add_compared(file, outcome) {
                 obstacles.push((path, what));
@@ -96,7 +100,9 @@ impl Start {
         Error::reject_occupied(obstacles)?;
 
         let mut plan = planner.finish();
-        plan.files.iter_mut().try_for_each(|file| self.reuse_hidden(file))?;
+        for file in &mut plan.files {
+            self.reuse_hidden(file)?;
+        }
         if options.role == DirectoryRole::Staging {
             let names = self.excluded_keys.keys().filter_map(|name| directories.model.parse_name(name));
             let moved: HashSet<String> = names.map(|name| name.hash()).collect();
@@ -152,7 +158,9 @@ impl Start {
 
         let state = &self.directories.state;
         let Some(hidden) = state.find_data(name)? else { return Ok(false) };
-        if let Some(record) = known.for_inode(&hidden.stat).filter(|record| !record.is_unlisted) {
+        if let Some(record) = known.for_inode(&hidden.stat)
+            && !record.is_unlisted
+        {
             state.write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, false)?;
         }
         Ok(true)

@@ -45,8 +45,11 @@ impl Access {
         incoming: Arc<File>,
         ready: Arc<File>,
     ) -> io::Result<Self> {
-        let (is_team, can_change_modes) = (model.is_team(), model.is_local() && !model.is_team());
-        let is_shared = dir.metadata()?.mode() & if is_team { 0o007 } else { 0o077 } != 0;
+        let is_team = model.is_team();
+        let can_change_modes = model.is_local() && !is_team;
+        let outsider_bits = if is_team { 0o007 } else { 0o077 };
+        let is_shared = dir.metadata()?.mode() & outsider_bits != 0;
+
         let access =
             Self { dir, incoming, ready, is_team, can_change_modes, is_shared: Mutex::new(is_shared) };
         if is_team {
@@ -108,9 +111,10 @@ impl Access {
     /// Follows no link, which a member of the team may have put there.
     fn set_file_mode(&self, dir: &File, name: &str) -> io::Result<()> {
         let mode = self.file_mode();
-        let changed = match self.is_team {
-            true => fchmod(open_for_reading(dir, name)?, mode),
-            false => fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink),
+        let changed = if self.is_team {
+            fchmod(open_for_reading(dir, name)?, mode)
+        } else {
+            fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink)
         };
         unless_dictated(changed, self.can_change_modes)
     }
@@ -122,9 +126,10 @@ impl Access {
             (true, false) => TEAM_DIRECTORY_MODE - Mode::S_IRWXO,
             (true, true) => TEAM_DIRECTORY_MODE,
         };
-        self.directories()
-            .into_iter()
-            .try_for_each(|dir| unless_dictated(fchmod(dir, mode), self.can_change_modes))
+        for dir in self.directories() {
+            unless_dictated(fchmod(dir, mode), self.can_change_modes)?;
+        }
+        Ok(())
     }
 }
 
@@ -142,16 +147,21 @@ impl Owner {
     ///
     /// An inherited group stays, and a team receives the owner's rights. An `O_PATH` descriptor is enough.
     pub(crate) fn take(self, entry: &File, names: u64, is_team: bool) -> io::Result<()> {
-        let about = entry.metadata()?;
-        if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == names) {
-            if is_team {
-                let inherited = if about.is_dir() { Mode::S_ISGID.bits() } else { 0 };
-                let mode = about.mode() | (about.mode() & Mode::S_IRWXU.bits()) >> 3 | inherited;
-                fs::set_permissions(fd_path(entry), Permissions::from_mode(mode))?;
-            }
-            let group = (about.gid() == 0).then_some(Gid::from_raw(self.group));
-            fchownat(entry, "", Some(Uid::from_raw(self.user)), group, AtFlags::AT_EMPTY_PATH)?;
+        let metadata = entry.metadata()?;
+        let is_expected = metadata.is_dir() || metadata.is_file() && metadata.nlink() == names;
+        if metadata.uid() != 0 || !is_expected {
+            return Ok(());
         }
+
+        if is_team {
+            let inherited = if metadata.is_dir() { Mode::S_ISGID.bits() } else { 0 };
+            let group_rights = (metadata.mode() & Mode::S_IRWXU.bits()) >> 3;
+            let mode = metadata.mode() | group_rights | inherited;
+            fs::set_permissions(fd_path(entry), Permissions::from_mode(mode))?;
+        }
+
+        let group = if metadata.gid() == 0 { Some(Gid::from_raw(self.group)) } else { None };
+        fchownat(entry, "", Some(Uid::from_raw(self.user)), group, AtFlags::AT_EMPTY_PATH)?;
         Ok(())
     }
 }

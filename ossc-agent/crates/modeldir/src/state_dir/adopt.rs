@@ -35,7 +35,9 @@ const WRITABLE_BY_GROUP: u32 = 0o020;
 /// Whether this process can empty the state directory, and all who may write in it could replace every file of the
 /// model directory.
 pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
-    let (model, state) = (model.root().metadata()?, state.metadata()?);
+    let model = model.root().metadata()?;
+    let state = state.metadata()?;
+
     let sharing = if model.mode() & STICKY == 0 { model.mode() & WRITABLE_BY_OTHERS } else { 0 };
     Ok(match state.mode() & WRITABLE_BY_OTHERS {
         0 if state.uid() == geteuid().as_raw() => true,
@@ -63,7 +65,9 @@ pub(super) fn has_closed_lock(state: &File) -> bool {
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>> {
     let failed = || Error::io("take over", path);
     let locked = open_for_reading(old, LOCK_FILE).ok();
-    if let Some(lock) = locked.as_ref().filter(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock))) {
+    if let Some(lock) = &locked
+        && matches!(lock.try_lock(), Err(TryLockError::WouldBlock))
+    {
         return Err(busy(lock, path));
     }
 
@@ -85,7 +89,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             continue;
         };
         move_files(&from, &to).map_err(failed())?;
-        if name == INCOMING_DIR { change_owner(&to) } else { copy_files_of_others(&to) }.map_err(failed())?;
+        let owned = if name == INCOMING_DIR { change_owner(&to) } else { copy_files_of_others(&to) };
+        owned.map_err(failed())?;
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
 
@@ -93,30 +98,22 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     rollback.disarm();
 
     let root = &**model.root();
-    let empty_old = || -> io::Result<()> {
-        for name in file_names(old)? {
-            let found = open_path(old, &name);
-            // A keeper may still listen there.
-            let is_kept = found.and_then(|found| found.metadata());
-            let is_kept =
-                is_kept.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
-            if !is_kept || renameat(old, name.as_str(), &*new, name.as_str()).is_err() {
-                remove_if_exists(old, &name).unwrap_or_default();
-            }
-        }
-        Ok(())
-    };
+
     let exchanged = renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::RENAME_EXCHANGE);
     if exchanged == Err(Errno::EINVAL) {
         // NFS and others only rename without flags.
         drop(locked);
-        empty_old().map_err(failed())?;
+        empty_old(old, &new).map_err(failed())?;
         renameat(root, NEW_STATE_DIR, root, STATE_DIR).context("take over", path)?;
     } else {
         exchanged.context("take over", path)?;
-        empty_old().map_err(failed())?;
+        empty_old(old, &new).map_err(failed())?;
         if let Err(error) = unlinkat(root, NEW_STATE_DIR, UnlinkatFlags::RemoveDir) {
-            tracing::warn!(event = "old_state_dir_kept", %error, "cannot remove the empty {NEW_STATE_DIR} of a download");
+            tracing::warn!(
+                event = "old_state_dir_kept",
+                %error,
+                "cannot remove the empty {NEW_STATE_DIR} of a download"
+            );
         }
     }
 
@@ -127,6 +124,19 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         );
     }
     Ok(new)
+}
+
+/// Empties the `old` state directory. This user's sockets move to the `new` one, because a keeper may still listen.
+fn empty_old(old: &File, new: &File) -> io::Result<()> {
+    for name in file_names(old)? {
+        let metadata = open_path(old, &name).and_then(|found| found.metadata());
+        let is_own_socket =
+            metadata.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
+        if !is_own_socket || renameat(old, name.as_str(), new, name.as_str()).is_err() {
+            remove_if_exists(old, &name).unwrap_or_default();
+        }
+    }
+    Ok(())
 }
 
 /// Moves the regular files of one directory into another, and removes those that have further names.

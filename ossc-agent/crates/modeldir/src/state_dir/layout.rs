@@ -62,7 +62,8 @@ pub(super) fn open_directory(
 ) -> Result<Arc<File>> {
     match mkdirat(&**parent, name, DIRECTORY_MODE) {
         Ok(()) => {
-            let (parent, name) = (Arc::clone(parent), name.to_owned());
+            let parent = Arc::clone(parent);
+            let name = name.to_owned();
             rollback.push(move || Ok(unlinkat(&*parent, name.as_str(), UnlinkatFlags::RemoveDir)?));
         }
         Err(Errno::EEXIST) => {}

@@ -98,17 +98,18 @@ impl Lock {
             }
 
             // An agent whose start failed may have removed the file between our open and our lock.
-            let now = open()?;
-            if stat(&now)?.ino == stat(&lock)?.ino {
+            let current = open()?;
+            if stat(&current)?.ino == stat(&lock)?.ino {
                 break;
             }
-            lock = now;
+            lock = current;
         }
 
         let is_new = stat(&lock)?.size == 0;
         let lock = Arc::new(Self(lock));
         // The step holds the lock, so that no other agent starts during the rollback.
-        let (dir, held) = (Arc::clone(dir), Arc::clone(&lock));
+        let dir = Arc::clone(dir);
+        let held = Arc::clone(&lock);
         rollback.push(move || {
             let _held = held;
             if is_new { remove_if_exists(&dir, LOCK_FILE) } else { Ok(()) }
@@ -133,11 +134,14 @@ pub(super) fn busy(lock: &File, path: &Path) -> Error {
 
 /// Retries `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
 pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T>) -> Result<T> {
-    let (deadline, mut is_logged) = (Instant::now() + timeout, false);
+    let deadline = Instant::now() + timeout;
+    let mut is_logged = false;
+
     loop {
         match acquire() {
             Err(Error::Busy { path, pid: None }) if Instant::now() < deadline => {
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_logged {
+                    is_logged = true;
                     tracing::info!(
                         event = "state_dir_lock_wait_started",
                         lock = %path.join(STATE_DIR).join(LOCK_FILE).display(),
@@ -180,9 +184,11 @@ fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool)
 
     let holders = locks.lines().filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
-        let (on, number) = fields.get(5)?.rsplit_once(':')?;
-        let is_candidate = fields.get(1) == Some(&"FLOCK") && number.parse() == Ok(ino);
-        Some((fields.get(4).filter(|_| is_candidate)?.parse().ok()?, on == device))
+        let (lock_device, lock_ino) = fields.get(5)?.rsplit_once(':')?;
+        if fields.get(1) != Some(&"FLOCK") || lock_ino.parse() != Ok(ino) {
+            return None;
+        }
+        Some((fields.get(4)?.parse().ok()?, lock_device == device))
     });
 
     let exact = holders.clone().find(|(_, is_on_device)| *is_on_device);

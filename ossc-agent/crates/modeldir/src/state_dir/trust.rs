@@ -27,13 +27,14 @@ use crate::rollback::Rollback;
 /// The state directory `dir` or the one that replaces it, and whether other users may lock it for a load of their own.
 pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool)> {
     let failed = || Error::io("examine", path);
-    let about = dir.metadata().map_err(failed())?;
-    let is_own = about.uid() == geteuid().as_raw();
-    let is_of_team = model.is_team() && about.gid() == model.root().metadata().map_err(failed())?.gid();
+    let metadata = dir.metadata().map_err(failed())?;
+    let is_own = metadata.uid() == geteuid().as_raw();
+    let is_of_team = model.is_team() && metadata.gid() == model.root().metadata().map_err(failed())?.gid();
+
     let other_writers = if is_of_team { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
-    let is_closed = about.mode() & other_writers.bits() == 0;
+    let is_closed = metadata.mode() & other_writers.bits() == 0;
     let is_open_to_team =
-        is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
+        is_of_team && metadata.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
     let lacks_group = model.is_team() && !is_of_team;
 
     if is_closed && (is_open_to_team || is_own && !lacks_group && !adopt::has_files_of_root(&dir)) {
@@ -46,7 +47,7 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
         && let has_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
         && (!has_modes || new.uid() != geteuid().as_raw())
         && (is_closed || !has_modes)
-        && new.uid() == about.uid()
+        && new.uid() == metadata.uid()
     {
         return Ok((dir, true));
     }
@@ -59,7 +60,7 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     Err(match (is_own, is_of_team) {
         (true, _) => Error::UntrustedStateDir { path, problem: "other users may write in it" },
         (false, false) => Error::UntrustedStateDir { path, problem: "it belongs to another user" },
-        (false, true) => Error::StateDirNotShared { path, owner: about.uid() },
+        (false, true) => Error::StateDirNotShared { path, owner: metadata.uid() },
     })
 }
 
@@ -76,12 +77,10 @@ pub(super) fn open_team_directory(
         unlinkat(&**parent, name, UnlinkatFlags::RemoveDir).map_err(|_| error)?;
         open_directory(parent, name, path, rollback)
     })?;
-    if dir.metadata().is_ok_and(|about| about.mode() & 0o777 == DIRECTORY_MODE.bits()) {
-        unless_dictated(
-            model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO)),
-            false,
-        )
-        .context("set the mode of", path)?;
+
+    if dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o777 == DIRECTORY_MODE.bits()) {
+        let opened_up = model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO));
+        unless_dictated(opened_up, false).context("set the mode of", path)?;
     }
     Ok(dir)
 }
@@ -103,6 +102,6 @@ pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
 fn probe(model: &ModelDir) -> io::Result<std::fs::Metadata> {
     let name = format!(".ossc-probe-{:016x}", RandomState::new().hash_one(std::process::id()));
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
-    let about = create_in(model.root(), &name, flags, FILE_MODE)?.metadata();
-    remove_if_exists(model.root(), &name).and(about)
+    let metadata = create_in(model.root(), &name, flags, FILE_MODE)?.metadata();
+    remove_if_exists(model.root(), &name).and(metadata)
 }

@@ -109,14 +109,21 @@ impl Segments {
 
         let value = if self.expected.is_composite() {
             let mut parts = State::new(self.expected.algorithm());
-            values.iter().for_each(|value| parts.update(value));
-            let (composite, expected) = (parts.finish(), self.expected.value());
+            for value in values {
+                parts.update(value);
+            }
+            let composite = parts.finish();
+            let expected = self.expected.value();
+
             // Some servers do not say whether a CRC is composite.
-            (composite != expected)
-                .then(whole_crc32)
-                .flatten()
-                .filter(|whole| whole == expected)
-                .unwrap_or(composite)
+            if composite != expected
+                && let Some(whole) = whole_crc32()
+                && whole == expected
+            {
+                whole
+            } else {
+                composite
+            }
         } else {
             whole_crc32().unwrap_or_else(|| values.concat())
         };
@@ -158,7 +165,8 @@ impl Hasher {
     /// unless the file is.
     pub(crate) fn split(expected: &Digest, size: u64, min_bytes: u64) -> Vec<Self> {
         let Self { segments, todo: all, .. } = Self::new(expected, size);
-        let (mut hashers, mut first) = (Vec::new(), 0);
+        let mut hashers = Vec::new();
+        let mut first = 0;
         for next in 1..all.end {
             if segments.start(next) - segments.start(first) >= min_bytes.max(1) && segments.start(next) < size
             {
