@@ -307,3 +307,11 @@ pub fn hide_incomplete_with(
     outcome?;
     directories.state.share()
 }
+
+/// Removes the placeholders of a load that has ended, unless another load holds the lock.
+pub fn remove_placeholders(model_dir: &Path) {
+    let Ok(model) = ModelDir::open_existing(model_dir) else { return };
+    if let Ok(directories) = Directories::lock(model, Duration::ZERO) {
+        placeholder::remove_all(&directories.model);
+    }
+}

@@ -11,7 +11,6 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::time::Duration;
 
 use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
@@ -21,7 +20,6 @@ use super::control_socket::ControlSocket;
 use super::dir::{PLACEHOLDER_SUFFIX, all_files, create_in, is_placeholder, open_path, state_dir};
 use super::model_dir::ModelDir;
 use super::object_path::{ObjectPath, STATE_DIR};
-use super::rename::Directories;
 use super::state_dir::INCOMING_DIR;
 use ossc_sys::procfs::fd_path;
 
@@ -105,14 +103,6 @@ pub(super) fn remove_all(model: &ModelDir) {
     if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
-    }
-}
-
-/// Removes the placeholders of a load that has ended, unless another load holds the lock.
-pub fn remove_placeholders(model_dir: &Path) {
-    let Ok(model) = ModelDir::open_existing(model_dir) else { return };
-    if let Ok(directories) = Directories::lock(model, Duration::ZERO) {
-        remove_all(&directories.model);
     }
 }
 
