@@ -33,6 +33,7 @@ mod hard_links;
 mod inspect;
 mod journal;
 mod loaded;
+mod loaded_files;
 mod model_dir;
 mod model_files;
 pub mod model_link;
@@ -75,10 +76,8 @@ pub use file_role::{
 };
 pub use hard_links::{copy_equal_files, link_equal_files};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
-pub use loaded::{
-    LoadedFile, Location, compare_read_only, complete_etags, loaded_files, objects_loaded_from,
-    recorded_objects,
-};
+pub use loaded::{Location, compare_read_only, complete_etags, objects_loaded_from, recorded_objects};
+pub use loaded_files::{LoadedFile, loaded_files};
 pub use model_dir::check_mount;
 pub use model_files::{FileCount, MIN_ANONYMOUS_BYTES, ModelFiles, OpenReport, OtherFile};
 pub use needed_checksums::objects_needing_checksum;

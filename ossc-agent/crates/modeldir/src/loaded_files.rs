@@ -1,0 +1,74 @@
+//! Lists the complete files of a model directory, and how each relates to a planned load.
+//!
+//! Callers use this before a start, to learn which files it may replace or remove. `scope` decides which files belong
+//! to the same model.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use super::error::Result;
+use super::loaded::Location;
+use super::model_dir::ModelDir;
+use super::previous_version;
+use super::ready_file::Identity;
+use super::recover::{Validity, validate};
+use super::scope::Relations;
+use super::state_dir;
+use ossc_base::Object;
+
+/// A complete file of the version that a model directory has.
+#[derive(Debug)]
+pub struct LoadedFile {
+    /// The object, at the version that was loaded.
+    pub object: Object,
+    /// The visible file is known to have the bytes of that object.
+    pub is_intact: bool,
+    /// A download removes the file unless it lists it.
+    pub is_in_scope: bool,
+    /// The file belongs to another model, so an agent keeps it, too.
+    pub is_other_model: bool,
+    /// The file is in the scope of a download, and belongs to the version of another URL.
+    pub is_superseded: bool,
+    /// An unfinished update would return to this file, which may be hidden.
+    pub is_previous: bool,
+}
+
+/// The files that a load of `objects` from `locations` may replace or remove.
+///
+/// During an update, these are the files of the previous version, and otherwise the complete files that programs see.
+/// Needs no lock, and opens none of them.
+pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
+    let model = ModelDir::open_existing(model_dir)?;
+    let cache_epoch = model.cache_epoch()?;
+    let records = state_dir::read_unlocked(&model)?;
+    let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
+    let previous = previous_version::identities(&model);
+
+    let loaded = |hash: &String| {
+        let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
+        let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());
+        let name = &complete().next()?.name;
+        let stat = model.find(name).ok().flatten().map(|entry| entry.stat);
+        let record_of = |identity| complete().find(|record| record.identity == identity);
+        let record = if previous.is_empty() {
+            let stat = stat.as_ref()?;
+            // A copy of the directory has other inodes.
+            record_of(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
+        } else {
+            record_of(*previous.get(name)?)?
+        };
+
+        Some(LoadedFile {
+            object: record.object.clone(),
+            is_intact: !record.is_wrong
+                && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
+            is_in_scope: same_model.contains(name),
+            is_other_model: other_models.contains(name),
+            is_superseded: same_model.contains(name) && !locations.iter().any(|it| it.is_url_of(record)),
+            is_previous: !previous.is_empty(),
+        })
+    };
+
+    let hashes: HashSet<_> = records.by_hash.keys().chain(records.earlier.keys()).collect();
+    Ok(hashes.into_iter().filter_map(loaded).collect())
+}
