@@ -1,5 +1,4 @@
-//! Starts the built agent as an operator does. It is configured by flags and environment variables, and a signal ends
-//! it.
+//! Starts the built agent as an operator does. Flags and environment variables configure it, and a signal stops it.
 //!
 //! The tests use [`AgentCommand`] to describe how to start the agent; [`Agent`] is the running one. Its environment
 //! inherits only PATH from the machine, and its state is in a directory that the test provides. Dropping an agent kills
@@ -31,7 +30,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const FILES_VISIBLE: &str = "files_visible";
 /// A reader waits for bytes.
 pub const READER_HELD: &str = "reader_held";
-/// A held reader got its bytes.
+/// A held reader continues, because its bytes have arrived.
 pub const READER_RELEASED: &str = "reader_released";
 /// One file is complete.
 pub const FILE_COMPLETE: &str = "file_completed";
@@ -89,6 +88,7 @@ impl Build {
             // The agent starts in another working directory.
             return path.canonicalize().with_context(|| format!("{variable} names {}", path.display()));
         }
+
         // For example target/debug/deps/main-0123.
         let test = std::env::current_exe().context("own path")?;
         let profile = test.parent().and_then(Path::parent).context("the target folder")?;
@@ -97,6 +97,7 @@ impl Build {
             Self::UnderTest => vec![profile.to_owned(), target.join("debug"), target.join("release")],
             Self::Debug => vec![target.join("debug")],
         };
+
         let found = candidates.iter().map(|folder| folder.join("ossc-agent")).find(|path| path.is_file());
         found.with_context(|| {
             format!("no ossc-agent below {}: run `cargo xtask build`, or set {variable}", target.display())
@@ -167,8 +168,8 @@ impl AgentCommand {
         self.arg(name).arg(value)
     }
 
-    /// Keeps the 8 connections that a load begins with. On a busy machine the first response is late, and the agent would
-    /// take 32 or more, whose blocks are most of a small model.
+    /// Limits the agent to the 8 connections that a load starts with. On a busy machine the first response is late, and
+    /// the agent would open 32 or more, whose blocks cover most of a small model.
     #[must_use]
     pub fn few_connections(self) -> Self {
         self.option("--threads", "2").option("--connections", "4")
@@ -275,12 +276,14 @@ impl AgentCommand {
             command.env("PATH", path);
         }
         command.env("HOME", &self.state).env("OSSC_STATE_DIR", &self.state).current_dir(&self.state);
-        // An agent without this would ask AWS, the metadata service of this machine or a hub, if its test names a model there
-        // and no server.
+
+        // If a test names a model but no server, the agent must not contact AWS, this machine's metadata service or a
+        // hub.
         let nowhere = ["AWS_ENDPOINT_URL", "HF_ENDPOINT", "MODELSCOPE_ENDPOINT"];
         command
             .envs(nowhere.map(|name| (name, "http://127.0.0.1:9")))
             .env("AWS_EC2_METADATA_DISABLED", "true");
+
         command.envs(&self.environment);
         command.args(self.subcommand).args(["--log-format", "json"]).args(&self.arguments);
         if !self.has_own_deadline && !self.arguments.iter().any(|argument| argument == TAKEOVER_DEADLINE_FLAG)
@@ -311,7 +314,7 @@ pub struct Agent {
     output: EventLog,
 }
 
-/// An agent that has ended.
+/// An agent that has exited.
 #[derive(Debug)]
 pub struct AgentOutput {
     /// The exit status.
@@ -385,8 +388,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Sends SIGTERM, and waits until agent and keeper exit. If files are incomplete, the keeper first waits for another
-    /// agent.
+    /// Sends SIGTERM, and waits until agent and keeper exit. If files are incomplete, the keeper first waits for
+    /// another agent.
     pub fn terminate(self) -> anyhow::Result<AgentOutput> {
         self.process.signal(Signal::SIGTERM)?;
         self.wait()
@@ -398,6 +401,7 @@ impl Agent {
             Ok(status) => status,
             Err(error) => bail!("{error:#}. Its log:\n{}", text(&self.log.snapshot())),
         };
+
         let output = text(&self.output.wait_for_end(TIMEOUT));
         Ok(AgentOutput { status, log: self.log.wait_for_end(TIMEOUT), output })
     }

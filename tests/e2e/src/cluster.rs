@@ -18,7 +18,7 @@ use crate::scratch::{FileSystem, Scratch};
 const FILE_SYSTEM_BYTES: u64 = 4 << 30;
 /// Port on which agents serve their peers.
 const PORT: u16 = 7600;
-/// Last byte of the address at which a cluster listens to reserve its network, against all processes.
+/// Last byte of the address on which a cluster listens, so that no other process takes its network.
 const RESERVATION_HOST: u8 = 254;
 
 /// Directories and bucket of one test.
@@ -43,6 +43,7 @@ impl Cluster {
             let directory = cluster.model_dir(node);
             std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
         }
+
         Ok(cluster)
     }
 
@@ -70,7 +71,7 @@ impl Cluster {
         SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, a, b, node + 1)), PORT)
     }
 
-    /// The agent of a node. It has a list of all nodes and does not authenticate them.
+    /// The agent of a node. It knows all nodes as peers and does not authenticate them.
     #[must_use]
     pub fn agent(&self, node: u8) -> AgentCommand {
         self.agent_with_peers(node).arg("--insecure-peers")
@@ -101,10 +102,10 @@ impl Cluster {
     }
 }
 
-/// The second and third byte of a loopback network that no other cluster uses while the socket is open.
+/// Reserves a loopback network for as long as the socket is open. Returns the second and third byte of its addresses.
 fn reserve_network() -> anyhow::Result<([u8; 2], TcpListener)> {
     // Other programs use 127.0, and the servers of other tests 127.1 and those from 127.100 on. The choice is random,
-    // because processes of the last cluster may still be ending.
+    // because processes of the last cluster may still be exiting.
     let candidates = (0..100).map(|_| [fastrand::u8(2..100), fastrand::u8(..)]);
     let reserve = |[a, b]: [u8; 2]| TcpListener::bind((Ipv4Addr::new(127, a, b, RESERVATION_HOST), PORT));
     let mut reserved = candidates.filter_map(|network| Some((network, reserve(network).ok()?)));

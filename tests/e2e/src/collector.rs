@@ -44,6 +44,7 @@ impl Collector {
                 state.requests.lock().unwrap_or_else(PoisonError::into_inner).push(request);
             }
         });
+
         Ok(Self { address, shared, thread: Some(thread) })
     }
 
@@ -78,9 +79,11 @@ fn receive_export(stream: TcpStream, status: &str) -> anyhow::Result<ExportTrace
     }
     ensure!(head.starts_with("post /v1/traces http/1.1"), "{head}");
     ensure!(head.contains("content-type: application/x-protobuf"), "{head}");
+
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
     let mut body = vec![0; length.with_context(|| head.clone())?.parse()?];
     reader.read_exact(&mut body)?;
+
     let reply = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
     reader.get_mut().write_all(reply.as_bytes())?;
     Ok(ExportTraceServiceRequest::decode(body.as_slice())?)

@@ -72,7 +72,8 @@ impl Content {
                     expected: format!("{error:#}"),
                     found: "bytes".to_owned(),
                 })?;
-                // Slices compare quickly also without optimisation.
+
+                // Comparing slices is fast even in a debug build.
                 if expected == found {
                     return Ok(());
                 }
@@ -81,6 +82,7 @@ impl Content {
             }
         };
         let Some(wrong) = first_wrong else { return Ok(()) };
+
         let mut expected = [0];
         let expected = match self.fill(wrong, &mut expected) {
             Ok(()) => format!("{:#04x}", expected[0]),
@@ -151,6 +153,7 @@ impl Target {
                 .with_context(|| format!("check {}", self.path.display()))?;
             offset += got as u64;
         }
+
         anyhow::ensure!(offset == size, "{} has {offset} bytes, not {size}", self.path.display());
         Ok(())
     }

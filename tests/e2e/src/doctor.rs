@@ -66,6 +66,7 @@ impl DoctorReport {
         ensure!(check["verdict"] == verdict, "{check}");
         ensure!(check["seen"].as_str().is_some_and(|seen| seen.contains(words)), "{check}");
         ensure!(check["advice"].is_string() == (verdict != "ok"), "{check}");
+
         let status = if verdict == "fail" { exit::INTERNAL } else { exit::OK };
         ensure!(self.status.code() == Some(status), "{self:#?}");
         ensure!(!self.json.to_string().contains(ACCESS_KEY_SECRET), "a secret is in the report: {self:#?}");
@@ -191,6 +192,7 @@ fn wrong_route() -> anyhow::Result<()> {
             let listen = format!("{SERVER}:0").parse().context("the server's address")?;
             TestNode::on_disk(Scratch::directory()?, Config { listen, ..Config::default() }, shards(2, SHARD))
         })??;
+
         let both = links.addresses();
         let name = format!("source {}", address(1));
         DoctorReport::run(&site, &["--source", &both])?.expect_finding((&name, "ok", &nic(1)))?;
@@ -198,6 +200,7 @@ fn wrong_route() -> anyhow::Result<()> {
         let words = format!("{} has this address, but packets from it leave by {}", nic(1), nic(0));
         DoctorReport::run(&site, &["--source", &both])?.expect_finding((&name, "fail", &words))
     };
+
     // In a new thread, because it enters another network namespace.
     std::thread::scope(|scope| scope.spawn(apart).join()).map_err(|_| anyhow::anyhow!("it panicked"))?
 }

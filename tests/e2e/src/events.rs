@@ -89,6 +89,7 @@ impl EventLog {
     pub fn read_from(pipe: impl Read + Send + 'static) -> Self {
         let events = Self::default();
         let shared = Arc::clone(&events.shared);
+
         std::thread::spawn(move || {
             let mut pipe = BufReader::new(pipe);
             let mut line = Vec::new();
@@ -99,6 +100,7 @@ impl EventLog {
                 shared.changed.notify_all();
                 line.clear();
             }
+
             shared.lock().ended = true;
             shared.changed.notify_all();
         });
@@ -121,12 +123,14 @@ impl EventLog {
                 return Ok(found.clone());
             }
             seen = state.events.len();
+
             let left = deadline.saturating_duration_since(Instant::now());
             if state.ended || left.is_zero() {
                 let why = if state.ended { "the log has ended" } else { "timeout" };
                 let log = text(&state.events);
                 bail!("no \"{what}\" in the agent's log: {why}. The log:\n{log}");
             }
+
             state = self.shared.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }

@@ -17,9 +17,9 @@ use tempfile::TempDir;
 
 use crate::sys;
 
-/// Longest message, as in systemd.
+/// Maximum size of a message in bytes, as in systemd.
 const MAX_MESSAGE: usize = 4096;
-/// Most descriptors in one message.
+/// Maximum number of descriptors in one message.
 const MAX_FDS: usize = 253;
 /// Message that ends the thread.
 const STOP_MESSAGE: &str = "END-OF-TEST";
@@ -55,6 +55,7 @@ impl FakeSystemd {
         let directory = tempfile::Builder::new().prefix("ossc-manager-").tempdir().context("a directory")?;
         let manager = Self { directory, shared: Arc::default() };
         let socket = UnixDatagram::bind(manager.socket()).context("bind the socket of the manager")?;
+
         let shared = Arc::clone(&manager.shared);
         std::thread::spawn(move || {
             while let Ok((text, descriptors)) = receive(&socket) {
@@ -65,6 +66,7 @@ impl FakeSystemd {
                 shared.changed.notify_all();
             }
         });
+
         Ok(manager)
     }
 
@@ -123,6 +125,7 @@ impl Drop for FakeSystemd {
 fn apply_notification(state: &mut State, text: String, descriptors: Vec<OwnedFd>) {
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     let name = value("FDNAME").unwrap_or("stored").to_owned();
+
     if value("FDSTORE") == Some("1") {
         for fd in descriptors {
             // Like systemd, does not store the same open file twice.
@@ -135,6 +138,7 @@ fn apply_notification(state: &mut State, text: String, descriptors: Vec<OwnedFd>
     if value("FDSTOREREMOVE") == Some("1") {
         state.fd_store.retain(|(known, _)| *known != name);
     }
+
     state.messages.push(text);
 }
 
@@ -144,12 +148,14 @@ fn receive(socket: &UnixDatagram) -> anyhow::Result<(String, Vec<OwnedFd>)> {
     let mut parts = [IoSliceMut::new(&mut bytes)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+
     let mut descriptors = Vec::new();
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(numbers) = control {
             descriptors.extend(numbers.into_iter().map(sys::own_received_fd));
         }
     }
+
     let length = message.bytes;
     Ok((String::from_utf8_lossy(bytes.get(..length).unwrap_or_default()).into_owned(), descriptors))
 }

@@ -41,12 +41,14 @@ impl ForwardProxy {
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped()),
         )?;
+
         let output = process.child().stdout.take().context("its output")?;
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line).context("read the proxy's port")?;
         let port: u16 = line.trim().parse().with_context(|| {
             format!("the proxy printed {line:?} instead of its port: install it with `cargo xtask setup`")
         })?;
+
         Ok(Self { _process: process, address: SocketAddr::from(([127, 0, 0, 1], port)) })
     }
 

@@ -1,11 +1,11 @@
-//! Plays a GPU of NVIDIA by its files in /sys and /dev.
+//! Simulates an NVIDIA GPU by creating its files in /sys and /dev.
 
 /// The PCI device number of a GPU with memory of its own.
 pub const H100: &str = "0x2330";
 /// The PCI device number of a GPU with unified memory.
 pub const DGX_SPARK: &str = "0x2e12";
 
-/// Words that start a program on a machine with this GPU when they stand before its name. They need root.
+/// A command prefix that runs a program on a machine with this GPU. It requires root.
 #[must_use]
 pub fn wrapper(device: &str) -> [String; 6] {
     let script = format!(

@@ -10,12 +10,12 @@ use nix::sys::stat::{major, minor};
 /// A new cgroup, which is removed when the handle is dropped.
 pub struct IoCgroup {
     path: PathBuf,
-    /// The file with the limit, and the beginning of its line.
+    /// Name of the file that sets the limit.
     setting: (&'static str, String),
 }
 
 impl IoCgroup {
-    /// Limits the reads from the disk of `folder` to so many bytes per second (blkio-controller.rst, cgroup-v2.rst).
+    /// Limits the reads from the disk of `folder` to `rate` bytes per second (blkio-controller.rst, cgroup-v2.rst).
     pub fn with_read_limit(folder: &Path, rate: u64) -> anyhow::Result<Self> {
         let (root, device) = (Path::new("/sys/fs/cgroup"), folder.metadata()?.dev());
         let (parent, file, key) = if root.join("blkio").is_dir() {
@@ -24,19 +24,20 @@ impl IoCgroup {
             fs::write(root.join("cgroup.subtree_control"), "+io").context("the io controller")?;
             (root.to_owned(), "io.max", "rbps=")
         };
+
         let path = parent.join(format!("ossc-e2e-io-{}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
         let cgroup = Self { path, setting: (file, format!("{}:{} {key}", major(device), minor(device))) };
         cgroup.set_read_limit(rate).map(|()| cgroup)
     }
 
-    /// Changes that limit.
+    /// Changes the read limit, in bytes per second.
     pub fn set_read_limit(&self, rate: u64) -> anyhow::Result<()> {
         let (file, line) = &self.setting;
         Ok(fs::write(self.path.join(file), format!("{line}{rate}"))?)
     }
 
-    /// Words that start a program in this cgroup when they stand before its name.
+    /// A command prefix that runs a program in this cgroup.
     #[must_use]
     pub fn wrapper(&self) -> [String; 3] {
         let procs = self.path.join("cgroup.procs");

@@ -19,10 +19,12 @@ use crate::user;
 /// directories.
 pub fn isolate(directories: &[PathBuf]) -> anyhow::Result<Isolated> {
     hide_bpf_file_system()?;
+
     let mut holder = Command::new("sleep");
     user::expose(holder.arg("infinity"), directories)?;
     let holder = Process::spawn(&mut holder)?;
     setns(File::open(format!("/proc/{}/ns/mnt", holder.pid()?))?, CloneFlags::CLONE_NEWNS)?;
+
     unshare(CloneFlags::CLONE_NEWNET)?;
     for point in ["/run", "/var/lib"] {
         mount(Some("state"), point, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;

@@ -1,7 +1,7 @@
 //! Malicious peer for tests of block sharing. It claims to have every block, and sends zeros or nothing.
 //!
-//! It implements the protocol from its description in docs/developers/peer-protocol.md, without the agent's code. It runs on its own
-//! thread, which ends when the handle is dropped. It requests the list of objects from its victim.
+//! It implements the protocol from its description in docs/developers/peer-protocol.md, without the agent's code. It
+//! runs on its own thread, which exits when the handle is dropped. It requests the list of objects from its victim.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -92,6 +92,7 @@ fn serve_connection(
         Attack::MatchingChecksum => checksum(CrcAlgorithm::Crc64Xz, &zeros),
         Attack::WrongChecksum | Attack::NoReply | Attack::SlowTrickle => 7,
     };
+
     while let Some(line) = read_head(&mut reader)?.first() {
         if line.starts_with("GET /v1/have") {
             let body = forged_availability(victim)?;
@@ -149,6 +150,7 @@ fn forged_availability(victim: SocketAddr) -> anyhow::Result<Vec<u8>> {
     let length = length.context("the response has no content-length")?;
     let mut body = vec![0; length.parse()?];
     reader.read_exact(&mut body)?;
+
     let mut at = 0;
     loop {
         let blocks = body.get(at + 16..at + 20).context("the list is truncated")?;
@@ -161,6 +163,7 @@ fn forged_availability(victim: SocketAddr) -> anyhow::Result<Vec<u8>> {
         body.get_mut(at..at + words).context("a bitmap is truncated")?.fill(0xff);
         at += words;
     }
+
     body.truncate(at);
     ensure!(body.len() >= 20, "the victim has no objects");
     Ok(body)

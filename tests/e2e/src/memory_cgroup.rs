@@ -36,14 +36,16 @@ impl MemoryCgroup {
             fs::write(root.join("cgroup.subtree_control"), "+memory").context("the memory controller")?;
             (root.to_owned(), &CGROUP_V2)
         };
+
         let path = parent.join(format!("ossc-e2e-{}", nix::unistd::gettid()));
         fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
         let cgroup = Self { path, files };
+
         fs::write(cgroup.path.join(files.limit), bytes.to_string())?;
         Ok(cgroup)
     }
 
-    /// Words that start a program in this cgroup when they stand before its name.
+    /// A command prefix that runs a program in this cgroup.
     #[must_use]
     pub fn wrapper(&self) -> [String; 3] {
         let procs = self.path.join("cgroup.procs");

@@ -110,12 +110,15 @@ impl Origin {
         let bucket = if store.is_hub() { REPOSITORY.to_owned() } else { config.bucket.clone() };
         let config = Config { dialect: store, bucket: bucket.clone(), ..config };
         let server = Server::start(config).context("start the test server")?;
+
         for file in &files {
             let object = file.object()?;
-            // Otherwise each of the first requests computes it, and none is answered for up to a second.
+            // Compute the checksum in advance. Otherwise each of the first requests computes it, and none is answered
+            // for up to a second.
             object.crc64(store)?;
             server.put(&file.key(), object);
         }
+
         Ok(Self { server, bucket, store, files })
     }
 
@@ -171,6 +174,7 @@ impl Origin {
                 ["AWS_ENDPOINT_URL", "AWS_REGION", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "OSSC_FROM"]
             }
         };
+
         // Without a pattern, one format of the weights is loaded from a hub.
         let [region, id] = if self.store.is_hub() { ["*"; 2] } else { ["cn-hangzhou", ACCESS_KEY_ID] };
         let values = [

@@ -14,8 +14,8 @@ pub fn drop_cache(file: &Path) -> anyhow::Result<()> {
     run(Command::new("dd").arg(source).args(["iflag=nocache", "count=0", "status=none"]))
 }
 
-/// Bytes of a file in the page cache (fincore(1)). The kernel may evict some at any time, such as for DAMON. So the tests
-/// compare with half of the size.
+/// Counts the bytes of a file in the page cache (fincore(1)). The kernel may evict pages at any time, for example
+/// through DAMON, so tests compare the count with half of the file's size.
 pub fn cached_bytes(file: &Path) -> anyhow::Result<u64> {
     let output =
         Command::new("fincore").args(["--bytes", "--noheadings", "--output", "RES"]).arg(file).output()?;

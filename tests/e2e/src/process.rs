@@ -22,15 +22,16 @@ const EXITING: u32 = 0x4;
 /// How long the exit of another test's process may delay a test, in milliseconds.
 const EXIT_TIMEOUT_MS: u16 = 10_000;
 
-/// Waits until a process has ended and closed its descriptors. Returns false after the timeout.
+/// Waits until a process has exited and closed its descriptors. Returns false after the timeout.
 fn wait_for_exit(handle: &OwnedFd, timeout: impl Into<PollTimeout>) -> anyhow::Result<bool> {
     Ok(poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], timeout).context("poll")? > 0)
 }
 
-/// Kills these processes so that none sees the end of another, and waits until they have released their locks.
+/// Kills these processes so that none sees another exit, and waits until they release their locks.
 pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
-    // A process may have ended by itself.
+    // A process may already have exited, so errors are ignored.
     let handles: Vec<_> = pids.iter().filter_map(|pid| sys::pidfd_open(*pid).ok()).collect();
+
     for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
         pids.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
     }
@@ -40,7 +41,8 @@ pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits for the processes of ossc that are exiting. These have lost their command line and environment, but may still hold locks.
+/// Waits for the ossc processes that are exiting. They have lost their command line and environment, but may still hold
+/// locks.
 pub fn wait_for_exiting() -> anyhow::Result<()> {
     let exiting = |entry: std::fs::DirEntry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
@@ -87,11 +89,12 @@ impl Process {
         kill(self.pid()?, signal).with_context(|| format!("send {signal}"))
     }
 
-    /// Waits until the child ends. Returns an error after `limit`.
+    /// Waits until the child exits. Returns an error after `limit`.
     pub fn wait(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         if let Some(status) = self.status {
             return Ok(status);
         }
+
         let handle = sys::pidfd_open(self.pid()?).context("pidfd_open")?;
         let timeout = PollTimeout::try_from(limit).context("deadline")?;
         ensure!(
@@ -100,18 +103,20 @@ impl Process {
             self.child.id(),
             self.wait_channels()
         );
+
         let status = self.child.wait().context("wait")?;
         self.status = Some(status);
         Ok(status)
     }
 
-    /// Processor time of the child and its process group so far, in clock ticks (proc_pid_stat(5)).
+    /// CPU time of the child and its process group so far, in clock ticks (proc_pid_stat(5)).
     pub fn cpu_ticks(&self) -> anyhow::Result<u64> {
         let group = self.child.id().to_string();
         let mut ticks = 0;
         for entry in std::fs::read_dir("/proc").context("list /proc")? {
-            // A process may have ended since the listing.
+            // A process may have exited since the listing.
             let stat = std::fs::read_to_string(entry?.path().join("stat")).unwrap_or_default();
+
             // The name of the program may contain spaces. After it, the group is field 2, the times are 11 to 14.
             let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
             let fields: Vec<_> = fields.split(' ').collect();
@@ -128,6 +133,7 @@ impl Process {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.child.id()));
         let read =
             |path: std::path::PathBuf| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+
         let channels = threads.into_iter().flatten().flatten().map(|thread| {
             format!("{} in {}", read(thread.path().join("comm")), read(thread.path().join("wchan")))
         });

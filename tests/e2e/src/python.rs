@@ -26,20 +26,22 @@ pub fn reader() -> anyhow::Result<Command> {
     user::command_with(interpreter()?, &directories())
 }
 
-/// What Python programs of the tests need: the virtual environment, the installation on which it is based, and the scripts in
-/// this repository.
+/// The directories that the tests' Python programs need: the virtual environment, its base installation, and the
+/// scripts in this repository.
 #[must_use]
 pub fn directories() -> Vec<PathBuf> {
     let interpreter = std::env::var_os(VARIABLE).map(PathBuf::from);
     let installed = interpreter.as_ref().and_then(|path| path.canonicalize().ok());
+
     // The interpreter is PREFIX/bin/python3.
     let prefixes =
         [interpreter, installed].into_iter().filter_map(|path| Some(path?.parent()?.parent()?.to_owned()));
     let scripts = ["tests", "../../xtask/demo"].map(|path| Path::new(env!("CARGO_MANIFEST_DIR")).join(path));
+
     prefixes.chain(scripts).chain([hub_clients()]).collect()
 }
 
-/// The folder with further clients of Hugging Face, which `cargo xtask setup` installs beside the virtual environment.
+/// The directory with more Hugging Face clients, which `cargo xtask setup` installs beside the virtual environment.
 #[must_use]
 pub fn hub_clients() -> PathBuf {
     let interpreter = PathBuf::from(std::env::var_os(VARIABLE).unwrap_or_default());

@@ -48,7 +48,7 @@ pub const SLOW_KINDS: [&str; 4] = ["cp", "sha256sum", "dd", "python-mmap"];
 /// The kind that needs safetensors files.
 pub const SAFETENSORS: &str = "safetensors";
 
-/// How often [`Reader::wait`] waits for a reader that uses processor time. One that never ends must fail its test.
+/// How often [`Reader::wait`] waits for a reader that uses CPU time. A reader that never exits must fail its test.
 const MAX_WAITS: u32 = 5;
 
 /// Result of a reader. The strings are its standard error.
@@ -162,11 +162,13 @@ impl ReaderCommand {
         } else {
             user::command(&self.program)
         };
+
         if let Some(title) = &self.title {
             command.arg0(title);
         }
         command.args(&self.arguments).args(targets.into_iter().map(ToString::to_string));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+
         Ok(Reader { process: Process::spawn(&mut command)?, name: self.arguments.join(" ") })
     }
 
@@ -207,8 +209,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Waits until the reader ends. Returns an error if it uses no processor time for `limit`: it is held or hangs. On a
-    /// busy machine, many readers may take longer than that, but at most [`MAX_WAITS`] times as long.
+    /// Waits until the reader exits. Returns an error if it uses no CPU time for `limit`, because then it is held or
+    /// hangs. On a busy machine, many readers may take longer than `limit`, but at most [`MAX_WAITS`] times as long.
     pub fn wait(mut self, limit: Duration) -> anyhow::Result<Outcome> {
         let (mut ticks, mut waits) = (self.process.cpu_ticks()?, 0);
         let status = loop {
@@ -219,11 +221,13 @@ impl Reader {
                 break ended.with_context(|| format!("reader {}", self.name))?;
             }
         };
+
         let mut report = String::new();
         // A reader prints a few lines, which fit into the pipe.
         let mut pipe = self.process.child().stderr.take().context("the reader's standard error")?;
         pipe.read_to_string(&mut report).context("read the reader's standard error")?;
         let report = report.trim().to_owned();
+
         Ok(match status.code() {
             Some(0) => Outcome::Correct,
             Some(1) => Outcome::WrongByte(report),

@@ -75,6 +75,7 @@ impl ReaderLoad {
 
         let agent = adapt(site.agent()).spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
+
         let mut readers = Vec::new();
         for (moment, kind, seed) in self.schedule() {
             let targets = if kind == SAFETENSORS { &targets[safetensors..] } else { &targets[..] };
@@ -89,6 +90,7 @@ impl ReaderLoad {
             site.wait_sent_percent(moment, TIMEOUT)?;
             readers.push((format!("{kind} from {moment} % on, seed {seed}"), reading.spawn(targets)?));
         }
+
         let outcomes = readers
             .into_iter()
             .map(|(name, reader)| {

@@ -22,10 +22,12 @@ pub fn write_safetensors(path: &Path, seed: u64, tensors: usize, bytes: usize) -
         header.insert(format!("layers.{tensor:03}.weight"), entry);
     }
     let header = serde_json::to_vec(&header)?;
+
     let file = File::create(path).with_context(|| format!("make {}", path.display()))?;
     let mut file = BufWriter::new(file);
     file.write_all(&(header.len() as u64).to_le_bytes())?;
     file.write_all(&header)?;
+
     let mut tensor = vec![0; bytes];
     for index in 0..tensors {
         Content::Synthetic(seed).fill((index * bytes) as u64, &mut tensor)?;

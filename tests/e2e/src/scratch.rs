@@ -93,6 +93,7 @@ impl Scratch {
         let directory = temporary()?;
         let point = directory.path().join("mnt");
         std::fs::create_dir(&point).context("make the mount point")?;
+
         // Another file system with the same UUID may still be mounted.
         let options = if file_system == FileSystem::Xfs { "loop,nouuid" } else { "loop" };
         run(Command::new("mount").args(["-t", file_system.name(), "-o", options]).args([image, &point]))?;
@@ -102,6 +103,7 @@ impl Scratch {
     fn create(directory: TempDir, file_system: FileSystem, bytes: u64) -> anyhow::Result<Self> {
         let point = directory.path().join("mnt");
         std::fs::create_dir(&point).context("make the mount point")?;
+
         let name = file_system.name();
         let mut command = Command::new("mount");
         if file_system.needs_device() {
@@ -117,6 +119,7 @@ impl Scratch {
             let huge = if is_huge { ",huge=within_size" } else { "" };
             command.args(["-t", name, "-o", &format!("size={bytes}{huge}"), name]);
         }
+
         run(command.arg(&point))?;
         Ok(Self { mount: Some(MountGuard { point }), directory })
     }
@@ -178,15 +181,17 @@ pub fn unshare_mount_namespace() -> anyhow::Result<()> {
     if DONE.get() {
         return Ok(());
     }
+
     unshare(CloneFlags::CLONE_NEWNS)
         .context("cannot create a mount namespace; run the end-to-end tests as root")?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .context("make the mounts private")?;
+
     DONE.set(true);
     Ok(())
 }
 
-/// Leaves no place for the kernel lock to the agents that this thread starts, on any kernel.
+/// Hides the BPF file system, so that the agents that this thread starts cannot use the kernel lock on any kernel.
 pub fn hide_bpf_file_system() -> anyhow::Result<()> {
     unshare_mount_namespace()?;
     run(Command::new("mount").args(["-t", "tmpfs", "none", "/sys/fs/bpf"]))
@@ -195,6 +200,7 @@ pub fn hide_bpf_file_system() -> anyhow::Result<()> {
 fn temporary() -> anyhow::Result<TempDir> {
     static CLEANUP: Once = Once::new();
     CLEANUP.call_once(remove_abandoned);
+
     let prefix = format!("{PREFIX}{}-", std::process::id());
     tempfile::Builder::new().prefix(&prefix).tempdir().context("make a scratch directory")
 }
@@ -211,8 +217,10 @@ fn remove_abandoned() {
     }
 }
 
-/// Unmounts a file system as soon as it is free. A process that ends closes its files last, and one that another test starts
-/// has the descriptors of all tests until it executes its program.
+/// Unmounts a file system, and retries while it is busy.
+///
+/// An exiting process closes its files last. A process that another test starts holds the descriptors of all tests
+/// until it executes its program.
 pub fn unmount(point: &Path) -> anyhow::Result<()> {
     eventually(|| run(Command::new("umount").arg(point)))
 }

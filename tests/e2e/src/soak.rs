@@ -2,11 +2,11 @@
 //!
 //! - `tests/recovery/crash_storm.rs` kills the agent many times during one load.
 //! - `tests/recovery/node_week.rs` starts, stops, kills and resets the containers of a node.
-//! - The soak test ([`run`]) loads random models under faults, kills, restarts and evictions. It runs one plan, or step,
-//!   after the other: `ossc-soak` for hours, `tests/recovery/soak.rs` for half a minute. A failure is reported with the seed and
-//!   the number of the step, and `--step` repeats that step alone.
+//! - The soak test ([`run`]) loads random models under faults, kills, restarts and evictions. It runs one plan, or
+//!   step, after the other: `ossc-soak` for hours, `tests/recovery/soak.rs` for half a minute. A failure is reported
+//!   with the seed and the number of the step, and `--step` repeats that step alone.
 //!
-//! A seed determines everything except timing. The driver asserts this, and 5 and 6 only outside of containers:
+//! A seed determines everything except timing. The driver asserts the following (5 and 6 only outside of containers):
 //!
 //! 1. No reader sees a wrong byte. If only agents and keepers are killed, no reader gets an errno either. Where a
 //!    container stops without a keeper service, its readers may get errors.
@@ -137,8 +137,10 @@ impl fmt::Display for SoakStats {
     }
 }
 
-/// Runs steps until the time is over. `report` gets one text for each step; for a failed one, it has the options that
-/// repeat the step. A failure does not end the soak test. The error at the end has the number of failures.
+/// Runs steps until the time is over, and calls `report` with one message for each step.
+///
+/// The message of a failed step includes the options that repeat it. A failure does not end the soak test; the error at
+/// the end states the number of failures.
 pub fn run(config: &Config, mut report: impl FnMut(&str)) -> anyhow::Result<SoakStats> {
     let (began, before) = (Instant::now(), checks::ProcessResources::current()?);
     let (mut sum, mut failed) = (SoakStats::default(), 0);
@@ -149,6 +151,7 @@ pub fn run(config: &Config, mut report: impl FnMut(&str)) -> anyhow::Result<Soak
         let outcome = run_step(&plan, &config.reader, &mut figures);
         figures.longest_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         sum.add(&figures);
+
         let seed = config.seed;
         match outcome {
             Ok(()) => report(&format!("step {number}: ok, {} ms: {plan}", figures.longest_ms)),
@@ -159,11 +162,13 @@ pub fn run(config: &Config, mut report: impl FnMut(&str)) -> anyhow::Result<Soak
                 ));
             }
         }
+
         number += 1;
         if config.step.is_some() || began.elapsed() >= config.time {
             break;
         }
     }
+
     if config.owns_process {
         before.wait_released()?;
     }

@@ -32,9 +32,11 @@ pub fn exchange(port: SocketAddr, request: &[u8]) -> anyhow::Result<(u16, String
     let mut stream = TcpStream::connect(port)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(request)?;
+
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply)?;
     let reply = String::from_utf8(reply).context("the response is not valid UTF-8")?;
+
     let (head, body) = reply.split_once("\r\n\r\n").with_context(|| format!("no response: {reply:?}"))?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("no status")?;
     Ok((status, head.to_owned(), body.to_owned()))
@@ -57,6 +59,7 @@ pub fn status(port: SocketAddr) -> anyhow::Result<Value> {
 pub fn metrics(port: SocketAddr) -> anyhow::Result<BTreeMap<String, f64>> {
     let text = get(port, "/metrics")?;
     ensure!(text.ends_with("# EOF\n"), "the metrics are truncated: {text}");
+
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     samples
         .map(|line| {
@@ -101,9 +104,11 @@ pub fn render_url(url: &str, home: &Path) -> anyhow::Result<String> {
         .stderr(Stdio::null());
     let mut browser =
         Process::spawn(&mut command).context("cannot start chromium: install it with `cargo xtask setup`")?;
+
     let mut page = String::new();
     let mut output = browser.child().stdout.take().context("the browser's output")?;
     output.read_to_string(&mut page)?;
+
     let status = browser.wait(TIMEOUT)?;
     ensure!(status.success(), "the browser exited with {status}: {page}");
     Ok(page)

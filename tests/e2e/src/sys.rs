@@ -78,6 +78,7 @@ impl Mapping {
         // SAFETY: no address is given, so the kernel uses a free address range.
         let start = unsafe { mmap_anonymous(None, length, writable, shared) }?;
         let between = Mapping { start, length };
+
         // SAFETY: the child only copies bytes and exits. This needs no lock or allocation, which could deadlock after a
         // fork of a process with several threads.
         let child = Errno::result(unsafe { libc::fork() })?;
@@ -116,15 +117,16 @@ pub fn preadv2(file: &File, buffers: &mut [IoSliceMut<'_>], offset: i64, flags: 
     usize::try_from(Errno::result(got)?).map_err(|_| Errno::EINVAL)
 }
 
-/// The kernel kills the command's process when the thread that started it ends, so that a killed test leaves no process
-/// behind.
+/// Makes the kernel kill the command's process when the thread that started it exits, so that a killed test leaves no
+/// process behind.
 pub fn die_with_parent(command: &mut Command) -> &mut Command {
     // SAFETY: between fork and exec the closure makes one system call, prctl(2), and allocates nothing.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) }
 }
 
 /// Runs the command as this user and group. Its process keeps root's capabilities until execve(2), which drops them
-/// (capabilities(7), `SECBIT_NO_SETUID_FIXUP`). Call it before [`die_with_parent`], whose effect a change of the user ends.
+/// (capabilities(7), `SECBIT_NO_SETUID_FIXUP`). Call it before [`die_with_parent`], because a change of the user clears
+/// the parent-death signal.
 pub fn change_user(command: &mut Command, id: u32) -> &mut Command {
     let set_securebits = |bits: libc::c_int| {
         // SAFETY: the call takes two integers and touches no memory of this process.
@@ -160,9 +162,11 @@ pub fn mount_view(command: &mut Command, view: OpenView) -> &mut Command {
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, c"/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
         let working_dir = open(c".", OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        // Relative paths go on to name what the tmpfs covers.
+
+        // Relative paths still resolve to the files that the tmpfs covers.
         chdir(&*view.closed)?;
         mount(Some(c"tmpfs"), &*view.closed, Some(c"tmpfs"), MsFlags::empty(), Some(c"mode=755"))?;
+
         let mask = umask(Mode::empty());
         for directory in &view.directories {
             match mkdir(&**directory, Mode::from_bits_truncate(0o755)) {
@@ -171,6 +175,7 @@ pub fn mount_view(command: &mut Command, view: OpenView) -> &mut Command {
             }
         }
         umask(mask);
+
         for (source, point) in &view.binds {
             mount(Some(&**source), &**point, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
         }
@@ -191,6 +196,7 @@ pub fn pass_fds<'c>(command: &'c mut Command, descriptors: &[impl AsFd]) -> Resu
         Ok(unsafe { OwnedFd::from_raw_fd(number) })
     });
     let high: Vec<OwnedFd> = high.collect::<Result<_, Errno>>()?;
+
     let place = move || {
         for (fd, number) in high.iter().zip(3..) {
             // SAFETY: dup2(2) takes two integers. A descriptor that it replaces belongs only to this child.
@@ -286,6 +292,7 @@ impl Ring {
                 return Err(Errno::ENOSPC);
             }
         }
+
         let mut left = reads.len();
         while left > 0 {
             match self.ring.submit_and_wait(1) {

@@ -42,6 +42,7 @@ pub fn count_syscalls(
 ) -> anyhow::Result<BTreeMap<String, usize>> {
     let (mut strace, output) = attach(process, &[format!("trace={}", calls.join(","))])?;
     work()?;
+
     let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for event in detach(&mut strace, &output)? {
         let (thread, line) = event
@@ -70,6 +71,7 @@ fn attach(process: Pid, what: &[String]) -> anyhow::Result<(Process, EventLog)> 
     command.args(["-p", &process.to_string()]).stdin(Stdio::null()).stderr(Stdio::piped());
     let mut strace =
         Process::spawn(&mut command).context("cannot start strace: install it with `cargo xtask setup`")?;
+
     let output = EventLog::read_from(strace.child().stderr.take().context("the output of strace")?);
     output.wait_for(ATTACHED, TIMEOUT, |event| event.line().contains(ATTACHED))?;
     Ok((strace, output))
@@ -98,8 +100,10 @@ impl SyscallBreakpoint {
         while !is_over() && self.output.wait_for(STOPPED, POLL_INTERVAL, is_stop).is_err() {
             ensure!(self.strace.is_running()?, "strace has exited:\n{}", text(&self.output.snapshot()));
         }
+
         let output = detach(&mut self.strace, &self.output)?;
         let Some(stop) = output.iter().find(|event| is_stop(event)) else { return Ok(None) };
+
         // strace names the thread only if it traces several.
         let Some(rest) = stop.line().strip_prefix("[pid") else { return Ok(Some(self.process)) };
         let thread = rest.split_once(']').and_then(|(number, _)| number.trim().parse().ok());
@@ -125,21 +129,21 @@ impl SyscallDelay {
     }
 }
 
-/// Words that start a program in which this system call fails with `errno`, from the `nth` call of each thread on.
+/// A command prefix that makes this system call fail with `errno`, from the `nth` call of each thread on.
 #[must_use]
 pub fn failing_syscall(call: &str, errno: &str, nth: usize) -> [String; 7] {
     let fault = format!("inject={call}:error={errno}:when={nth}+");
     ["strace", "-f", "-qq", "-o", "/dev/null", "-e", &fault].map(str::to_owned)
 }
 
-/// Words that start a program in which each pread(2) of `file` waits until its [`tracer`] is killed. A fanotify group
+/// A command prefix that makes each pread(2) of `file` wait until its [`tracer`] is killed. A fanotify group
 /// cannot do this, because the agent's descriptors of model files cause no events.
 pub fn held_reads(file: &Path) -> anyhow::Result<[String; 10]> {
     // Longer than any test waits.
     slow_reads(file, 2 * TIMEOUT)
 }
 
-/// Words that start a program in which each pread(2) of `file` takes this long.
+/// A command prefix that makes each pread(2) of `file` take this long.
 pub fn slow_reads(file: &Path, time: Duration) -> anyhow::Result<[String; 10]> {
     let file = file.to_str().context("a path in UTF-8")?;
     let delay = format!("inject=pread64:delay_enter={}ms", time.as_millis());

@@ -6,14 +6,16 @@ use crate::agent::{AgentOutput, REQUEST_STALLED};
 use crate::events::named;
 use crate::origin::Origin;
 
-/// Most loads of one test.
+/// Maximum number of loads that one test runs.
 const ATTEMPTS: usize = 10;
 
-/// The agents of a load, which have logged at the level `debug`, and the result of the check of its traffic.
+/// The output of a load's agents, logged at level `debug`, and the result of checking the load's traffic.
 pub type Load = (Vec<AgentOutput>, anyhow::Result<()>);
 
-/// Runs a load until its traffic is right, or wrong without a stalled request. A busy machine delays a response at times, and
-/// the agent requests its bytes again on other connections, or from a peer: such a load proves nothing. Every other error ends the test.
+/// Retries a load while its traffic check fails and a request stalled.
+///
+/// A busy machine sometimes delays a response, and the agent then requests the same bytes on other connections or from
+/// a peer. Such a load proves nothing. Any other error fails the test.
 pub fn repeat_after_stalls(load: impl Fn() -> anyhow::Result<Load>) -> anyhow::Result<()> {
     let mut last = anyhow!("no load");
     for _ in 0..ATTEMPTS {

@@ -1,7 +1,7 @@
 //! Runs readers as an ordinary user without capabilities, as pods and services do.
 //!
-//! The tests run as root, who may do what real readers may not, and whom the agent may inspect more easily. So every program
-//! that reads a model is started through this module, unless its test is about root. The user changes before execve(2): a
+//! The tests run as root, who may do what real readers may not, and whom the agent may inspect more easily. So this
+//! module starts every program that reads a model, unless its test is about root. The user changes before execve(2): a
 //! process that changes it later is not dumpable, and its files in /proc belong to root (proc_pid(5)).
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::sys::{self, OpenView};
 
 /// User and group `nobody`.
 pub const ID: u32 = 65534;
-/// Words in front of a command line that root starts, such as the PROGRAM of an agent, to run it as this user.
+/// A prefix for a command line that root starts, such as the PROGRAM of an agent, to run it as this user.
 pub const SETPRIV: [&str; 5] =
     ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=keep"];
 
@@ -43,19 +43,23 @@ pub fn allow_writes(directory: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("change the mode of {}", directory.display()))
 }
 
-/// Lets every user in the command's process reach these directories, also below one that is closed, such as /root. The process
-/// then has a mount namespace in which the closed directory contains nothing else. No mode changes on the machine.
+/// Lets every user in the command's process reach these directories, even below a closed one such as /root.
+///
+/// The process runs in a mount namespace in which the closed directory contains nothing else. No file mode changes on
+/// the machine.
 pub fn expose(command: &mut Command, directories: &[PathBuf]) -> anyhow::Result<()> {
     let is_closed = |path: &&Path| fs::metadata(path).is_ok_and(|about| about.permissions().mode() & 1 == 0);
     let mut directories: Vec<_> = directories.iter().filter_map(|path| path.canonicalize().ok()).collect();
     directories.sort();
     directories.dedup_by(|later, earlier| later.starts_with(earlier));
+
     let mut below_closed = BTreeMap::<&Path, Vec<&Path>>::new();
     for directory in &directories {
         if let Some(closed) = directory.ancestors().skip(1).filter(is_closed).last() {
             below_closed.entry(closed).or_default().push(directory);
         }
     }
+
     let text = |path: &Path| CString::new(path.as_os_str().as_bytes());
     for (closed, directories) in below_closed {
         let mut view = OpenView { closed: text(closed)?, directories: Vec::new(), binds: Vec::new() };

@@ -30,7 +30,7 @@ use self::cell::Cell;
 
 /// Environment variable that selects cells.
 const SELECTION: &str = "OSSC_TEST_CELLS";
-/// Cells that run at a time. A cell waits for about half of its time.
+/// Number of cells that run in parallel. A cell is idle for about half of its time.
 const PARALLEL_CELLS: usize = 4;
 
 #[test]
@@ -48,7 +48,7 @@ fn every_cell_keeps_the_promises_slow() -> anyhow::Result<()> {
     run(Cell::all())
 }
 
-/// Runs the selected ones of these cells, also after a failure.
+/// Runs those of `cells` that [`SELECTION`] selects, and continues after a failure.
 fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
     if let Ok(selection) = std::env::var(SELECTION) {
         cells.retain(|cell| selection.split(',').any(|entry| cell.has_values(entry)));
@@ -65,6 +65,7 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
     });
     let mut failed = failed.map_err(|_| anyhow!("a worker has panicked"))?.concat();
     failed.sort();
+
     let names = failed.join("\n");
     ensure!(
         failed.is_empty(),
@@ -80,6 +81,7 @@ fn passes(cell: Cell) -> bool {
     let began = Instant::now();
     let result =
         thread::spawn(move || history::play(cell)).join().unwrap_or_else(|_| Err(anyhow!("a panic")));
+
     match &result {
         Ok(()) => println!("ok {cell} in {:.1?}", began.elapsed()),
         Err(error) => println!("FAILED {cell} in {:.1?}: {error:#}\n", began.elapsed()),

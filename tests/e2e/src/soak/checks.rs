@@ -55,6 +55,7 @@ pub(super) fn processes_of(path: &Path) -> anyhow::Result<Vec<(Pid, bool)>> {
     for entry in fs::read_dir("/proc").context("list /proc")? {
         let entry = entry?;
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+
         // A process may have ended since the listing.
         let read = |name| fs::read(entry.path().join(name)).unwrap_or_default();
         let (arguments, environment) = (read("cmdline"), read("environ"));
@@ -74,6 +75,7 @@ pub(super) fn ensure_unmounted(path: &Path) -> anyhow::Result<()> {
     if let Some(mount) = mounts.lines().find(|line| line.contains(&path)) {
         bail!("still mounted: {mount}");
     }
+
     for device in fs::read_dir("/sys/block").context("the block devices")? {
         let device = device?.path();
         let backing = fs::read_to_string(device.join("loop/backing_file")).unwrap_or_default();

@@ -35,7 +35,7 @@ impl Containers {
         Ok(Self { service: None, run: Scratch::mounted(FileSystem::Tmpfs, 1 << 20)? })
     }
 
-    /// Words that run a program in a container.
+    /// A command prefix that runs a program in a container.
     fn wrapper(&self) -> Vec<String> {
         let words = UNSHARE.into_iter().chain(BIND_RUN).map(String::from);
         words.chain([self.run.path().display().to_string()]).collect()
@@ -66,6 +66,7 @@ impl Containers {
         let mut command = self.command("keeper")?;
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let log = self.service.insert(Process::spawn(&mut command)?).child().stderr.take();
+
         let socket = self.run.path().join("ossc/keeper.sock");
         eventually(|| fs::metadata(&socket).context("the keeper service does not listen"))?;
         log.context("the log of the keeper service")
@@ -74,6 +75,7 @@ impl Containers {
     /// Kills the keeper service, empties `/run` and hides incomplete files, as a boot does. No agent may run.
     pub(super) fn reset(&mut self, site: &TestNode) -> anyhow::Result<()> {
         self.service = None;
+
         // The last processes in the container may still remove their own entries.
         let links = self.run.path().join("ossc");
         eventually(|| {
@@ -95,6 +97,7 @@ pub(super) fn stop(container: &mut Agent, grace_period: Duration) -> anyhow::Res
     // The container may just have started.
     let first = eventually(|| child(outer, SUPERVISOR))?;
     kill(first, Signal::SIGTERM)?;
+
     // The container may end just before the signal.
     let is_killed = container.process().wait(grace_period).is_err() && kill(first, Signal::SIGKILL).is_ok();
     container.process().wait(TIMEOUT)?;

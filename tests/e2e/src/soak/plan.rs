@@ -114,6 +114,7 @@ impl Plan {
         };
         let files = (0..rng.u64(1..=MAX_FILES)).map(|file| random_file(&mut rng, seed, step, file)).collect();
         let faults = (0..rng.u8(..8).saturating_sub(4)).map(|_| random_fault(&mut rng)).collect();
+
         let mut actions = vec![Action::Start, Action::AwaitFiles];
         for _ in 0..rng.u64(..6) {
             actions.push(Action::Read(Duration::from_millis(rng.u64(20..MAX_PAUSE_MS))));
@@ -122,6 +123,7 @@ impl Plan {
                 action => actions.extend([action, Action::Start, Action::AwaitFiles]),
             }
         }
+
         let rate = rng.u64(RATES);
         actions.push(Action::Read(Duration::from_millis(rng.u64(..MAX_PAUSE_MS))));
         Self {
@@ -204,6 +206,7 @@ impl fmt::Display for Plan {
             self.readers.count
         )?;
         write!(f, "threads and connections {:?}, actions {:?}", self.connections, self.actions)?;
+
         let faults: Vec<_> = self.faults.iter().map(|(text, _)| text.as_str()).collect();
         if faults.is_empty() { Ok(()) } else { write!(f, ", faults {faults:?}") }
     }

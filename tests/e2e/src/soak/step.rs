@@ -1,4 +1,4 @@
-//! Carries out one plan on a test node, and makes the checks that `super` lists.
+//! Carries out one plan on a test node, and runs the checks that `super` lists.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Address of the server. No other test listens there, so its port is still free after an outage.
 const SERVER: ([u8; 4], u16) = ([127, 1, 35, 1], 0);
-/// Numbers of actions, of logs and of lines of each log that an error shows.
+/// Number of actions that an error shows.
 const SHOWN: (usize, usize, usize) = (24, 6, 40);
 
 /// A running step. The fields are dropped in this order: processes before their file systems.
@@ -81,10 +81,12 @@ pub fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::
         rng: fastrand::Rng::with_seed(plan.seed),
         logs: Vec::new(),
     };
+
     let outcome = step.run().with_context(|| step.history());
     step.figures.bytes += step.site.origin().bytes_sent();
     let logs = step.logs.iter().flat_map(EventLog::snapshot);
     step.figures.reported_failures += logs.filter(is_fetch_failure).count() as u64;
+
     drop(step);
     outcome?;
     ensure!(!place.exists(), "{} is still there", place.display());
@@ -97,6 +99,7 @@ impl Step<'_> {
             self.site.origin().server().faults().add(rule.clone());
             self.figures.faults += 1;
         }
+
         for action in &self.plan.actions {
             self.begun += 1;
             self.check_memory()?;
@@ -152,6 +155,7 @@ impl Step<'_> {
                 file.content = Content::Synthetic(seed);
                 self.site.origin().server().put(&file.key(), Object::synthetic(seed, file.size));
                 self.figures.replacements += 1;
+
                 // Readers of the old version end before an agent loads the new one.
                 self.finish_readers()?;
                 self.take_agent()?.hand_over()?;
@@ -201,6 +205,7 @@ impl Step<'_> {
             command = containers.supervised(command);
             self.has_outer_keeper = containers.has_service();
         }
+
         self.figures.agents += 1;
         self.logs.push(self.agent.insert(command.spawn()?).log().clone());
         Ok(())
@@ -218,6 +223,7 @@ impl Step<'_> {
             ensure!(ended.status.code().is_some_and(|code| code > exit::INTERNAL), "{}", ended.status);
             ensure!(ended.log.iter().any(Event::is_error), "an agent exited without an error in its log");
             self.figures.reported_failures += 1;
+
             if attempt == MAX_ATTEMPTS {
                 self.site.origin().server().faults().clear();
             }
@@ -242,6 +248,7 @@ impl Step<'_> {
             return Ok(());
         }
         self.figures.keeper_kills += 1;
+
         // Agent and keeper must not be killed together, which is the documented limit.
         eventually(|| {
             let is_over = self.count(ALL_COMPLETE) > 0 || self.count(KEEPER_RESTARTED) > before;
@@ -276,6 +283,7 @@ impl Step<'_> {
         let link = self.containers.as_ref().map(|containers| containers.link(&self.site)).transpose()?;
         let directory = link.clone().unwrap_or_else(|| self.site.model_dir());
         let targets: Vec<_> = self.files.iter().map(|file| file.target(&directory)).collect();
+
         while self.readers.len() < self.plan.readers.count && link.as_ref().is_none_or(|link| link.exists()) {
             let kind = self.rng.choice(&self.plan.readers.kinds).context("the plan has no kind of reader")?;
             let command = ReaderCommand::new(self.reader, kind).scratch(&self.site.scratch_dir());
@@ -339,7 +347,7 @@ impl Step<'_> {
         self.start()
     }
 
-    /// Makes the checks of a complete load, and stops its agent.
+    /// Checks a complete load, and stops its agent.
     fn finish_load(&mut self) -> anyhow::Result<()> {
         self.finish_readers()?;
         self.check_memory()?;
@@ -347,6 +355,7 @@ impl Step<'_> {
         for file in &self.files {
             file.target(&self.site.model_dir()).verify_file(file.size)?;
         }
+
         // An earlier version is deleted when the new one is recorded, which is after the load.
         let incoming = self.site.model_dir().join(".ossc/incoming");
         eventually(|| {
@@ -385,6 +394,7 @@ impl Step<'_> {
             ensure!(now <= most, "the agent has {now} descriptors after a complete load, more than {most}");
             Ok(now)
         })?;
+
         self.figures.descriptors = self.figures.descriptors.max(now);
         Ok(())
     }

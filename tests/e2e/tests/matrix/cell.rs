@@ -41,7 +41,7 @@ dimension! {
 }
 
 dimension! {
-    /// What has the model.
+    /// Where the model comes from.
     SourceKind {
         Bucket = "bucket",
         Hub = "hub",
@@ -73,7 +73,7 @@ dimension! {
 }
 
 dimension! {
-    /// What happens before and during the start. `history` has the steps.
+    /// What happens before and during the start. `history` implements the steps.
     History {
         First = "first",
         Second = "second",
@@ -92,7 +92,7 @@ dimension! {
 }
 
 dimension! {
-    /// The program behind `run` with a folder. Only the manual's table has others than an engine.
+    /// The program behind `run` with a folder. Only the manual's table uses programs other than an engine.
     Program {
         Engine = "engine",
         EngineWithoutLibrary = "engine-without-library",
@@ -127,6 +127,7 @@ impl Cell {
                 }
             }
         }
+
         cells.retain(|cell| cell.why_impossible().is_none());
         cells
     }
@@ -181,7 +182,7 @@ impl Cell {
         [self.entrance.name(), self.source.name(), self.place.name(), self.user.name(), self.history.name()]
     }
 
-    /// Whether it has all of these values, which slashes separate.
+    /// Whether the cell has all values of this slash-separated list.
     pub(super) fn has_values(self, values: &str) -> bool {
         values.split('/').all(|value| self.values().contains(&value) || value == self.program.name())
     }

@@ -16,10 +16,11 @@ use super::model::{TRAINER_FILE, Version};
 use super::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, retry};
 use super::volume::Mount;
 
-/// The program's reports: it has read the configuration and one shard; it has read the model or failed; so has its
-/// worker.
+/// The program reports that it has read the configuration and one shard.
 pub(super) const FIRST_SHARD_READ: &str = "first_shard_read";
+/// The program reports that it has read the model or failed.
 pub(super) const SERVER_DONE: &str = "serve_done";
+/// The program's worker reports that it has read the model or failed.
 const WORKER_DONE: &str = "worker_done";
 
 /// One start of the program.
@@ -66,6 +67,7 @@ fn options(node: &Node, cell: Cell) -> Vec<String> {
     let chooses_memory = cell.is_run();
     let in_memory =
         cell.place == Place::MemoryWithCopy || cell.place == Place::MemoryWithoutRoom && !chooses_memory;
+
     let options = [
         (true, "--log-format=json".to_owned()),
         // The probes change no byte, and would slow down the reads of all other cells.
@@ -85,11 +87,13 @@ fn options(node: &Node, cell: Cell) -> Vec<String> {
 fn program_command(node: &Node, cell: Cell, mount: Option<&Mount>) -> Command {
     let url = node.source.url();
     let folder = mount.map_or_else(|| node.model_dir().display().to_string(), Mount::target);
+
     let with = |user, words: &[&str]| {
         let mut command = node.command(user, words[0]);
         command.args(&words[1..]).env("FILES", Vec::from_iter(wanted_files(cell)).join(" "));
         command
     };
+
     let run = |model: &str| {
         let options = options(node, cell);
         let name = if matches!(cell.program, Program::Other | Program::OtherWithLibrary) {
@@ -100,6 +104,7 @@ fn program_command(node: &Node, cell: Cell, mount: Option<&Mount>) -> Command {
         let options = Vec::from_iter(options.iter().map(String::as_str));
         with(cell.user, &[&["ossc-agent", "run"], &options[..], &[name, "serve", model]].concat())
     };
+
     let download = |target: &str| {
         // Only the last line of a complete download names the folder.
         let script = r#"lines=$(ossc-agent download --json --log-format=json "$0" "$1")
@@ -185,13 +190,14 @@ impl<'a> Start<'a> {
     /// Waits for a report of the program. Returns `None` if the start has ended without it.
     pub(super) fn wait_for_report(&mut self, name: &str) -> anyhow::Result<Option<Event>> {
         let found = self.wait(name, |start| find(&start.program.as_ref()?.output, name))?;
+
         // The thread that reads the reports may not have the last one yet.
         let late =
             |program: &Running| program.output.wait_for(name, TIME_LIMIT, |line| line.name() == name).ok();
         Ok(found.or_else(|| self.program.as_ref().and_then(late)))
     }
 
-    /// Has the server start its worker, and returns the report of that.
+    /// Tells the server to start its worker, and returns the worker's report.
     pub(super) fn run_worker(&mut self) -> anyhow::Result<Option<Event>> {
         let input = self.program.as_mut().and_then(|program| program.process.child().stdin.as_mut());
         input.context("no program runs")?.write_all(b"\n")?;
@@ -219,8 +225,7 @@ impl<'a> Start<'a> {
                 daemon.process.signal(Signal::SIGTERM)?;
                 has_succeeded = daemon.process.wait(TIME_LIMIT)?.success();
             } else if self.cell.entrance == Entrance::Volume {
-                // After SIGTERM, the keeper of an incomplete copy waits for the next driver. The pod's end takes it
-                // along.
+                // After SIGTERM, the keeper of an incomplete copy waits for the next driver. It dies with the pod.
                 self.node.kill("")?;
             } else {
                 daemon.process.signal(Signal::SIGINT)?;

@@ -28,6 +28,7 @@ pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
     if cell.place == Place::MemoryWithoutRoom {
         node.fill_disk()?;
     }
+
     let oracle = Oracle::new(&node);
     oracle.note(Play { cell, row, node: &node, oracle: &oracle }.run());
     oracle.verdict()
@@ -41,6 +42,7 @@ impl Play<'_> {
         if self.row.outcome == Outcome::NotServed {
             return self.unserved_start();
         }
+
         match cell.history {
             History::First => self.first_start(),
             History::Second => {
@@ -69,12 +71,14 @@ impl Play<'_> {
             }
             History::Outage => {
                 self.whole_start(cell, One, &[])?;
+
                 // `--copy-dir` does not replace a registry with compressed layers (docs/reference/sources.md).
                 let needs_registry = cell.has_copy_dir() && cell.source == SourceKind::Modelcar;
                 if cell.has_copy_dir() && !needs_registry {
                     self.node.empty_memory()?;
                 }
                 source.cause(Trouble::Down)?;
+
                 // `download` into a directory promises the source's version, which nobody knows during an outage.
                 let starts_on_copy = self.has_copy()
                     && cell.entrance != Entrance::Download
@@ -113,7 +117,7 @@ impl Play<'_> {
         }
     }
 
-    /// Whether the node has the model when the program has ended.
+    /// Whether the model stays on the node after the program exits.
     fn has_copy(&self) -> bool {
         self.cell.place != Place::MemoryWithoutRoom
             || matches!(self.cell.entrance, Entrance::Service | Entrance::Volume)
@@ -131,8 +135,10 @@ impl Play<'_> {
     fn serve(&self, start: &mut Start<'_>, version: Version) -> anyhow::Result<()> {
         let (cell, report) = (start.cell, start.wait_for_report(SERVER_DONE)?);
         let folder = self.oracle.reading(cell, report, Expected::Model(version))?.context("no folder")?;
+
         // `verify` counts an evicted file as incomplete, and a file may expire at any moment.
         self.oracle.whole_model(cell, &folder, self.has_copy() && cell.history != History::ExpiredFile);
+
         if cell.has_copy_dir() && matches!(cell.history, History::First | History::Outage) {
             start.wait("the copy", |start| start.log().contains("disk_copy_completed").then_some(()))?;
         }
@@ -144,18 +150,19 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Has the late worker read this version, and ends the start.
+    /// Makes the late worker read this version, and ends the start.
     fn finish(&self, mut start: Start<'_>, version: Version) -> anyhow::Result<()> {
         let read = start
             .run_worker()
             .and_then(|report| self.oracle.reading(start.cell, report, Expected::Model(version)));
         let has_succeeded = start.end()?;
+
         read.context("the worker")?;
         ensure!(has_succeeded, "the program has its model, but the start has ended with an error");
         Ok(())
     }
 
-    /// A start that gets this version, and fetches none of the shards that are `here`.
+    /// Runs a start that must read this version, and must fetch none of the shards that are already `here`.
     fn whole_start(&self, cell: Cell, version: Version, here: &[&str]) -> anyhow::Result<()> {
         let mut start = Start::begin(self.node, cell)?;
         self.serve(&mut start, version)?;
@@ -170,7 +177,7 @@ impl Play<'_> {
         self.conclude(start, expected).with_context(|| format!("with {:?}", self.cell.history))
     }
 
-    /// Judges what the program of a start gets, and ends it.
+    /// Checks what the program of a start reads, and ends the start.
     fn conclude(&self, mut start: Start<'_>, expected: Expected) -> anyhow::Result<()> {
         let report = start.wait_for_report(SERVER_DONE)?;
         if self.oracle.reading(self.cell, report, expected)?.is_some() {
@@ -187,6 +194,7 @@ impl Play<'_> {
         let has_gate = cell.user == User::Root && !(cell.is_run() && cell.place == Place::MemoryWithoutRoom);
         let mut start = Start::begin(self.node, cell)?;
         let mut report = start.wait_for_report(SERVER_DONE)?;
+
         if has_gate && report.as_ref().is_some_and(|report| report.str_field("error").is_empty()) {
             self.oracle.logged(&start, "the source is damaged")?;
             report = start.run_worker()?;
@@ -229,12 +237,14 @@ impl Play<'_> {
         if start.wait("a request for the last byte", |_| hold.is_reached().then_some(()))?.is_none() {
             self.oracle.reading(self.cell, start.report(SERVER_DONE)?, Expected::Model(Version::One))?;
         }
+
         let is_at_once = matches!(self.row.outcome, Outcome::Served { is_at_once: true, .. });
         if is_at_once {
             start
                 .wait_for_report(FIRST_SHARD_READ)?
                 .context("the manual has a start at once, but it has ended")?;
         }
+
         Ok((start, hold, is_at_once))
     }
 
@@ -247,6 +257,7 @@ impl Play<'_> {
             "the manual has a start after the download, but the program has a shard"
         );
         drop(hold);
+
         self.serve(&mut start, Version::One)?;
         self.oracle.note(waiting_status.and_then(|status| self.oracle.awaited_load(status)));
         if let (Some(report), Outcome::Served { is_in_memory, folder, .. }) =
@@ -262,13 +273,15 @@ impl Play<'_> {
     fn interrupted_start(&self) -> anyhow::Result<()> {
         let (cell, (start, hold, _)) = (self.cell, self.held_start()?);
         retry(TIME_LIMIT, || self.expect_first_shards())?;
+
         let is_ended = if cell.history == History::Cancel {
             self.oracle.cancel(cell)?
         } else {
-            // A keeper holds readers for the next agent. The end of a container takes both along, and the program.
+            // A keeper holds readers for the next agent. When a container exits, both die, and so does the program.
             self.node.kill(if cell.user == User::Root { "" } else { "ossc" }).map(|()| true)?
         };
         drop(hold);
+
         // The client of a hub fetches the rest itself, unless it has been killed, too.
         let has_client = cell.has_hub_locks() && (cell.user != User::Root || cell.history == History::Cancel);
         let expected = match cell.entrance {
@@ -284,6 +297,7 @@ impl Play<'_> {
             self.oracle.no_model(cell);
         }
         self.node.source.take_sent()?;
+
         // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays
         // (docs/reference/run.md).
         let is_in_memory = matches!(self.row.outcome, Outcome::Served { is_in_memory: true, .. });
@@ -307,6 +321,7 @@ impl Play<'_> {
             }
             return Ok(());
         }
+
         let status = self.oracle.status_of_running_load(self.cell)?;
         let files = status["files"].as_array().into_iter().flatten();
         let complete = files
@@ -315,7 +330,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Puts the model where the entrance of the cell looks for it: by a neighbouring entrance, or as the build of an
+    /// Puts the model where the cell's entrance looks for it: through a neighbouring entrance, or as the build of an
     /// image does.
     fn make_copy(&self) -> anyhow::Result<()> {
         let (cell, node) = (self.cell, self.node);
@@ -352,6 +367,7 @@ impl Play<'_> {
             (Entrance::DownloadCache, _) => (Entrance::RunUrl, cell.user),
             _ => (Entrance::DownloadCache, cell.user),
         };
+
         self.whole_start(Cell { entrance, user, place: Place::Disk, ..cell }, Version::One, &[])
     }
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use oss_server::synthetic;
 use serde_json::json;
 
-/// The second version changes the first and the last shard, so that a program can get a mix, and keeps the middle one.
+/// Version two changes the first and the last shard, so that a program could read a mix. The middle one is unchanged.
 pub(super) const SHARDS: [&str; 3] = [
     "model-00001-of-00003.safetensors",
     "model-00002-of-00003.safetensors",
@@ -15,7 +15,8 @@ pub(super) const SHARDS: [&str; 3] = [
 pub(super) const LAST_SHARD: &str = SHARDS[2];
 /// A file that no engine reads. An entrance that chooses the files for an engine leaves it out.
 pub(super) const TRAINER_FILE: &str = "checkpoint-500/optimizer.pt";
-/// Least size of a shard. ossc keeps files below 1 MiB on the disk, and a full disk has room for less than two shards.
+/// Minimum size of a shard. ossc keeps files below 1 MiB on the disk, and a full disk has room for less than two
+/// shards.
 pub(super) const SHARD_BYTES: usize = 2 << 20;
 
 /// A version of the model.
@@ -29,7 +30,7 @@ pub(super) enum Version {
 pub(super) struct File {
     pub(super) name: &'static str,
     pub(super) bytes: Vec<u8>,
-    /// What the program computes of the bytes.
+    /// The checksum that the program computes from the bytes.
     pub(super) crc32: u32,
     /// Modification time in seconds since 1970.
     pub(super) modified: u64,
@@ -52,6 +53,7 @@ fn files(version: u64) -> Vec<File> {
     let text = |name, version, value: serde_json::Value| file(name, version, value.to_string().into_bytes());
     let shard = |at: usize, version| file(SHARDS[at], version, safetensors(at, version));
     let tensors = json!({"layers.0": SHARDS[0], "layers.1": SHARDS[1], "layers.2": SHARDS[2]});
+
     vec![
         text("config.json", version, json!({"model_type": "llama", "version": version})),
         shard(0, version),
@@ -68,6 +70,7 @@ fn files(version: u64) -> Vec<File> {
 fn safetensors(at: usize, version: u64) -> Vec<u8> {
     let mut tensor = vec![0; SHARD_BYTES + at];
     synthetic::fill(synthetic::seed_of(SHARDS[at]) ^ version, 0, &mut tensor);
+
     let entry = json!({"dtype": "U8", "shape": [tensor.len()], "data_offsets": [0, tensor.len()]});
     let header = json!({format!("layers.{at}"): entry}).to_string();
     [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &tensor].concat()

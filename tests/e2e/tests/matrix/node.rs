@@ -19,18 +19,18 @@ use super::cell::{SourceKind, User};
 use super::source::Source;
 use crate::MIB;
 
-/// The time within which a program has its model or an error. Only a start that hangs reaches it.
+/// The time within which a program must read its model or fail. Only a start that hangs reaches it.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
-/// Environment variable with another folder `ossc_agent` than that of this tree, for the agent of another release.
+/// Environment variable that names another `ossc_agent` folder than this tree's, to test another release's agent.
 const PACKAGE_VARIABLE: &str = "OSSC_TEST_PYTHON_PACKAGE";
 /// The Python package, with the programs in `bin`, as `pip install --target` leaves it.
 const SITE: &str = "/run/site";
 pub(super) const CONNECTOR_LIBRARY: &str = "/run/site/libossc_preload.so";
-/// What a full disk has left for placeholders and small files.
+/// Free bytes that a full disk leaves for placeholders and small files.
 const ROOM_OF_FULL_DISK: u64 = 3 * MIB;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A machine with a source. The thread that has created it must use and drop it.
+/// A machine with a source. The thread that creates it must use and drop it.
 pub(super) struct Node {
     pub(super) source: Source,
     machine: Isolated,
@@ -46,7 +46,7 @@ pub(super) struct Running {
     pub(super) log: EventLog,
 }
 
-/// A command that has ended.
+/// A command that has exited.
 pub(super) struct Ended {
     pub(super) status: ExitStatus,
     pub(super) output: String,
@@ -60,13 +60,16 @@ impl Node {
         let needed = [agent.parent().context("the agent has no folder")?.to_owned(), package.clone()];
         let machine = isolate(&[&python::directories()[..], &needed].concat())?;
         install(&agent, &package)?;
+
         let disk = Scratch::mounted(FileSystem::Ext4, 96 * MIB)?;
         let node = Self { source: Source::start(source)?, machine, disk, logs: Default::default() };
+
         for folder in [home(User::Ordinary), &node.models()] {
             fs::create_dir_all(folder)?;
             chown(folder, Some(user::ID), Some(user::ID))?;
         }
         fs::create_dir_all(home(User::Root))?;
+
         Ok(node)
     }
 
@@ -74,7 +77,7 @@ impl Node {
         self.disk.path()
     }
 
-    /// The folder on the disk that has all places of models.
+    /// The folder on the disk that contains all model directories and caches.
     pub(super) fn models(&self) -> PathBuf {
         self.disk().join("models")
     }
@@ -152,12 +155,15 @@ impl Node {
             Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
         let output = EventLog::read_from(process.child().stdout.take().context("no standard output")?);
         let log = EventLog::read_from(process.child().stderr.take().context("no standard error")?);
+
         let words = [command.get_program()].into_iter().chain(command.get_args());
         let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
         let mut logs = self.logs.borrow_mut();
-        // Of a command that is repeated until it succeeds, only the last try stays.
+
+        // If a command is retried until it succeeds, only the log of its last attempt is kept.
         logs.pop_if(|(earlier, _)| *earlier == line && command.get_args().any(|word| word == "--json"));
         logs.push((line, log.clone()));
+
         Ok(Running { process, output, log })
     }
 
@@ -175,7 +181,7 @@ impl Node {
         Vec::from_iter(self.logs.borrow().iter().map(describe)).join("\n")
     }
 
-    /// Kills the processes of this machine whose names begin with `start`, so that none sees the end of another.
+    /// Kills the processes of this machine whose names begin with `start`, so that none sees another exit.
     pub(super) fn kill(&self, start: &str) -> anyhow::Result<()> {
         self.machine.kill(start)
     }
@@ -223,6 +229,7 @@ fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     fs::write(site.join("ossc_agent-0.dist-info/METADATA"), "Name: ossc-agent\n")?;
     symlink(agent, site.join("bin/ossc-agent"))?;
     run(Command::new("cp").arg("-r").arg(package).arg(site.join("ossc_agent")))?;
+
     let script = format!("#!{} -B\n{}", python::interpreter()?.display(), include_str!("program.py"));
     fs::write(site.join("program.py"), script)?;
     fs::set_permissions(site.join("program.py"), Permissions::from_mode(0o755))?;

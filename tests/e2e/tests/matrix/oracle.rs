@@ -1,7 +1,7 @@
 //! The promises that each start keeps, whatever its entrance.
 //!
 //! 1. The program reads whole files of one version, the named one, or gets an error in time.
-//! 2. Nothing that is here is fetched again.
+//! 2. Nothing that is already on the node is fetched again.
 //! 3. `status`, its `--ready`, `cancel`, `verify` and `cache ls` agree with what the program sees.
 //!
 //! A first start also does what its row in the manual's table says.
@@ -23,10 +23,11 @@ use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
 use super::volume;
 
-/// Exit statuses of `verify` for a file that differs or is incomplete, and of a load that is absent, not ready or
-/// refuses.
+/// Exit status of `verify` for a file that differs.
 const DIFFERS: i32 = 7;
+/// Exit status of `verify` for a file that is incomplete.
 const INCOMPLETE: i32 = 8;
+/// Exit status for a load that is absent, is not ready, or refuses.
 const NOT_YET: i32 = 9;
 /// What ossc may read of a shard that it has: its header, or a byte that proves the key.
 const PROBE_BYTES: u64 = 128 << 10;
@@ -38,7 +39,7 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 pub(super) enum Expected {
     Model(Version),
     Error,
-    /// The client of a hub does without ossc what it can.
+    /// Either outcome is right: the client of a hub falls back to what it can do without ossc.
     ModelOrError(Version),
 }
 
@@ -106,6 +107,7 @@ impl<'a> Oracle<'a> {
             Folder::Volume => found.starts_with(volume::PODS),
         };
         ensure!(is_right, "the files are in {}, but the manual has {folder:?}", found.display());
+
         let is_on_disk =
             report.field("device").and_then(Value::as_u64) == Some(node.disk().metadata()?.dev());
         ensure!(
@@ -115,8 +117,8 @@ impl<'a> Oracle<'a> {
         Ok(())
     }
 
-    /// Judges what the source has sent since the last call. `here` are the shards that the node had, and others come
-    /// once.
+    /// Judges what the source has sent since the last call. It must not send the shards that were already `here`, and
+    /// must send the others only once.
     pub(super) fn traffic(&self, here: &[&str]) -> anyhow::Result<()> {
         for (shard, sent) in SHARDS.iter().zip(self.node.source.take_sent()?) {
             ensure!(
@@ -149,6 +151,7 @@ impl<'a> Oracle<'a> {
             Ok(serde_json::from_str::<Value>(&status.output)?)
         };
         let status = retry(REPORT_LIMIT, ask)?;
+
         let [ready, total] = ["ready", "total"].map(|field| status["bytes"][field].as_u64());
         ensure!(
             status["state"] == "loading" && ready < total,
@@ -164,9 +167,11 @@ impl<'a> Oracle<'a> {
         let ready =
             |state| Ok::<_, anyhow::Error>(self.ask_load(cell, &["status", "--ready", state])?.status.code());
         ensure!(ready("complete")? == Some(NOT_YET), "status --ready complete succeeds during the load");
+
         // A download is ready only at its end, also if the preloaded library serves its program.
         let visible = if is_agent && has_program { exit::OK } else { NOT_YET };
         ensure!(ready("visible")? == Some(visible), "status --ready visible does not end with {visible}");
+
         self.note(self.verify(cell, &[INCOMPLETE, exit::LOCAL], Duration::ZERO).context("during the load"));
         self.note(self.no_complete_entry(cell).context("during the load"));
         let mut wait = self.node.command(cell.user, "ossc-agent");
@@ -251,10 +256,12 @@ impl<'a> Oracle<'a> {
         let (url, has_folder) =
             (self.node.source.url(), cell.has_model_dir() || cell.entrance == Entrance::Volume);
         let model: &[&str] = if has_folder { &["--from", &url, "--model-dir", &folder] } else { &[&url] };
+
         // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next
         // start does.
         let options: &[_] =
             if cell.history == History::DamagedObject { &["--json", "--deep"] } else { &["--json"] };
+
         let ask = || self.node.ask(cell.user, &[&["verify"], options, model].concat());
         let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
         // The program can have its files before ossc has stored them.
@@ -264,6 +271,7 @@ impl<'a> Oracle<'a> {
                 .context("incomplete")
         };
         let ended = retry(limit, settled).or_else(|_| ask())?;
+
         if statuses.contains(&exit::OK) && cell.history != History::ExpiredFile && !ended.status.success() {
             let finding = first_finding(&ended.output);
             ensure!(finding.contains("whole in memory"), "verify has ended with {}: {finding}", ended.status);
@@ -293,7 +301,7 @@ impl<'a> Oracle<'a> {
     }
 }
 
-/// The versions that have the bytes which the program has read of each file.
+/// For each file, the versions whose bytes match those that the program read.
 fn versions(cell: Cell, report: &Event) -> Vec<(&'static str, Vec<Version>)> {
     let of_file = |name| {
         let sum = report.field("sums").and_then(|sums| sums[name].as_u64());

@@ -1,11 +1,11 @@
-//! Selects few cells that together have each pair of values.
+//! Selects a few cells that together cover every pair of values.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::cell::Cell;
 
-/// Each two values of a cell.
+/// All pairs of a cell's values.
 fn pairs(cell: Cell) -> impl Iterator<Item = [&'static str; 2]> {
     let values = cell.values();
     (0..values.len()).flat_map(move |first| (0..first).map(move |second| [values[first], values[second]]))

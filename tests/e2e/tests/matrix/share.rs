@@ -42,7 +42,7 @@ pub(super) struct Share {
     state: Arc<Mutex<State>>,
 }
 
-/// What the share has and does.
+/// The content of the share, its faults and its counters.
 pub(super) struct State {
     device: Arc<File>,
     pub(super) version: Version,
@@ -74,6 +74,7 @@ impl Share {
         let state =
             State { device: Arc::clone(&device), version: Version::One, error, is_truncated, held, sent };
         let share = Self { path: path.to_owned(), state: Arc::new(Mutex::new(state)) };
+
         let state = Arc::clone(&share.state);
         std::thread::spawn(move || {
             let mut buffer = vec![0; 64 << 10];
@@ -85,6 +86,7 @@ impl Share {
                 }
             }
         });
+
         Ok(share)
     }
 
@@ -104,7 +106,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The number of `length` bytes at an offset.
+/// Reads a little-endian integer of `length` bytes at `offset`.
 fn number(bytes: &[u8], offset: usize, length: usize) -> u64 {
     bytes[offset..offset + length].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
@@ -153,6 +155,7 @@ impl State {
             file.name == LAST_SHARD && (offset..offset + size).contains(&(file.bytes.len() - 1))
         };
         let is_held = request.opcode == READ && self.file(request.node).is_some_and(is_last_byte);
+
         match (request.opcode, &mut self.held) {
             (FORGET | BATCH_FORGET, _) | (INTERRUPT, None) => {}
             // Not even SIGKILL ends a process before its read has an answer.

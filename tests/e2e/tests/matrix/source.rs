@@ -21,10 +21,10 @@ use super::share::Share;
 
 /// Where a node mounts the share.
 pub(super) const SHARE_PATH: &str = "/run/share/name";
-/// Offset of the byte that a damaged object has inverted.
+/// Offset of the byte that is inverted in a damaged object.
 const DAMAGED_BYTE: u64 = 300_000;
 
-/// A source that has one version.
+/// A source that serves one version at a time.
 pub(super) struct Source {
     kind: SourceKind,
     version: std::cell::Cell<Version>,
@@ -54,7 +54,7 @@ pub(super) enum Hold<'a> {
 
 /// An object of a server.
 struct Stored {
-    /// The file that it has, or the first one of a layer.
+    /// The file that the object contains. For a layer, its first file.
     file: &'static str,
     key: String,
     object: Object,
@@ -76,6 +76,7 @@ impl Source {
                 serve(Config { public: true, hub, ..repository(Dialect::Registry) })?
             }
         };
+
         let source = Self { kind, version: Version::One.into(), backend };
         source.publish(Version::One).map(|()| source)
     }
@@ -122,6 +123,7 @@ impl Source {
                 return Ok(());
             }
         };
+
         server.faults().clear();
         let objects = self.objects()?;
         objects.iter().for_each(|stored| server.put(&stored.key, stored.object.clone()));
@@ -179,6 +181,7 @@ impl Source {
                 return Ok(SHARDS.iter().map(|name| sent.get(name).copied().unwrap_or(0)).collect());
             }
         };
+
         let sent = |name: &&str| {
             let key = self.object_of(name)?.key;
             Ok(server.log().bytes_sent(|entry| entry.key == key && entry.range.is_some()))
@@ -188,7 +191,7 @@ impl Source {
         sent
     }
 
-    /// The key at the server of the object that has this shard. That of a layer is its digest.
+    /// The server's key for the object that contains this shard. The key of a layer is its digest.
     pub(super) fn key_of(&self, shard: &str) -> anyhow::Result<String> {
         Ok(self.object_of(shard)?.key)
     }
@@ -202,6 +205,7 @@ impl Source {
         static FILES: LazyLock<[Vec<Stored>; 2]> = LazyLock::new(|| [Version::One, Version::Two].map(files));
         static LAYERS: LazyLock<[Option<Vec<Stored>>; 2]> =
             LazyLock::new(|| [Version::One, Version::Two].map(|version| layers(version).ok()));
+
         let version = self.version.get() as usize;
         let (prefix, objects) = match self.kind {
             SourceKind::Modelcar => ("", LAYERS[version].as_ref().context("cannot pack the layers")?),
@@ -255,6 +259,7 @@ fn layers(version: Version) -> anyhow::Result<Vec<Stored>> {
             header.set_mode(0o644);
             archive.append_data(&mut header, format!("{folder}/{name}"), *bytes)?;
         }
+
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(&archive.into_inner()?)?;
         let bytes = encoder.finish()?;
@@ -262,6 +267,7 @@ fn layers(version: Version) -> anyhow::Result<Vec<Stored>> {
             Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
         Ok(Stored { file: files[0].0, key, object: Object::bytes(bytes) })
     };
+
     let all = version.files().iter().map(|file| (file.name, &file.bytes[..]));
     let (shards, small): (Vec<_>, Vec<_>) = all.partition(|(name, _)| SHARDS.contains(name));
     let first = [layer("bin", &[("busybox", b"a shell")]), layer("models", &small)];

@@ -5,7 +5,7 @@ use anyhow::{Context, bail, ensure};
 use super::cell::{Cell, Entrance, History, Place, Program, SourceKind, User};
 
 const PAGE: &str = include_str!("../../../../docs/reference/run.md");
-/// The word of a column that fits each value.
+/// The entry of a column that matches every value.
 const ANY: &str = "any";
 
 /// A row of the table.
@@ -35,7 +35,7 @@ pub(super) enum Folder {
 }
 
 impl Row {
-    /// The first row that fits.
+    /// The first row that matches the cell.
     pub(super) fn of(cell: Cell) -> anyhow::Result<Self> {
         let fits = |row: &Self| {
             let has =
@@ -65,6 +65,7 @@ impl Row {
             ("never" | "without ossc", None) if message.is_some() => Outcome::NotServed,
             _ => bail!("neither a start with a folder, nor none with a message"),
         };
+
         Ok(Self { conditions: [command, source, user, place], outcome, message })
     }
 }
@@ -119,8 +120,10 @@ pub(super) fn examples() -> anyhow::Result<Vec<Cell>> {
             }
         }
     }
+
     for row in rows()? {
         ensure!(examples.iter().any(|(used, _)| *used == row), "this row decides no start: {row:?}");
     }
+
     Ok(examples.into_iter().map(|(_, cell)| cell).collect())
 }

@@ -1,4 +1,4 @@
-//! Stands for the kubelet: starts the CSI driver, and asks it for a volume.
+//! Mock kubelet: starts the CSI driver, and asks it for a volume.
 //!
 //! Methods and field numbers are those of csi.proto (github.com/container-storage-interface/spec). The API server
 //! answers each request with an error, because a volume does not depend on it.
@@ -68,6 +68,7 @@ impl Mount {
     pub(super) fn begin(node: &Node, cell: Cell) -> anyhow::Result<(Running, Self)> {
         let api_server = Server::start(Config { tls: true, ..Config::default() })?;
         api_server.faults().add(Rule::new(Fault::Document { status: 500, text: String::new() }));
+
         for folder in [PODS, "/run/kubelet/plugins_registry", SERVICE_ACCOUNT, CREDENTIALS] {
             fs::create_dir_all(folder)?;
         }
@@ -76,6 +77,7 @@ impl Mount {
         fs::write(format!("{SERVICE_ACCOUNT}/ca.crt"), api_server.ca_pem().context("no authority")?)?;
         fs::write(format!("{SERVICE_ACCOUNT}/token"), "token")?;
         let request = PublishRequest { target_path: target(pod.path()), ..write_settings(node, cell)? };
+
         let mut driver = node.command(User::Root, "ossc-agent");
         for (name, _) in node.source.variables() {
             driver.env_remove(name);
@@ -87,12 +89,13 @@ impl Mount {
         driver.env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
         let driver =
             node.spawn(driver.env("KUBERNETES_SERVICE_PORT", api_server.address().port().to_string()))?;
+
         let socket = retry(TIME_LIMIT, || Ok(UnixStream::connect(SOCKET)?))?;
         let call = std::thread::spawn(move || call(socket, "NodePublishVolume", &request));
         Ok((driver, Self { pod, call: Some(call), _api_server: api_server }))
     }
 
-    /// Whether the volume is mounted, once when the driver has answered.
+    /// Whether the volume is mounted. Returns `Some` only once, after the driver has answered.
     pub(super) fn answer(&mut self) -> Option<bool> {
         let call = self.call.take_if(|call| call.is_finished())?;
         Some(matches!(call.join(), Ok(Ok(true))))
@@ -133,6 +136,7 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<PublishRequest> {
     let is_address = |(name, _): &(&str, String)| name.ends_with("_ENDPOINT") || name.ends_with("_REGION");
     let (env, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         node.source.variables().into_iter().partition(is_address);
+
     let expire_time = u8::from(cell.history == History::ExpiredFile);
     let mut config =
         json!({"logFormat": "json", "observe": false, "warm": false, "expireTimeSec": expire_time});
@@ -140,6 +144,7 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<PublishRequest> {
         "name": "ossc", "kubeletDir": "/run/kubelet", "folder": node.models(), "config": config, "env": env,
         "endpoints": Vec::from_iter(node.source.endpoint()), "directories": [SHARE_PATH], "credentialsDir": CREDENTIALS,
     });
+
     let mut secrets = BTreeMap::new();
     let attributes = if cell.place == Place::MemoryWithCopy {
         config["from"] = node.source.url().into();
@@ -154,13 +159,14 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<PublishRequest> {
         let in_memory = (cell.place != Place::Disk).to_string();
         json!({"csi.storage.k8s.io/ephemeral": "true", "from": node.source.url(), "inMemory": in_memory})
     };
+
     fs::write(SETTINGS, settings.to_string())?;
     let volume_context = serde_json::from_value(attributes)?;
     Ok(PublishRequest { target_path: String::new(), readonly: true, secrets, volume_context })
 }
 
-/// Makes a call of gRPC. Returns whether it has succeeded, which only then has a message. The driver logs the reason of
-/// a failure.
+/// Makes a gRPC call, and returns whether it succeeded. Only a successful call returns a message. The driver logs the
+/// reason for a failure.
 fn call(mut socket: UnixStream, method: &str, request: &impl Message) -> anyhow::Result<bool> {
     let frame = |kind, flags, stream: u32, payload: &[u8]| {
         let length = payload.len().to_be_bytes();
@@ -170,6 +176,7 @@ fn call(mut socket: UnixStream, method: &str, request: &impl Message) -> anyhow:
     // POST, http, and a literal `:path`, by their indexes in the static table of HPACK (RFC 7541, appendix A).
     let headers = [&[0x83, 0x86, 0x04, u8::try_from(path.len())?], path.as_bytes()].concat();
     let body = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+
     socket.set_read_timeout(Some(TIME_LIMIT * 2))?;
     socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")?;
     let frames = [
