@@ -219,9 +219,8 @@ impl AgentCommand {
     /// Adds a PROGRAM that runs Python with these arguments as the ordinary user.
     pub fn engine<T: AsRef<OsStr>>(self, arguments: impl IntoIterator<Item = T>) -> anyhow::Result<Self> {
         let program = user::SETPRIV.map(OsString::from).into_iter().chain([python::interpreter()?]);
-        Ok(self
-            .with_python()
-            .command(program.chain(arguments.into_iter().map(|word| word.as_ref().to_owned()))))
+        let arguments = arguments.into_iter().map(|word| word.as_ref().to_owned());
+        Ok(self.with_python().command(program.chain(arguments)))
     }
 
     /// Starts the agent through another program, which changes its own limits or privileges and then executes the
@@ -250,7 +249,26 @@ impl AgentCommand {
     pub fn spawn(&self) -> anyhow::Result<Agent> {
         let binary = self.build.binary()?;
         let own_directory = binary.parent().map(Path::to_owned);
-        let mut command = if let Some((program, words)) = self.wrapper.split_first() {
+
+        let mut command = self.launcher(binary);
+        command.env_clear();
+        if self.has_engine {
+            user::expose(&mut command, &[python::directories(), Vec::from_iter(own_directory)].concat())?;
+        }
+        self.pass_inherited_fds(&mut command)?;
+        self.set_environment(&mut command);
+        self.add_arguments(&mut command);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
+        let mut process = Process::spawn(&mut command)?;
+        let log = process.child().stderr.take().context("the agent's standard error")?;
+        let output = process.child().stdout.take().context("the agent's standard output")?;
+        Ok(Agent { process, log: EventLog::read_from(log), output: EventLog::read_from(output) })
+    }
+
+    /// The command that executes `binary`, either directly or through a wrapper.
+    fn launcher(&self, binary: PathBuf) -> Command {
+        if let Some((program, words)) = self.wrapper.split_first() {
             let mut command = Command::new(program);
             command.args(words).arg(binary);
             command
@@ -261,17 +279,25 @@ impl AgentCommand {
             let mut command = Command::new("sh");
             command.args(["-c", "LISTEN_PID=$$ exec \"$0\" \"$@\""]).arg(binary);
             command
-        };
-        command.env_clear();
-        if self.has_engine {
-            user::expose(&mut command, &[python::directories(), Vec::from_iter(own_directory)].concat())?;
         }
-        if !self.inherited_fds.is_empty() {
-            let names: Vec<_> = self.inherited_fds.iter().map(|(name, _)| name.as_str()).collect();
-            command.env("LISTEN_FDS", names.len().to_string()).env("LISTEN_FDNAMES", names.join(":"));
-            let descriptors: Vec<_> = self.inherited_fds.iter().map(|(_, fd)| fd.as_ref()).collect();
-            sys::pass_fds(&mut command, &descriptors).context("descriptors of the service manager")?;
+    }
+
+    /// Passes the service manager's descriptors to the agent, if there are any.
+    fn pass_inherited_fds(&self, command: &mut Command) -> anyhow::Result<()> {
+        if self.inherited_fds.is_empty() {
+            return Ok(());
         }
+
+        let names: Vec<_> = self.inherited_fds.iter().map(|(name, _)| name.as_str()).collect();
+        command.env("LISTEN_FDS", names.len().to_string()).env("LISTEN_FDNAMES", names.join(":"));
+
+        let descriptors: Vec<_> = self.inherited_fds.iter().map(|(_, fd)| fd.as_ref()).collect();
+        sys::pass_fds(command, &descriptors).context("descriptors of the service manager")?;
+        Ok(())
+    }
+
+    /// Sets the working directory and the environment. The test's variables override the defaults.
+    fn set_environment(&self, command: &mut Command) {
         if let Some(path) = std::env::var_os("PATH") {
             command.env("PATH", path);
         }
@@ -285,6 +311,10 @@ impl AgentCommand {
             .env("AWS_EC2_METADATA_DISABLED", "true");
 
         command.envs(&self.environment);
+    }
+
+    /// Adds the subcommand, the flags and the PROGRAM.
+    fn add_arguments(&self, command: &mut Command) {
         command.args(self.subcommand).args(["--log-format", "json"]).args(&self.arguments);
         if !self.has_own_deadline && !self.arguments.iter().any(|argument| argument == TAKEOVER_DEADLINE_FLAG)
         {
@@ -293,11 +323,6 @@ impl AgentCommand {
         if !self.command.is_empty() {
             command.arg("--").args(&self.command);
         }
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = Process::spawn(&mut command)?;
-        let log = process.child().stderr.take().context("the agent's standard error")?;
-        let output = process.child().stdout.take().context("the agent's standard output")?;
-        Ok(Agent { process, log: EventLog::read_from(log), output: EventLog::read_from(output) })
     }
 
     /// Starts the agent and waits until it exits by itself.

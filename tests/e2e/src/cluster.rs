@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use oss_server::Config;
 
 use crate::agent::AgentCommand;
@@ -36,9 +36,10 @@ impl Cluster {
     pub fn new(nodes: u8, config: Config, files: Vec<ModelFile>) -> anyhow::Result<Self> {
         let disk = Scratch::mounted(FileSystem::Ext4, FILE_SYSTEM_BYTES)?;
         let origin = Origin::start(config, files)?;
-        let states = (0..nodes).map(|_| Scratch::directory()).collect::<anyhow::Result<_>>()?;
+        let state_dirs = (0..nodes).map(|_| Scratch::directory()).collect::<anyhow::Result<_>>()?;
         let (network, _reservation) = reserve_network()?;
-        let cluster = Self { disk, state_dirs: states, origin, network, _reservation };
+        let cluster = Self { disk, state_dirs, origin, network, _reservation };
+
         for node in 0..nodes {
             let directory = cluster.model_dir(node);
             std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
@@ -106,8 +107,14 @@ impl Cluster {
 fn reserve_network() -> anyhow::Result<([u8; 2], TcpListener)> {
     // Other programs use 127.0, and the servers of other tests 127.1 and those from 127.100 on. The choice is random,
     // because processes of the last cluster may still be exiting.
-    let candidates = (0..100).map(|_| [fastrand::u8(2..100), fastrand::u8(..)]);
-    let reserve = |[a, b]: [u8; 2]| TcpListener::bind((Ipv4Addr::new(127, a, b, RESERVATION_HOST), PORT));
-    let mut reserved = candidates.filter_map(|network| Some((network, reserve(network).ok()?)));
-    reserved.next().with_context(|| format!("port {PORT} is in use on all loopback addresses"))
+    for _ in 0..100 {
+        let second = fastrand::u8(2..100);
+        let third = fastrand::u8(..);
+        let address = Ipv4Addr::new(127, second, third, RESERVATION_HOST);
+        if let Ok(reservation) = TcpListener::bind((address, PORT)) {
+            return Ok(([second, third], reservation));
+        }
+    }
+
+    bail!("port {PORT} is in use on all loopback addresses")
 }

@@ -32,7 +32,9 @@ impl Collector {
     /// Starts a collector that answers each request with this status.
     pub fn start(status: &'static str) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let (address, shared) = (listener.local_addr()?, Arc::new(CollectorState::default()));
+        let address = listener.local_addr()?;
+        let shared = Arc::new(CollectorState::default());
+
         let state = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -65,14 +67,19 @@ impl Collector {
 impl Drop for Collector {
     fn drop(&mut self) {
         self.shared.is_stopping.store(true, Ordering::Release);
-        drop(TcpStream::connect(self.address));
-        drop(self.thread.take().map(JoinHandle::join));
+
+        // The connection wakes the thread from accept(2). A destructor cannot return errors.
+        TcpStream::connect(self.address).ok();
+        if let Some(thread) = self.thread.take() {
+            thread.join().ok();
+        }
     }
 }
 
 fn receive_export(stream: TcpStream, status: &str) -> anyhow::Result<ExportTraceServiceRequest> {
     let mut reader = BufReader::new(stream);
-    let (mut head, mut line) = (String::new(), String::new());
+    let mut head = String::new();
+    let mut line = String::new();
     while reader.read_line(&mut line)? > 2 {
         head.push_str(&line.to_ascii_lowercase());
         line.clear();

@@ -145,13 +145,13 @@ impl Target {
         let mut bytes = vec![0; CHUNK];
         let mut offset = 0;
         loop {
-            let got = file.read(&mut bytes).with_context(|| format!("read {}", self.path.display()))?;
-            if got == 0 {
+            let length = file.read(&mut bytes).with_context(|| format!("read {}", self.path.display()))?;
+            if length == 0 {
                 break;
             }
-            self.check(offset, bytes.get(..got).unwrap_or_default())
+            self.check(offset, bytes.get(..length).unwrap_or_default())
                 .with_context(|| format!("check {}", self.path.display()))?;
-            offset += got as u64;
+            offset += length as u64;
         }
 
         anyhow::ensure!(offset == size, "{} has {offset} bytes, not {size}", self.path.display());

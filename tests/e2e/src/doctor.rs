@@ -28,17 +28,17 @@ pub struct DoctorReport {
 }
 
 /// The command that checks the model of this node, with these arguments after `doctor`.
-pub fn command(site: &TestNode, arguments: &[&str]) -> anyhow::Result<Command> {
+pub fn command(node: &TestNode, arguments: &[&str]) -> anyhow::Result<Command> {
     let mut command = Command::new(Build::UnderTest.binary()?);
     command.arg("doctor").args(arguments).env_clear();
-    command.envs(site.origin().environment()).env("MODEL_DIR", site.model_dir());
+    command.envs(node.origin().environment()).env("MODEL_DIR", node.model_dir());
     Ok(command)
 }
 
 impl DoctorReport {
     /// Checks the model of this node, without measuring throughput.
-    pub fn run(site: &TestNode, arguments: &[&str]) -> anyhow::Result<Self> {
-        Self::from_command(command(site, &["--json", "--measure=0"])?.args(arguments))
+    pub fn run(node: &TestNode, arguments: &[&str]) -> anyhow::Result<Self> {
+        Self::from_command(command(node, &["--json", "--measure=0"])?.args(arguments))
     }
 
     /// Runs this command, which must print JSON.
@@ -89,8 +89,8 @@ const PROBLEMS: &[Problem] = &[
     Problem {
         name: "no space",
         file_system: FileSystem::Ext4,
-        set_up: |site| {
-            site.origin().server().put(&format!("{PREFIX}huge.bin"), Object::tiled(1, 64 << 30));
+        set_up: |node| {
+            node.origin().server().put(&format!("{PREFIX}huge.bin"), Object::tiled(1, 64 << 30));
         },
         arguments: &[],
         finding: ("free space", "fail", "GiB to be loaded"),
@@ -105,30 +105,30 @@ const PROBLEMS: &[Problem] = &[
     Problem {
         name: "a clock an hour off",
         file_system: FileSystem::Ext4,
-        set_up: |site| site.origin().server().set_clock_offset(3600),
+        set_up: |node| node.origin().server().set_clock_offset(3600),
         arguments: &[],
         finding: ("clock", "fail", "behind OSS"),
     },
     Problem {
         name: "an unknown key",
         file_system: FileSystem::Ext4,
-        set_up: |site| site.origin().server().keys().remove(ACCESS_KEY_ID),
+        set_up: |node| node.origin().server().keys().remove(ACCESS_KEY_ID),
         arguments: &[],
         finding: ("list", "fail", "InvalidAccessKeyId"),
     },
     Problem {
         name: "a wrong secret",
         file_system: FileSystem::Ext4,
-        set_up: |site| site.origin().server().keys().add(ACCESS_KEY_ID, "another secret"),
+        set_up: |node| node.origin().server().keys().add(ACCESS_KEY_ID, "another secret"),
         arguments: &[],
         finding: ("list", "fail", "SignatureDoesNotMatch"),
     },
     Problem {
         name: "no permission to list",
         file_system: FileSystem::Ext4,
-        set_up: |site| {
+        set_up: |node| {
             let fault = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
-            site.origin().server().faults().add(Rule::new(fault).operation(Operation::List));
+            node.origin().server().faults().add(Rule::new(fault).operation(Operation::List));
         },
         arguments: &[],
         finding: ("list", "fail", "AccessDenied"),
@@ -136,9 +136,9 @@ const PROBLEMS: &[Problem] = &[
     Problem {
         name: "no permission to read",
         file_system: FileSystem::Ext4,
-        set_up: |site| {
+        set_up: |node| {
             let fault = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
-            site.origin().server().faults().add(Rule::new(fault).operation(Operation::Get));
+            node.origin().server().faults().add(Rule::new(fault).operation(Operation::Get));
         },
         arguments: &[],
         finding: ("read", "fail", "AccessDenied"),
@@ -169,16 +169,22 @@ pub fn undetected_problems() -> Vec<String> {
 }
 
 fn missing_capability() -> anyhow::Result<()> {
-    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, SHARD))?;
-    let doctor = command(&site, &["--json", "--measure=0"])?;
-    let mut less = Command::new("setpriv");
-    less.arg("--bounding-set=-sys_ptrace").arg(doctor.get_program()).args(doctor.get_args()).env_clear();
-    less.envs(doctor.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let report = DoctorReport::from_command(&mut less)?;
+    let node = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, SHARD))?;
+    let doctor = command(&node, &["--json", "--measure=0"])?;
+
+    let mut restricted = Command::new("setpriv");
+    restricted
+        .arg("--bounding-set=-sys_ptrace")
+        .arg(doctor.get_program())
+        .args(doctor.get_args())
+        .env_clear();
+    restricted.envs(doctor.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let report = DoctorReport::from_command(&mut restricted)?;
     report.expect_finding(("privileges", "warn", "CAP_SYS_PTRACE (single reads that wait)"))?;
-    let with_it = DoctorReport::run(&site, &[])?;
+
+    let unrestricted = DoctorReport::run(&node, &[])?;
     // Otherwise open(2) waits on this kernel anyway.
-    if with_it.check("gate")?["seen"].as_str().is_some_and(|seen| seen.starts_with("pre-content")) {
+    if unrestricted.check("gate")?["seen"].as_str().is_some_and(|seen| seen.starts_with("pre-content")) {
         report.expect_finding(("gate", "warn", "the agent lacks CAP_SYS_PTRACE"))?;
     }
     Ok(())
@@ -186,27 +192,28 @@ fn missing_capability() -> anyhow::Result<()> {
 
 /// Packets from the address of one NIC leave by another NIC.
 fn wrong_route() -> anyhow::Result<()> {
-    let apart = || {
+    let check = || {
         let links = Links::new(&[100, 100])?;
-        let site = links.on_server(|| {
+        let node = links.on_server(|| {
             let listen = format!("{SERVER}:0").parse().context("the server's address")?;
             TestNode::on_disk(Scratch::directory()?, Config { listen, ..Config::default() }, shards(2, SHARD))
         })??;
 
         let both = links.addresses();
         let name = format!("source {}", address(1));
-        DoctorReport::run(&site, &["--source", &both])?.expect_finding((&name, "ok", &nic(1)))?;
+        DoctorReport::run(&node, &["--source", &both])?.expect_finding((&name, "ok", &nic(1)))?;
+
         links.forget_rule(1)?;
         let words = format!("{} has this address, but packets from it leave by {}", nic(1), nic(0));
-        DoctorReport::run(&site, &["--source", &both])?.expect_finding((&name, "fail", &words))
+        DoctorReport::run(&node, &["--source", &both])?.expect_finding((&name, "fail", &words))
     };
 
     // In a new thread, because it enters another network namespace.
-    std::thread::scope(|scope| scope.spawn(apart).join()).map_err(|_| anyhow::anyhow!("it panicked"))?
+    std::thread::scope(|scope| scope.spawn(check).join()).map_err(|_| anyhow::anyhow!("it panicked"))?
 }
 
 fn check_problem(problem: &Problem) -> anyhow::Result<()> {
-    let site = TestNode::new(problem.file_system, Config::default(), shards(2, SHARD))?;
-    (problem.set_up)(&site);
-    DoctorReport::run(&site, problem.arguments)?.expect_finding(problem.finding)
+    let node = TestNode::new(problem.file_system, Config::default(), shards(2, SHARD))?;
+    (problem.set_up)(&node);
+    DoctorReport::run(&node, problem.arguments)?.expect_finding(problem.finding)
 }

@@ -129,8 +129,11 @@ fn apply_notification(state: &mut State, text: String, descriptors: Vec<OwnedFd>
     if value("FDSTORE") == Some("1") {
         for fd in descriptors {
             // Like systemd, does not store the same open file twice.
-            if !state.fd_store.iter().any(|(known, kept)| *known == name && sys::is_same_open_file(kept, &fd))
-            {
+            let is_stored = state
+                .fd_store
+                .iter()
+                .any(|(known, kept)| *known == name && sys::is_same_open_file(kept, &fd));
+            if !is_stored {
                 state.fd_store.push((name.clone(), Arc::new(fd)));
             }
         }

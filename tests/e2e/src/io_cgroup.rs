@@ -11,14 +11,17 @@ use nix::sys::stat::{major, minor};
 pub struct IoCgroup {
     path: PathBuf,
     /// Name of the file that sets the limit.
-    setting: (&'static str, String),
+    limit_file: &'static str,
+    /// The text that precedes the rate in that file.
+    limit_prefix: String,
 }
 
 impl IoCgroup {
     /// Limits the reads from the disk of `folder` to `rate` bytes per second (blkio-controller.rst, cgroup-v2.rst).
     pub fn with_read_limit(folder: &Path, rate: u64) -> anyhow::Result<Self> {
-        let (root, device) = (Path::new("/sys/fs/cgroup"), folder.metadata()?.dev());
-        let (parent, file, key) = if root.join("blkio").is_dir() {
+        let root = Path::new("/sys/fs/cgroup");
+        let device = folder.metadata()?.dev();
+        let (parent, limit_file, key) = if root.join("blkio").is_dir() {
             (root.join("blkio"), "blkio.throttle.read_bps_device", "")
         } else {
             fs::write(root.join("cgroup.subtree_control"), "+io").context("the io controller")?;
@@ -27,14 +30,17 @@ impl IoCgroup {
 
         let path = parent.join(format!("ossc-e2e-io-{}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
-        let cgroup = Self { path, setting: (file, format!("{}:{} {key}", major(device), minor(device))) };
-        cgroup.set_read_limit(rate).map(|()| cgroup)
+        let limit_prefix = format!("{}:{} {key}", major(device), minor(device));
+        let cgroup = Self { path, limit_file, limit_prefix };
+
+        cgroup.set_read_limit(rate)?;
+        Ok(cgroup)
     }
 
     /// Changes the read limit, in bytes per second.
     pub fn set_read_limit(&self, rate: u64) -> anyhow::Result<()> {
-        let (file, line) = &self.setting;
-        Ok(fs::write(self.path.join(file), format!("{line}{rate}"))?)
+        let line = &self.limit_prefix;
+        Ok(fs::write(self.path.join(self.limit_file), format!("{line}{rate}"))?)
     }
 
     /// A command prefix that runs a program in this cgroup.

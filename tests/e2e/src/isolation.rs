@@ -44,24 +44,29 @@ pub struct Isolated {
 impl Isolated {
     /// The processes of the machine, with their names.
     pub fn processes(&self) -> anyhow::Result<Vec<(Pid, String)>> {
-        let own_process = |entry: fs::DirEntry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
-            if fs::read_link(entry.path().join("ns/net")).ok()? != self.network {
-                return None;
-            }
-            Some((pid, fs::read_to_string(entry.path().join("comm")).ok()?))
-        };
-        Ok(fs::read_dir("/proc")?.flatten().filter_map(own_process).collect())
+        Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| self.own_process(&entry)).collect())
     }
 
-    /// Kills the processes of the machine whose names begin with `start`, so that none sees the end of another.
+    /// The id and name of the process behind an entry of /proc, if the process belongs to this machine.
+    fn own_process(&self, entry: &fs::DirEntry) -> Option<(Pid, String)> {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
+        if fs::read_link(entry.path().join("ns/net")).ok()? != self.network {
+            return None;
+        }
+
+        let name = fs::read_to_string(entry.path().join("comm")).ok()?;
+        Some((pid, name))
+    }
+
+    /// Kills the processes of the machine whose names begin with `start`, so that none sees another exit.
     pub fn kill(&self, start: &str) -> anyhow::Result<()> {
         loop {
             let named = self.processes()?.into_iter().filter(|(_, name)| name.starts_with(start));
-            match &Vec::from_iter(named.map(|(pid, _)| pid))[..] {
-                [] => return wait_for_exiting(),
-                pids => kill_together(pids)?,
+            let pids: Vec<_> = named.map(|(pid, _)| pid).collect();
+            if pids.is_empty() {
+                return wait_for_exiting();
             }
+            kill_together(&pids)?;
         }
     }
 }

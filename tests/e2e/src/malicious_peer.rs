@@ -45,20 +45,23 @@ impl MaliciousPeer {
     /// Starts to listen on `address`. `victim` is the node that it attacks.
     pub fn start(address: SocketAddr, victim: SocketAddr, attack: Attack) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(address).context("listen as a peer")?;
-        let (ended, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let shared = (Arc::clone(&ended), Arc::clone(&sent));
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let sent = Arc::new(AtomicU64::new(0));
+
+        let thread_is_stopping = Arc::clone(&is_stopping);
+        let thread_sent = Arc::clone(&sent);
         let thread = std::thread::spawn(move || {
-            let (ended, sent) = shared;
             for stream in listener.incoming().map_while(Result::ok) {
-                if ended.load(Ordering::Acquire) {
+                if thread_is_stopping.load(Ordering::Acquire) {
                     return;
                 }
-                let sent = Arc::clone(&sent);
+                let sent = Arc::clone(&thread_sent);
                 // The thread ends when the victim closes the connection, at the latest when the victim exits.
                 std::thread::spawn(move || drop(serve_connection(stream, victim, attack, &sent)));
             }
         });
-        Ok(Self { address, is_stopping: ended, sent, thread: Some(thread) })
+
+        Ok(Self { address, is_stopping, sent, thread: Some(thread) })
     }
 
     /// Number of requests for blocks so far that it has answered, or ignored with [`Attack::NoReply`].

@@ -147,8 +147,8 @@ impl Origin {
         let names = match self.store {
             Dialect::Azure => {
                 let account = ("AZURE_STORAGE_ACCOUNT", oss_server::AZURE_ACCOUNT.to_owned());
-                let (endpoint, from) =
-                    (("OSSC_ENDPOINT", self.server.endpoint()), ("OSSC_FROM", self.path()));
+                let endpoint = ("OSSC_ENDPOINT", self.server.endpoint());
+                let from = ("OSSC_FROM", self.path());
                 return [
                     endpoint,
                     account.clone(),
@@ -213,11 +213,9 @@ impl Origin {
 
     /// Waits until the server has sent `bytes` of objects. Returns an error after `limit`.
     pub fn wait_sent(&self, bytes: u64, limit: Duration) -> anyhow::Result<()> {
-        let sent =
-            |entries: &[Entry]| entries.iter().filter(|entry| is_get(entry)).map(|entry| entry.sent).sum();
         let reached = self.server.log().wait(limit, |entries| {
-            let sum: u64 = sent(entries);
-            sum >= bytes
+            let sent: u64 = entries.iter().filter(|entry| is_get(entry)).map(|entry| entry.sent).sum();
+            sent >= bytes
         });
         ensure!(reached, "the server sent {} bytes within {limit:?}, not {bytes}", self.bytes_sent());
         Ok(())

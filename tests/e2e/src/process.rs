@@ -33,7 +33,9 @@ pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
     let handles: Vec<_> = pids.iter().filter_map(|pid| sys::pidfd_open(*pid).ok()).collect();
 
     for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
-        pids.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
+        for pid in pids {
+            kill(*pid, signal).ok();
+        }
     }
     for handle in &handles {
         ensure!(wait_for_exit(handle, PollTimeout::try_from(TIMEOUT)?)?, "one of {pids:?} has not ended");
@@ -44,16 +46,27 @@ pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
 /// Waits for the ossc processes that are exiting. They have lost their command line and environment, but may still hold
 /// locks.
 pub fn wait_for_exiting() -> anyhow::Result<()> {
-    let exiting = |entry: std::fs::DirEntry| {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
-        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The flags are the seventh field after the name (proc_pid_stat(5)).
-        let (name, fields) = stat.rsplit_once(") ")?;
-        let flags: u32 = fields.split(' ').nth(6)?.parse().ok()?;
-        (name.contains("(ossc-") && flags & EXITING != 0).then(|| sys::pidfd_open(pid).ok())?
-    };
-    let handles: Vec<_> = std::fs::read_dir("/proc")?.flatten().filter_map(exiting).collect();
-    handles.iter().try_for_each(|handle| wait_for_exit(handle, EXIT_TIMEOUT_MS).map(drop))
+    let handles: Vec<_> =
+        std::fs::read_dir("/proc")?.flatten().filter_map(|entry| open_if_exiting(&entry)).collect();
+    for handle in &handles {
+        wait_for_exit(handle, EXIT_TIMEOUT_MS)?;
+    }
+    Ok(())
+}
+
+/// Opens a pidfd for an entry of /proc, if the entry is an ossc process that is exiting.
+fn open_if_exiting(entry: &std::fs::DirEntry) -> Option<OwnedFd> {
+    let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
+    let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
+
+    // The flags are the seventh field after the name (proc_pid_stat(5)).
+    let (name, fields) = stat.rsplit_once(") ")?;
+    let flags: u32 = fields.split(' ').nth(6)?.parse().ok()?;
+    if !name.contains("(ossc-") || flags & EXITING == 0 {
+        return None;
+    }
+
+    sys::pidfd_open(pid).ok()
 }
 
 /// A running or ended child.
@@ -121,8 +134,8 @@ impl Process {
             let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
             let fields: Vec<_> = fields.split(' ').collect();
             if fields.get(2) == Some(&group.as_str()) {
-                ticks +=
-                    fields.iter().skip(11).take(4).filter_map(|time| time.parse::<u64>().ok()).sum::<u64>();
+                let times = fields.iter().skip(11).take(4).filter_map(|time| time.parse::<u64>().ok());
+                ticks += times.sum::<u64>();
             }
         }
         Ok(ticks)

@@ -153,7 +153,10 @@ impl ReaderCommand {
 
     /// Starts the reader on these files.
     pub fn spawn<'a>(&self, targets: impl IntoIterator<Item = &'a Target>) -> anyhow::Result<Reader> {
-        self.scratch.as_deref().map(user::allow_writes).transpose()?;
+        if let Some(scratch) = &self.scratch {
+            user::allow_writes(scratch)?;
+        }
+
         let mut command = if self.is_root {
             Command::new(&self.program)
         } else if self.starts_python {
@@ -212,14 +215,16 @@ impl Reader {
     /// Waits until the reader exits. Returns an error if it uses no CPU time for `limit`, because then it is held or
     /// hangs. On a busy machine, many readers may take longer than `limit`, but at most [`MAX_WAITS`] times as long.
     pub fn wait(mut self, limit: Duration) -> anyhow::Result<Outcome> {
-        let (mut ticks, mut waits) = (self.process.cpu_ticks()?, 0);
+        let mut previous_ticks = self.process.cpu_ticks()?;
+        let mut waits = 0;
         let status = loop {
-            let ended = self.process.wait(limit);
-            let before = std::mem::replace(&mut ticks, self.process.cpu_ticks()?);
+            let exited = self.process.wait(limit);
+            let ticks = self.process.cpu_ticks()?;
             waits += 1;
-            if ended.is_ok() || ticks == before || waits == MAX_WAITS {
-                break ended.with_context(|| format!("reader {}", self.name))?;
+            if exited.is_ok() || ticks == previous_ticks || waits == MAX_WAITS {
+                break exited.with_context(|| format!("reader {}", self.name))?;
             }
+            previous_ticks = ticks;
         };
 
         let mut report = String::new();

@@ -69,16 +69,18 @@ impl ReaderLoad {
         write_safetensors(&reference, self.seed, self.tensors, 1 << 20)?;
         let mut files = shards(2, self.shard_bytes);
         files.push(ModelFile::from_file("model.safetensors", reference)?);
-        let site = TestNode::new(self.file_system, Config { rate: self.rate, ..Config::default() }, files)?;
-        let (safetensors, copies) = (site.origin().files().len() - 1, site.scratch_dir());
-        let targets = site.targets();
 
-        let agent = adapt(site.agent()).spawn()?;
+        let node = TestNode::new(self.file_system, Config { rate: self.rate, ..Config::default() }, files)?;
+        let safetensors_index = node.origin().files().len() - 1;
+        let copies = node.scratch_dir();
+        let targets = node.targets();
+
+        let agent = adapt(node.agent()).spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
 
         let mut readers = Vec::new();
         for (moment, kind, seed) in self.schedule() {
-            let targets = if kind == SAFETENSORS { &targets[safetensors..] } else { &targets[..] };
+            let targets = if kind == SAFETENSORS { &targets[safetensors_index..] } else { &targets[..] };
             let reading = ReaderCommand::new(&self.reader, kind).scratch(&copies).seed(seed);
             let reading = match kind {
                 "cp" | "sha256sum" => reading.ops(1),
@@ -87,7 +89,7 @@ impl ReaderLoad {
                 }
                 _ => reading.ops(self.reads_per_thread).threads(2),
             };
-            site.wait_sent_percent(moment, TIMEOUT)?;
+            node.wait_sent_percent(moment, TIMEOUT)?;
             readers.push((format!("{kind} from {moment} % on, seed {seed}"), reading.spawn(targets)?));
         }
 
@@ -102,7 +104,8 @@ impl ReaderLoad {
         agent.wait_for(ALL_COMPLETE)?;
         // The agent attaches the probes during the load, and a small load may end first.
         agent.wait_for(PROBES_ATTACHED)?;
-        site.verify_files()?;
+        node.verify_files()?;
+
         let ended = agent.terminate()?;
         ended.expect_status(exit::OK)?;
         Ok(ReaderLoadResult { outcomes, log: ended.log })
@@ -111,12 +114,15 @@ impl ReaderLoad {
     /// Start time in percent of the load, kind and seed of each reader, in order of time.
     fn schedule(&self) -> Vec<(u64, &'static str, u64)> {
         let mut rng = fastrand::Rng::with_seed(self.seed);
-        let mut plan: Vec<_> = self
-            .kinds
-            .iter()
-            .flat_map(|kind| (0..self.readers_per_kind).map(move |_| *kind))
-            .map(|kind| (rng.u64(0..=LATEST_START_PERCENT), kind, rng.u64(..)))
-            .collect();
+        let mut plan = Vec::new();
+        for &kind in &self.kinds {
+            for _ in 0..self.readers_per_kind {
+                let moment = rng.u64(0..=LATEST_START_PERCENT);
+                let seed = rng.u64(..);
+                plan.push((moment, kind, seed));
+            }
+        }
+
         plan.sort_unstable();
         plan
     }

@@ -142,12 +142,16 @@ impl fmt::Display for SoakStats {
 /// The message of a failed step includes the options that repeat it. A failure does not end the soak test; the error at
 /// the end states the number of failures.
 pub fn run(config: &Config, mut report: impl FnMut(&str)) -> anyhow::Result<SoakStats> {
-    let (began, before) = (Instant::now(), checks::ProcessResources::current()?);
-    let (mut sum, mut failed) = (SoakStats::default(), 0);
+    let began = Instant::now();
+    let before = checks::ProcessResources::current()?;
+
+    let mut sum = SoakStats::default();
+    let mut failed = 0;
     let mut number = config.step.unwrap_or(1);
     loop {
         let plan = Plan::random(config.seed, number);
-        let (started, mut figures) = (Instant::now(), SoakStats { steps: 1, ..SoakStats::default() });
+        let started = Instant::now();
+        let mut figures = SoakStats { steps: 1, ..SoakStats::default() };
         let outcome = run_step(&plan, &config.reader, &mut figures);
         figures.longest_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         sum.add(&figures);

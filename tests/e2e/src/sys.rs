@@ -46,7 +46,8 @@ impl Mapping {
 
     /// Grows the mapping to `length` bytes from the same offset of the file. The kernel may move it.
     pub fn grow(&mut self, length: NonZeroUsize) -> Result<(), Errno> {
-        let (old, may_move) = (self.length.get(), MRemapFlags::MREMAP_MAYMOVE);
+        let old = self.length.get();
+        let may_move = MRemapFlags::MREMAP_MAYMOVE;
         // SAFETY: the range is exactly the mapping that `self` owns, to which no reference exists.
         self.start = unsafe { mremap(self.start, old, length.get(), may_move, None) }?;
         self.length = length;
@@ -74,7 +75,9 @@ impl Mapping {
     /// The same in a child process, which inherits the mapping from fork(2). ECHILD if the child was killed.
     pub fn copy_in_child(&self, at: usize, out: &mut [u8]) -> Result<(), Errno> {
         let Some(length) = NonZeroUsize::new(out.len()) else { return Ok(()) };
-        let (writable, shared) = (ProtFlags::PROT_READ | ProtFlags::PROT_WRITE, MapFlags::MAP_SHARED);
+
+        let writable = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
+        let shared = MapFlags::MAP_SHARED;
         // SAFETY: no address is given, so the kernel uses a free address range.
         let start = unsafe { mmap_anonymous(None, length, writable, shared) }?;
         let between = Mapping { start, length };

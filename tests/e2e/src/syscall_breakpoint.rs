@@ -56,12 +56,13 @@ pub fn count_syscalls(
             *counts.entry(((*call).to_owned(), thread.to_owned())).or_default() += 1;
         }
     }
-    let mut most = BTreeMap::new();
+
+    let mut highest = BTreeMap::new();
     for ((call, _), count) in counts {
-        let entry: &mut usize = most.entry(call).or_default();
+        let entry: &mut usize = highest.entry(call).or_default();
         *entry = count.max(*entry);
     }
-    Ok(most)
+    Ok(highest)
 }
 
 /// Attaches strace to a process, its threads, and the processes that it starts.
@@ -90,7 +91,8 @@ impl SyscallBreakpoint {
     /// process that it starts.
     pub fn set(process: Pid, call: &str, nth: usize) -> anyhow::Result<Self> {
         let what = [format!("trace={call}"), format!("inject={call}:signal=SIGSTOP:when={nth}")];
-        attach(process, &what).map(|(strace, output)| Self { process, strace, output })
+        let (strace, output) = attach(process, &what)?;
+        Ok(Self { process, strace, output })
     }
 
     /// Waits until a process has stopped there with all its threads, and returns its id. Returns `None` if the

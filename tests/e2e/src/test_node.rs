@@ -36,12 +36,14 @@ impl TestNode {
     /// Creates a node on an existing file system.
     pub fn on_disk(disk: Scratch, config: Config, files: Vec<ModelFile>) -> anyhow::Result<Self> {
         let origin = Origin::start(config, files)?;
-        let site = Self { disk, state: Scratch::directory()?, origin };
-        for directory in [site.model_dir(), site.scratch_dir()] {
+        let node = Self { disk, state: Scratch::directory()?, origin };
+
+        for directory in [node.model_dir(), node.scratch_dir()] {
             std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
         }
-        user::allow_writes(&site.scratch_dir())?;
-        Ok(site)
+        user::allow_writes(&node.scratch_dir())?;
+
+        Ok(node)
     }
 
     /// The file system of the model directory.

@@ -48,7 +48,8 @@ pub fn allow_writes(directory: &Path) -> anyhow::Result<()> {
 /// The process runs in a mount namespace in which the closed directory contains nothing else. No file mode changes on
 /// the machine.
 pub fn expose(command: &mut Command, directories: &[PathBuf]) -> anyhow::Result<()> {
-    let is_closed = |path: &&Path| fs::metadata(path).is_ok_and(|about| about.permissions().mode() & 1 == 0);
+    let is_closed =
+        |path: &&Path| fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 1 == 0);
     let mut directories: Vec<_> = directories.iter().filter_map(|path| path.canonicalize().ok()).collect();
     directories.sort();
     directories.dedup_by(|later, earlier| later.starts_with(earlier));

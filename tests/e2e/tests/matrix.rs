@@ -54,16 +54,8 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
         cells.retain(|cell| selection.split(',').any(|entry| cell.has_values(entry)));
         ensure!(!cells.is_empty(), "{SELECTION}={selection} selects no cell of this test");
     }
-    let queue = Mutex::new(cells.iter().copied());
-    let work = || {
-        let next = || queue.lock().ok()?.next();
-        std::iter::from_fn(next).filter(|cell| !passes(*cell)).map(|cell| cell.to_string()).collect()
-    };
-    let failed: Result<Vec<Vec<_>>, _> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..PARALLEL_CELLS).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().map(|worker| worker.join()).collect()
-    });
-    let mut failed = failed.map_err(|_| anyhow!("a worker has panicked"))?.concat();
+
+    let mut failed = run_in_parallel(&cells)?;
     failed.sort();
 
     let names = failed.join("\n");
@@ -76,7 +68,28 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a cell and prints its result. It has a new thread, because its node moves that thread into new namespaces.
+/// Runs the cells on [`PARALLEL_CELLS`] threads, and returns the names of those that failed.
+fn run_in_parallel(cells: &[Cell]) -> anyhow::Result<Vec<String>> {
+    let queue = Mutex::new(cells.iter().copied());
+    let next_cell = || queue.lock().ok()?.next();
+    let work = || {
+        let mut failed = Vec::new();
+        while let Some(cell) = next_cell() {
+            if !passes(cell) {
+                failed.push(cell.to_string());
+            }
+        }
+        failed
+    };
+
+    let failed: Result<Vec<Vec<_>>, _> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..PARALLEL_CELLS).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join()).collect()
+    });
+    Ok(failed.map_err(|_| anyhow!("a worker has panicked"))?.concat())
+}
+
+/// Runs a cell and prints its result. The cell needs a new thread, which its node moves into new namespaces.
 fn passes(cell: Cell) -> bool {
     let began = Instant::now();
     let result =

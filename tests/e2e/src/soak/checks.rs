@@ -33,8 +33,8 @@ pub(super) fn fanotify_marks(pid: Pid) -> anyhow::Result<usize> {
     let mut marks = 0;
     for entry in fs::read_dir(&folder).with_context(|| format!("list {folder}"))? {
         // A descriptor may have been closed since the listing.
-        let about = fs::read_to_string(entry?.path()).unwrap_or_default();
-        marks += about.lines().filter(|line| line.starts_with("fanotify ino:")).count();
+        let fdinfo = fs::read_to_string(entry?.path()).unwrap_or_default();
+        marks += fdinfo.lines().filter(|line| line.starts_with("fanotify ino:")).count();
     }
     Ok(marks)
 }
@@ -58,7 +58,9 @@ pub(super) fn processes_of(path: &Path) -> anyhow::Result<Vec<(Pid, bool)>> {
 
         // A process may have ended since the listing.
         let read = |name| fs::read(entry.path().join(name)).unwrap_or_default();
-        let (arguments, environment) = (read("cmdline"), read("environ"));
+        let arguments = read("cmdline");
+        let environment = read("environ");
+
         let names = |bytes: &[u8]| bytes.windows(path.len()).any(|window| window == path);
         if pid != Pid::this().as_raw() && (names(&arguments) || names(&environment)) {
             let is_keeper = arguments.split(|byte| *byte == 0).nth(1) == Some(b"keeper");

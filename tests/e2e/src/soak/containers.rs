@@ -53,8 +53,8 @@ impl Containers {
     }
 
     /// The path at which programs read the model.
-    pub(super) fn link(&self, site: &TestNode) -> anyhow::Result<PathBuf> {
-        Ok(self.run.path().join("ossc").join(site.model_dir().canonicalize()?.strip_prefix("/")?))
+    pub(super) fn link(&self, node: &TestNode) -> anyhow::Result<PathBuf> {
+        Ok(self.run.path().join("ossc").join(node.model_dir().canonicalize()?.strip_prefix("/")?))
     }
 
     pub(super) fn has_service(&self) -> bool {
@@ -73,7 +73,7 @@ impl Containers {
     }
 
     /// Kills the keeper service, empties `/run` and hides incomplete files, as a boot does. No agent may run.
-    pub(super) fn reset(&mut self, site: &TestNode) -> anyhow::Result<()> {
+    pub(super) fn reset(&mut self, node: &TestNode) -> anyhow::Result<()> {
         self.service = None;
 
         // The last processes in the container may still remove their own entries.
@@ -83,11 +83,14 @@ impl Containers {
             ensure!(!links.exists(), "{} cannot be removed", links.display());
             Ok(())
         })?;
-        scratch::run(self.command("hide")?.arg("--state-dir").arg(site.state_dir()))?;
-        let files = site.origin().files().iter().zip(site.targets());
-        files.filter(|(_, target)| target.path().exists()).try_for_each(|(file, target)| {
-            target.verify_file(file.size).context("an incomplete file is visible after a boot")
-        })
+        scratch::run(self.command("hide")?.arg("--state-dir").arg(node.state_dir()))?;
+
+        for (file, target) in node.origin().files().iter().zip(node.targets()) {
+            if target.path().exists() {
+                target.verify_file(file.size).context("an incomplete file is visible after a boot")?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -188,7 +188,9 @@ fn random_fault(rng: &mut fastrand::Rng) -> (String, Rule) {
         12 => format!("excess={}", rng.u64(1..5000)),
         _ => "replaced,op=get".to_owned(),
     };
-    let (times, skip) = (rng.u64(1..12), rng.u64(..6));
+
+    let times = rng.u64(1..12);
+    let skip = rng.u64(..6);
     let text = format!("{text},key={PREFIX}*,times={times},skip={skip}");
     let rule =
         text.parse().unwrap_or_else(|_| Rule::new(Fault::Close).operation(Operation::Get).times(times));

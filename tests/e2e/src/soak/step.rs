@@ -36,7 +36,11 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Address of the server. No other test listens there, so its port is still free after an outage.
 const SERVER: ([u8; 4], u16) = ([127, 1, 35, 1], 0);
 /// Number of actions that an error shows.
-const SHOWN: (usize, usize, usize) = (24, 6, 40);
+const SHOWN_ACTIONS: usize = 24;
+/// Number of logs that an error shows.
+const SHOWN_LOGS: usize = 6;
+/// Number of lines that an error shows of each log.
+const SHOWN_LINES: usize = 40;
 
 /// A running step. The fields are dropped in this order: processes before their file systems.
 struct Step<'a> {
@@ -47,7 +51,7 @@ struct Step<'a> {
     readers: Vec<(Reader, bool)>,
     agent: Option<Agent>,
     containers: Option<Containers>,
-    site: TestNode,
+    node: TestNode,
     /// The current versions of the objects.
     files: Vec<ModelFile>,
     /// Whether a keeper service ran when the agent started.
@@ -73,8 +77,8 @@ pub fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::
         reader,
         readers: Vec::new(),
         agent: None,
-        containers: plan.in_containers.then(Containers::new).transpose()?,
-        site: TestNode::on_disk(disk, config, plan.files.clone())?,
+        containers: if plan.in_containers { Some(Containers::new()?) } else { None },
+        node: TestNode::on_disk(disk, config, plan.files.clone())?,
         files: plan.files.clone(),
         has_outer_keeper: false,
         begun: 0,
@@ -83,7 +87,7 @@ pub fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::
     };
 
     let outcome = step.run().with_context(|| step.history());
-    step.figures.bytes += step.site.origin().bytes_sent();
+    step.figures.bytes += step.node.origin().bytes_sent();
     let logs = step.logs.iter().flat_map(EventLog::snapshot);
     step.figures.reported_failures += logs.filter(is_fetch_failure).count() as u64;
 
@@ -96,7 +100,7 @@ pub fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::
 impl Step<'_> {
     fn run(&mut self) -> anyhow::Result<()> {
         for (_, rule) in &self.plan.faults {
-            self.site.origin().server().faults().add(rule.clone());
+            self.node.origin().server().faults().add(rule.clone());
             self.figures.faults += 1;
         }
 
@@ -120,7 +124,10 @@ impl Step<'_> {
                     self.renew_readers()?;
                 }
             }
-            Action::Sleep(time) => self.renew_readers().map(|()| sleep(time))?,
+            Action::Sleep(time) => {
+                self.renew_readers()?;
+                sleep(time);
+            }
             Action::Fetch(bytes) => self.wait_sent(bytes)?,
             Action::Start => self.start()?,
             Action::AwaitFiles => self.await_files()?,
@@ -135,7 +142,7 @@ impl Step<'_> {
             }
             Action::Evict => {
                 for file in &self.files {
-                    let Ok(file) = File::open(self.site.model_dir().join(&file.name)) else { continue };
+                    let Ok(file) = File::open(self.node.model_dir().join(&file.name)) else { continue };
                     posix_fadvise(file.as_fd(), 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
                     self.figures.evictions += 1;
                 }
@@ -144,29 +151,32 @@ impl Step<'_> {
                 self.finish_readers()?;
                 self.take_agent()?.interrupt()?.expect_status(exit::OK)?;
                 self.wait_processes_ended()?;
-                fs::remove_dir_all(self.site.model_dir()).context("remove the model")?;
+                fs::remove_dir_all(self.node.model_dir()).context("remove the model")?;
                 self.figures.removals += 1;
             }
             Action::ReloadIfComplete if self.count(ALL_COMPLETE) > 0 => self.reload()?,
             Action::ReloadIfComplete => {}
             Action::Replace => {
-                let (old, seed) = (self.rng.usize(..self.files.len()), self.rng.u64(..));
-                let file = &mut self.files[old];
+                let index = self.rng.usize(..self.files.len());
+                let seed = self.rng.u64(..);
+                let file = &mut self.files[index];
                 file.content = Content::Synthetic(seed);
-                self.site.origin().server().put(&file.key(), Object::synthetic(seed, file.size));
+                self.node.origin().server().put(&file.key(), Object::synthetic(seed, file.size));
                 self.figures.replacements += 1;
 
                 // Readers of the old version end before an agent loads the new one.
                 self.finish_readers()?;
                 self.take_agent()?.hand_over()?;
             }
-            Action::Network(is_up) => self.site.origin().server().set_refusing(!is_up)?,
+            Action::Network(is_up) => self.node.origin().server().set_refusing(!is_up)?,
             Action::StartService => {
                 let log = self.containers.as_mut().context("the plan has no containers")?.start_service()?;
                 self.logs.push(EventLog::read_from(log));
             }
             Action::StopContainer(grace_period) => {
-                self.readers.iter_mut().for_each(|(_, may_fail)| *may_fail |= !self.has_outer_keeper);
+                for (_, may_fail) in &mut self.readers {
+                    *may_fail |= !self.has_outer_keeper;
+                }
                 let is_killed = containers::stop(&mut self.take_agent()?, grace_period)?;
                 self.figures.stops += 1;
                 self.figures.agent_kills += u64::from(is_killed);
@@ -176,7 +186,7 @@ impl Step<'_> {
                 if self.agent.is_some() {
                     self.kill()?;
                 }
-                self.containers.as_mut().context("the plan has no containers")?.reset(&self.site)?;
+                self.containers.as_mut().context("the plan has no containers")?.reset(&self.node)?;
             }
         }
         Ok(())
@@ -196,7 +206,7 @@ impl Step<'_> {
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
-        let mut command = self.site.agent();
+        let mut command = self.node.agent();
         if let Some((threads, connections)) = self.plan.connections {
             command = command.option("--threads", threads.to_string());
             command = command.option("--connections", connections.to_string());
@@ -225,7 +235,7 @@ impl Step<'_> {
             self.figures.reported_failures += 1;
 
             if attempt == MAX_ATTEMPTS {
-                self.site.origin().server().faults().clear();
+                self.node.origin().server().faults().clear();
             }
             self.start()?;
         }
@@ -243,7 +253,8 @@ impl Step<'_> {
     fn kill_keeper(&mut self) -> anyhow::Result<()> {
         let before = self.count(KEEPER_RESTARTED);
         // A keeper exits by itself when the load is complete.
-        let keeper = checks::processes_of(&self.site.model_dir())?.into_iter().find(|(_, is)| *is);
+        let keeper =
+            checks::processes_of(&self.node.model_dir())?.into_iter().find(|(_, is_keeper)| *is_keeper);
         if keeper.is_none_or(|(keeper, _)| kill(keeper, Signal::SIGKILL).is_err()) {
             return Ok(());
         }
@@ -260,11 +271,15 @@ impl Step<'_> {
     fn wait_sent(&mut self, bytes: u64) -> anyhow::Result<()> {
         self.renew_readers()?;
         self.await_files()?;
-        let (goal, deadline) = (self.site.origin().bytes_sent() + bytes, Instant::now() + TIMEOUT);
-        while let Err(late) = self.site.origin().wait_sent(goal, POLL_INTERVAL) {
+
+        let goal = self.node.origin().bytes_sent() + bytes;
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(late) = self.node.origin().wait_sent(goal, POLL_INTERVAL) {
             if self.count(ALL_COMPLETE) > 0 {
+                self.reload()?;
                 // Readers start only when the files exist.
-                return self.reload().and_then(|()| self.await_files()).and_then(|()| self.wait_sent(bytes));
+                self.await_files()?;
+                return self.wait_sent(bytes);
             }
             ensure!(Instant::now() < deadline, late);
         }
@@ -280,13 +295,17 @@ impl Step<'_> {
                 self.check_reader(reader, may_fail)?;
             }
         }
-        let link = self.containers.as_ref().map(|containers| containers.link(&self.site)).transpose()?;
-        let directory = link.clone().unwrap_or_else(|| self.site.model_dir());
+
+        let link = match &self.containers {
+            Some(containers) => Some(containers.link(&self.node)?),
+            None => None,
+        };
+        let directory = link.clone().unwrap_or_else(|| self.node.model_dir());
         let targets: Vec<_> = self.files.iter().map(|file| file.target(&directory)).collect();
 
         while self.readers.len() < self.plan.readers.count && link.as_ref().is_none_or(|link| link.exists()) {
             let kind = self.rng.choice(&self.plan.readers.kinds).context("the plan has no kind of reader")?;
-            let command = ReaderCommand::new(self.reader, kind).scratch(&self.site.scratch_dir());
+            let command = ReaderCommand::new(self.reader, kind).scratch(&self.node.scratch_dir());
             let command = command.seed(self.rng.u64(..)).ops(self.plan.readers.reads);
             self.readers.push((command.spawn(&targets)?, false));
         }
@@ -294,8 +313,10 @@ impl Step<'_> {
     }
 
     fn finish_readers(&mut self) -> anyhow::Result<()> {
-        let readers = std::mem::take(&mut self.readers);
-        readers.into_iter().try_for_each(|(reader, may_fail)| self.check_reader(reader, may_fail))
+        for (reader, may_fail) in std::mem::take(&mut self.readers) {
+            self.check_reader(reader, may_fail)?;
+        }
+        Ok(())
     }
 
     fn check_reader(&mut self, reader: Reader, may_fail: bool) -> anyhow::Result<()> {
@@ -323,7 +344,7 @@ impl Step<'_> {
             for event in log.snapshot().iter().filter(|event| FETCH_FAILURES.contains(&event.name())) {
                 ensure!(event.field("cause").is_some(), "a failure without a cause: {}", event.line());
             }
-            self.site.origin().server().faults().clear();
+            self.node.origin().server().faults().clear();
             self.finish_readers()?;
             self.take_agent()?.hand_over()?;
             self.start()?;
@@ -337,12 +358,14 @@ impl Step<'_> {
         self.finish_load()?;
         self.figures.removals += 1;
         if let Some(containers) = &self.containers {
-            fs::remove_file(containers.link(&self.site)?)?;
-            eventually(|| Ok(fs::remove_dir_all(self.site.model_dir())?))?;
-            fs::create_dir(self.site.model_dir())?;
+            fs::remove_file(containers.link(&self.node)?)?;
+            eventually(|| Ok(fs::remove_dir_all(self.node.model_dir())?))?;
+            fs::create_dir(self.node.model_dir())?;
         } else {
             // The state of the model directory stays.
-            self.site.targets().iter().try_for_each(|target| fs::remove_file(target.path()))?;
+            for target in self.node.targets() {
+                fs::remove_file(target.path())?;
+            }
         }
         self.start()
     }
@@ -353,11 +376,11 @@ impl Step<'_> {
         self.check_memory()?;
         self.check_descriptors()?;
         for file in &self.files {
-            file.target(&self.site.model_dir()).verify_file(file.size)?;
+            file.target(&self.node.model_dir()).verify_file(file.size)?;
         }
 
         // An earlier version is deleted when the new one is recorded, which is after the load.
-        let incoming = self.site.model_dir().join(".ossc/incoming");
+        let incoming = self.node.model_dir().join(".ossc/incoming");
         eventually(|| {
             let left = fs::read_dir(&incoming).context("list the incoming files")?.count();
             ensure!(left == 0, "{left} files are left in .ossc/incoming");
@@ -373,7 +396,11 @@ impl Step<'_> {
     }
 
     fn check_memory(&mut self) -> anyhow::Result<()> {
-        let Some(agent) = self.agent.as_mut().filter(|_| !self.plan.in_containers) else { return Ok(()) };
+        if self.plan.in_containers {
+            return Ok(());
+        }
+        let Some(agent) = &mut self.agent else { return Ok(()) };
+
         let peak = checks::peak_kib(agent.process().pid()?);
         self.figures.peak_kib = self.figures.peak_kib.max(peak);
         ensure!(peak <= checks::MAX_RSS_KIB, "an agent's memory reached {peak} KiB");
@@ -381,9 +408,11 @@ impl Step<'_> {
     }
 
     fn check_descriptors(&mut self) -> anyhow::Result<()> {
-        let (Some((threads, connections)), false) = (self.plan.connections, self.plan.in_containers) else {
+        if self.plan.in_containers {
             return Ok(());
-        };
+        }
+        let Some((threads, connections)) = self.plan.connections else { return Ok(()) };
+
         let pid = self.agent()?.process().pid()?;
         // 96 for event loop, log, probes and lock; one for each connection; two for each file, one of them for the
         // keeper.
@@ -401,7 +430,7 @@ impl Step<'_> {
 
     fn wait_processes_ended(&self) -> anyhow::Result<()> {
         eventually(|| {
-            let left = checks::processes_of(&self.site.model_dir())?;
+            let left = checks::processes_of(&self.node.model_dir())?;
             ensure!(left.is_empty(), "processes are left: {left:?}");
             Ok(())
         })
@@ -409,9 +438,8 @@ impl Step<'_> {
 
     /// The last actions and logs, for an error message.
     fn history(&self) -> String {
-        let (actions, logs, lines) = SHOWN;
-        let actions = last(&self.plan.actions[..self.begun], actions);
-        let logs = last(&self.logs, logs).iter().map(|log| text(last(&log.snapshot(), lines)));
+        let actions = last(&self.plan.actions[..self.begun], SHOWN_ACTIONS);
+        let logs = last(&self.logs, SHOWN_LOGS).iter().map(|log| text(last(&log.snapshot(), SHOWN_LINES)));
         let logs = logs.collect::<Vec<_>>().join("\n--- next log\n");
         format!("after {} actions, of which the last were {actions:?}; the last logs:\n{logs}\n", self.begun)
     }

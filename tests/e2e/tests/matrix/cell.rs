@@ -137,7 +137,9 @@ impl Cell {
     fn why_impossible(self) -> Option<&'static str> {
         use {Entrance as E, History as H, Place as P, SourceKind as S};
         let Self { entrance, source, place, user, history, .. } = self;
-        let (is_root, is_copied) = (user == User::Root, matches!(history, H::OtherEntrance | H::Image));
+        let is_root = user == User::Root;
+        let is_copied = matches!(history, H::OtherEntrance | H::Image);
+
         Some(match entrance {
             E::Service | E::Volume if !is_root => "the service and the driver run only as root",
             E::Download | E::DownloadCache | E::Python | E::Connector if is_root => {

@@ -51,13 +51,11 @@ pub(super) fn wanted_files(cell: Cell) -> impl Iterator<Item = &'static str> {
 /// Does what an administrator does once for the entrance of this cell.
 pub(super) fn prepare(node: &Node, cell: Cell) -> anyhow::Result<()> {
     if cell.entrance == Entrance::Connector {
-        ensure!(
-            node.ask(User::Root, &["connector", "install", CONNECTOR_LIBRARY])?.status.success(),
-            "no library"
-        );
-        node.configure(
-            &json!({"logFormat": "json", "expireTimeSec": u8::from(cell.history == History::ExpiredFile)}),
-        )?;
+        let install = node.ask(User::Root, &["connector", "install", CONNECTOR_LIBRARY])?;
+        ensure!(install.status.success(), "no library");
+
+        let expire_seconds = u8::from(cell.history == History::ExpiredFile);
+        node.configure(&json!({"logFormat": "json", "expireTimeSec": expire_seconds}))?;
     }
     Ok(())
 }
@@ -143,7 +141,11 @@ impl<'a> Start<'a> {
                 service.env("NOTIFY_SOCKET", start.systemd.insert(FakeSystemd::start()?).socket());
                 start.daemon = Some(node.spawn(service.args(options(node, cell)))?);
             }
-            Entrance::Volume => (start.daemon, start.mount) = Some(Mount::begin(node, cell)?).unzip(),
+            Entrance::Volume => {
+                let (driver, mount) = Mount::begin(node, cell)?;
+                start.daemon = Some(driver);
+                start.mount = Some(mount);
+            }
             _ => start.program = Some(node.spawn(&mut program_command(node, cell, None))?),
         }
         Ok(start)
@@ -156,7 +158,8 @@ impl<'a> Start<'a> {
             let answer = match &mut self.mount {
                 Some(mount) => mount.answer(),
                 None if find(&daemon.log, FILES_VISIBLE).is_some() => Some(true),
-                None => (!daemon.process.is_running()?).then_some(false),
+                None if daemon.process.is_running()? => None,
+                None => Some(false),
             };
             self.is_refused = answer == Some(false);
             if answer == Some(true) {
@@ -164,7 +167,11 @@ impl<'a> Start<'a> {
                     Some(self.node.spawn(&mut program_command(self.node, self.cell, self.mount.as_ref()))?);
             }
         }
-        self.program.as_mut().map_or(Ok(self.is_refused), |program| Ok(!program.process.is_running()?))
+
+        match &mut self.program {
+            Some(program) => Ok(!program.process.is_running()?),
+            None => Ok(self.is_refused),
+        }
     }
 
     /// Waits until `check` finds something. Returns `None` if the start has ended without it.
@@ -217,7 +224,11 @@ impl<'a> Start<'a> {
             program.process.child().stdin.take();
             has_succeeded = program.process.wait(TIME_LIMIT)?.success();
         }
-        self.mount.take().map_or(Ok(()), Mount::delete_pod)?;
+
+        if let Some(mount) = self.mount.take() {
+            mount.delete_pod()?;
+        }
+
         if let Some(daemon) = &mut self.daemon
             && daemon.process.is_running()?
         {
@@ -231,6 +242,8 @@ impl<'a> Start<'a> {
                 daemon.process.signal(Signal::SIGINT)?;
             }
         }
-        self.node.wait_until_idle().map(|()| has_succeeded)
+
+        self.node.wait_until_idle()?;
+        Ok(has_succeeded)
     }
 }

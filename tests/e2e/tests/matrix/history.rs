@@ -23,7 +23,8 @@ struct Play<'a> {
 
 /// Runs a cell. The calling thread stays in the namespaces of its node.
 pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
-    let (row, node) = (Row::of(cell)?, Node::new(cell.source)?);
+    let row = Row::of(cell)?;
+    let node = Node::new(cell.source)?;
     entrance::prepare(&node, cell)?;
     if cell.place == Place::MemoryWithoutRoom {
         node.fill_disk()?;
@@ -37,7 +38,10 @@ pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
 impl Play<'_> {
     fn run(&self) -> anyhow::Result<()> {
         use Version::{One, Two};
-        let (cell, source) = (self.cell, &self.node.source);
+
+        let cell = self.cell;
+        let source = &self.node.source;
+
         // No history follows a start that ossc cannot serve.
         if self.row.outcome == Outcome::NotServed {
             return self.unserved_start();
@@ -133,7 +137,8 @@ impl Play<'_> {
 
     /// Waits until the server has read this version, and returns when ossc has stored what it is going to store.
     fn serve(&self, start: &mut Start<'_>, version: Version) -> anyhow::Result<()> {
-        let (cell, report) = (start.cell, start.wait_for_report(SERVER_DONE)?);
+        let cell = start.cell;
+        let report = start.wait_for_report(SERVER_DONE)?;
         let folder = self.oracle.reading(cell, report, Expected::Model(version))?.context("no folder")?;
 
         // `verify` counts an evicted file as incomplete, and a file may expire at any moment.
@@ -144,7 +149,9 @@ impl Play<'_> {
         }
         if cell.entrance == Entrance::Volume && cell.history == History::Outage {
             retry(TIME_LIMIT, || {
-                (volume::copy()?.1 == 100).then_some(()).context("the driver's copy is incomplete")
+                let (_, percent) = volume::copy()?;
+                ensure!(percent == 100, "the driver's copy is incomplete");
+                Ok(())
             })?;
         }
         Ok(())
@@ -226,7 +233,10 @@ impl Play<'_> {
     }
 
     fn expect_message(&self, start: &Start<'_>) -> anyhow::Result<()> {
-        self.row.message.map_or(Ok(()), |message| self.oracle.logged(start, message))
+        match self.row.message {
+            Some(message) => self.oracle.logged(start, message),
+            None => Ok(()),
+        }
     }
 
     /// Begins a first start, and returns while its load lacks the last byte. A program that starts at once has read a
@@ -271,14 +281,16 @@ impl Play<'_> {
 
     /// A first start that is killed or cancelled when it has all but the last shard, and the next start.
     fn interrupted_start(&self) -> anyhow::Result<()> {
-        let (cell, (start, hold, _)) = (self.cell, self.held_start()?);
+        let cell = self.cell;
+        let (start, hold, _) = self.held_start()?;
         retry(TIME_LIMIT, || self.expect_first_shards())?;
 
         let is_ended = if cell.history == History::Cancel {
             self.oracle.cancel(cell)?
         } else {
             // A keeper holds readers for the next agent. When a container exits, both die, and so does the program.
-            self.node.kill(if cell.user == User::Root { "" } else { "ossc" }).map(|()| true)?
+            self.node.kill(if cell.user == User::Root { "" } else { "ossc" })?;
+            true
         };
         drop(hold);
 
@@ -333,30 +345,39 @@ impl Play<'_> {
     /// Puts the model where the cell's entrance looks for it: through a neighbouring entrance, or as the build of an
     /// image does.
     fn make_copy(&self) -> anyhow::Result<()> {
-        let (cell, node) = (self.cell, self.node);
-        if cell.history == History::Image || cell.has_copy_dir() {
-            let folder = if cell.has_copy_dir() { node.copy_dir() } else { node.model_dir() };
-            let target = if cell.has_copy_dir() || cell.has_model_dir() {
-                &folder.to_string_lossy()
-            } else {
-                "--cache"
-            };
-            if cell.entrance == Entrance::Python && cell.history == History::Image {
-                self.whole_start(Cell { user: User::Root, ..cell }, Version::One, &[])?;
-            } else {
-                ensure!(
-                    node.ask(User::Root, &["download", &node.source.url(), target])?.status.success(),
-                    "download has failed"
-                );
-            }
-            node.source.take_sent()?;
-            // The service runs on a machine, whose image is its disk.
-            return if cell.history == History::Image {
-                node.pack_image(cell.entrance != Entrance::Service)
-            } else {
-                Ok(())
-            };
+        if self.cell.history == History::Image || self.cell.has_copy_dir() {
+            self.download_as_root()
+        } else {
+            self.start_through_neighbour()
         }
+    }
+
+    /// Downloads the model as root, and packs it into an image if the history calls for one.
+    fn download_as_root(&self) -> anyhow::Result<()> {
+        let cell = self.cell;
+        let node = self.node;
+        let folder = if cell.has_copy_dir() { node.copy_dir() } else { node.model_dir() };
+        let target =
+            if cell.has_copy_dir() || cell.has_model_dir() { &folder.to_string_lossy() } else { "--cache" };
+
+        if cell.entrance == Entrance::Python && cell.history == History::Image {
+            self.whole_start(Cell { user: User::Root, ..cell }, Version::One, &[])?;
+        } else {
+            let download = node.ask(User::Root, &["download", &node.source.url(), target])?;
+            ensure!(download.status.success(), "download has failed");
+        }
+        node.source.take_sent()?;
+
+        if cell.history == History::Image {
+            // The service runs on a machine, whose image is its disk.
+            node.pack_image(cell.entrance != Entrance::Service)?;
+        }
+        Ok(())
+    }
+
+    /// Loads the model onto the disk through another entrance that uses the same folder.
+    fn start_through_neighbour(&self) -> anyhow::Result<()> {
+        let cell = self.cell;
         let (entrance, user) = match (cell.entrance, cell.source) {
             (Entrance::Download, _) => (Entrance::Service, User::Root),
             (Entrance::Service, _) => (Entrance::Download, User::Ordinary),

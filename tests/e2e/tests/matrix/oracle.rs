@@ -57,7 +57,9 @@ impl<'a> Oracle<'a> {
 
     /// Notes a broken promise.
     pub(super) fn note(&self, result: anyhow::Result<()>) {
-        self.findings.borrow_mut().extend(result.err().map(|error| format!("{error:#}")));
+        if let Err(error) = result {
+            self.findings.borrow_mut().push(format!("{error:#}"));
+        }
     }
 
     pub(super) fn verdict(self) -> anyhow::Result<()> {
@@ -75,7 +77,9 @@ impl<'a> Oracle<'a> {
     ) -> anyhow::Result<Option<String>> {
         let error =
             report.as_ref().map_or("it has not started, or was killed", |report| report.str_field("error"));
-        match (report.as_ref().filter(|_| error.is_empty()), expected) {
+        let successful_report = if error.is_empty() { report.as_ref() } else { None };
+
+        match (successful_report, expected) {
             (None, Expected::Model(_)) => bail!("the program has no model: {error}"),
             (None, _) => Ok(None),
             (Some(report), Expected::Error) => {
@@ -93,13 +97,15 @@ impl<'a> Oracle<'a> {
     /// Fails unless ossc prints these words during a start.
     pub(super) fn logged(&self, start: &Start<'_>, words: &str) -> anyhow::Result<()> {
         retry(REPORT_LIMIT, || {
-            start.log().contains(words).then_some(()).with_context(|| format!("no \"{words}\" in the log"))
+            ensure!(start.log().contains(words), "no \"{words}\" in the log");
+            Ok(())
         })
     }
 
     /// Judges where the program has found its first shard.
     pub(super) fn place(&self, report: &Event, folder: Folder, is_in_memory: bool) -> anyhow::Result<()> {
-        let (found, node) = (Path::new(report.str_field("folder")), self.node);
+        let found = Path::new(report.str_field("folder"));
+        let node = self.node;
         let is_right = match folder {
             Folder::ModelDir => found == node.model_dir(),
             Folder::UrlCache => found.starts_with(node.url_cache()),
@@ -174,16 +180,12 @@ impl<'a> Oracle<'a> {
 
         self.note(self.verify(cell, &[INCOMPLETE, exit::LOCAL], Duration::ZERO).context("during the load"));
         self.note(self.no_complete_entry(cell).context("during the load"));
-        let mut wait = self.node.command(cell.user, "ossc-agent");
-        let wait = self.node.spawn(wait.args([
-            "status",
-            "--ready",
-            "complete",
-            "--wait",
-            &self.load_name(cell)?,
-        ]))?;
-        wait.log.wait_for("waiting", TIME_LIMIT, |line| line.line().contains("waiting"))?;
-        Ok(wait)
+
+        let mut command = self.node.command(cell.user, "ossc-agent");
+        command.args(["status", "--ready", "complete", "--wait", &self.load_name(cell)?]);
+        let waiting = self.node.spawn(&mut command)?;
+        waiting.log.wait_for("waiting", TIME_LIMIT, |line| line.line().contains("waiting"))?;
+        Ok(waiting)
     }
 
     /// Judges the `status` of [`Self::running_load`] when the program has the model.
@@ -209,22 +211,27 @@ impl<'a> Oracle<'a> {
         let statuses: &[_] = if is_stored { &[exit::OK] } else { &[exit::OK, INCOMPLETE] };
         self.note(self.verify(cell, statuses, REPORT_LIMIT).context("the program has the model"));
         if cell.is_in_url_cache() {
-            self.note(retry(REPORT_LIMIT, || {
-                let entries = self.cache_entries(cell)?;
-                let entry = entries.iter().find(|entry| entry["model_dir"] == folder);
-                let entry =
-                    entry.with_context(|| format!("cache ls lacks the program's {folder}: {entries:?}"))?;
-                ensure!(
-                    entry["complete"] == true
-                        || !is_stored && (entry["in_memory"] == true || cell.history == History::ExpiredFile),
-                    "cache ls has the program's model as incomplete"
-                );
-                // The command has ended before its program starts.
-                let is_in_use = cell.entrance != Entrance::DownloadCache;
-                ensure!(entry["in_use"] == is_in_use, "cache ls has in_use: {}", entry["in_use"]);
-                Ok(())
-            }));
+            self.note(retry(REPORT_LIMIT, || self.check_cache_entry(cell, folder, is_stored)));
         }
+    }
+
+    /// Checks that `cache ls` lists the program's model in this folder, with the right state.
+    fn check_cache_entry(&self, cell: Cell, folder: &str, is_stored: bool) -> anyhow::Result<()> {
+        let entries = self.cache_entries(cell)?;
+        let entry = entries.iter().find(|entry| entry["model_dir"] == folder);
+        let entry = entry.with_context(|| format!("cache ls lacks the program's {folder}: {entries:?}"))?;
+
+        let may_be_incomplete =
+            !is_stored && (entry["in_memory"] == true || cell.history == History::ExpiredFile);
+        ensure!(
+            entry["complete"] == true || may_be_incomplete,
+            "cache ls has the program's model as incomplete"
+        );
+
+        // `download --cache` exits before its program starts.
+        let is_in_use = cell.entrance != Entrance::DownloadCache;
+        ensure!(entry["in_use"] == is_in_use, "cache ls has in_use: {}", entry["in_use"]);
+        Ok(())
     }
 
     /// Judges the commands while a program has an earlier version than the source.
@@ -251,10 +258,12 @@ impl<'a> Oracle<'a> {
 
     fn verify(&self, cell: Cell, statuses: &[i32], limit: Duration) -> anyhow::Result<()> {
         // The driver has no copy after a refusal.
-        let copy = volume::copy().ok().filter(|_| cell.entrance == Entrance::Volume);
-        let folder = copy.map_or_else(|| self.node.model_dir().display().to_string(), |(folder, _)| folder);
-        let (url, has_folder) =
-            (self.node.source.url(), cell.has_model_dir() || cell.entrance == Entrance::Volume);
+        let folder = match volume::copy() {
+            Ok((folder, _)) if cell.entrance == Entrance::Volume => folder,
+            _ => self.node.model_dir().display().to_string(),
+        };
+        let url = self.node.source.url();
+        let has_folder = cell.has_model_dir() || cell.entrance == Entrance::Volume;
         let model: &[&str] = if has_folder { &["--from", &url, "--model-dir", &folder] } else { &[&url] };
 
         // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next
@@ -266,9 +275,9 @@ impl<'a> Oracle<'a> {
         let is_right = |ended: &Ended| ended.status.code().is_some_and(|code| statuses.contains(&code));
         // The program can have its files before ossc has stored them.
         let settled = || {
-            Some(ask()?)
-                .filter(|ended| is_right(ended) || ended.status.code() != Some(INCOMPLETE))
-                .context("incomplete")
+            let ended = ask()?;
+            ensure!(is_right(&ended) || ended.status.code() != Some(INCOMPLETE), "incomplete");
+            Ok(ended)
         };
         let ended = retry(limit, settled).or_else(|_| ask())?;
 

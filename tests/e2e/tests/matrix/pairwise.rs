@@ -21,7 +21,10 @@ pub(super) fn select(cells: &[Cell]) -> Vec<Cell> {
         let (before, after) = cells.split_at(selected.len() * 37 % cells.len());
         let gain = |cell: &&Cell| Reverse(pairs(**cell).filter(|pair| missing.contains(pair)).count());
         let Some(&best) = after.iter().chain(before).min_by_key(gain) else { break };
-        pairs(best).for_each(|pair| _ = missing.remove(&pair));
+
+        for pair in pairs(best) {
+            missing.remove(&pair);
+        }
         selected.push(best);
     }
     selected

@@ -70,9 +70,15 @@ impl Share {
         let device = Arc::new(File::options().read(true).write(true).open("/dev/fuse")?);
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
         mount(Some("share"), path, Some("fuse.share"), MsFlags::MS_RDONLY, Some(options.as_str()))?;
-        let (error, is_truncated, held, sent) = Default::default();
-        let state =
-            State { device: Arc::clone(&device), version: Version::One, error, is_truncated, held, sent };
+
+        let state = State {
+            device: Arc::clone(&device),
+            version: Version::One,
+            error: None,
+            is_truncated: false,
+            held: None,
+            sent: BTreeMap::new(),
+        };
         let share = Self { path: path.to_owned(), state: Arc::new(Mutex::new(state)) };
 
         let state = Arc::clone(&share.state);
@@ -125,9 +131,12 @@ fn pack(wide: &[u64], narrow: &[u32]) -> Vec<u8> {
 
 impl Request {
     fn parse(bytes: &[u8]) -> Self {
-        let (opcode, id, node) = (number(bytes, 4, 4), number(bytes, 8, 8), number(bytes, 16, 8));
-        let (node, body) = (narrow(node.saturating_sub(1)), bytes[REQUEST_HEADER_BYTES..].to_vec());
-        Self { opcode: narrow(opcode), id, node, body }
+        Self {
+            opcode: narrow(number(bytes, 4, 4)),
+            id: number(bytes, 8, 8),
+            node: narrow(number(bytes, 16, 8).saturating_sub(1)),
+            body: bytes[REQUEST_HEADER_BYTES..].to_vec(),
+        }
     }
 
     /// The offset and the size of `fuse_read_in`.
@@ -146,7 +155,9 @@ impl State {
     }
 
     pub(super) fn release(&mut self) {
-        self.held.take().into_iter().flatten().for_each(|request| self.take(request));
+        for request in self.held.take().unwrap_or_default() {
+            self.take(request);
+        }
     }
 
     fn take(&mut self, request: Request) {
@@ -174,12 +185,15 @@ impl State {
     }
 
     fn reply(&self, id: u64, answer: Result<Vec<u8>, Errno>) {
-        let (error, body) = answer.map_or_else(|errno| (-(errno as i32), Vec::new()), |body| (0, body));
+        let (error, body) = match answer {
+            Ok(body) => (0, body),
+            Err(errno) => (-(errno as i32), Vec::new()),
+        };
         let length = narrow((REPLY_HEADER_BYTES + body.len()) as u64);
+        let message = [pack(&[], &[length, error.cast_unsigned()]), pack(&[id], &[]), body].concat();
+
         // The caller may have been killed.
-        (&*self.device)
-            .write_all(&[pack(&[], &[length, error.cast_unsigned()]), pack(&[id], &[]), body].concat())
-            .ok();
+        (&*self.device).write_all(&message).ok();
     }
 
     fn answer(&mut self, request: &Request) -> Result<Vec<u8>, Errno> {
@@ -215,7 +229,8 @@ impl State {
                     .collect())
             }
             (READ, _) => {
-                let (file, (offset, size)) = (self.file(request.node).ok_or(Errno::EISDIR)?, request.range());
+                let file = self.file(request.node).ok_or(Errno::EISDIR)?;
+                let (offset, size) = request.range();
                 let end = self.size(file).min(offset + size);
                 let bytes = file.bytes.get(offset..end).unwrap_or_default();
                 *self.sent.entry(file.name).or_default() += bytes.len() as u64;
@@ -244,8 +259,10 @@ impl State {
 
     /// `fuse_attr`. The times have a fraction of a second, as those of files that were written on the share.
     fn attributes(&self, node: usize) -> Vec<u8> {
-        let of_file = |file| (self.size(file) as u64, file.modified, libc::S_IFREG | 0o644);
-        let (size, time, mode) = self.file(node).map_or((0, 0, libc::S_IFDIR | 0o755), of_file);
+        let (size, time, mode) = match self.file(node) {
+            Some(file) => (self.size(file) as u64, file.modified, libc::S_IFREG | 0o644),
+            None => (0, 0, libc::S_IFDIR | 0o755),
+        };
         pack(
             &[node as u64 + 1, size, size.div_ceil(512), time, time, time],
             &[1, 1, 1, mode, 1, 0, 0, 0, 4096, 0],

@@ -78,7 +78,8 @@ impl Source {
         };
 
         let source = Self { kind, version: Version::One.into(), backend };
-        source.publish(Version::One).map(|()| source)
+        source.publish(Version::One)?;
+        Ok(source)
     }
 
     pub(super) fn url(&self) -> String {
@@ -119,14 +120,19 @@ impl Source {
             Backend::Server(server) => server,
             Backend::Share(share) => {
                 let mut state = share.state();
-                (state.version, state.error, state.is_truncated) = (version, None, false);
+                state.version = version;
+                state.error = None;
+                state.is_truncated = false;
                 return Ok(());
             }
         };
 
         server.faults().clear();
         let objects = self.objects()?;
-        objects.iter().for_each(|stored| server.put(&stored.key, stored.object.clone()));
+        for stored in &objects {
+            server.put(&stored.key, stored.object.clone());
+        }
+
         if self.kind == SourceKind::Modelcar {
             let layer = |Stored { key, object, .. }: &Stored| {
                 let kind = "application/vnd.oci.image.layer.v1.tar+gzip";
@@ -212,10 +218,11 @@ impl Source {
             SourceKind::Bucket => (PREFIX, &FILES[version]),
             _ => ("", &FILES[version]),
         };
-        let copy = |it: &Stored| Stored {
-            file: it.file,
-            key: format!("{prefix}{}", it.key),
-            object: it.object.clone(),
+
+        let copy = |stored: &Stored| Stored {
+            file: stored.file,
+            key: format!("{prefix}{}", stored.key),
+            object: stored.object.clone(),
         };
         Ok(objects.iter().map(copy).collect())
     }

@@ -37,19 +37,20 @@ pub(super) enum Folder {
 impl Row {
     /// The first row that matches the cell.
     pub(super) fn of(cell: Cell) -> anyhow::Result<Self> {
-        let fits = |row: &Self| {
-            let has =
-                |(column, word): (&str, &str)| column == ANY || column.split(", ").any(|entry| entry == word);
-            row.conditions.into_iter().zip(words(cell)).all(has)
-        };
+        let matches =
+            |(column, word): (&str, &str)| column == ANY || column.split(", ").any(|entry| entry == word);
+        let fits = |row: &Self| row.conditions.into_iter().zip(words(cell)).all(matches);
         rows()?.into_iter().find(fits).with_context(|| format!("the manual's table has no row for {cell}"))
     }
 
     fn parse(line: &'static str) -> anyhow::Result<Self> {
         let columns = Vec::from_iter(line.trim_matches('|').split('|').map(str::trim));
         let [command, source, user, place, starts, files] = columns[..] else { bail!("not six columns") };
-        let (files, message) =
-            files.split_once('"').map_or((files, None), |(files, rest)| (files, rest.split('"').next()));
+        let (files, message) = match files.split_once('"') {
+            Some((files, rest)) => (files, rest.split('"').next()),
+            None => (files, None),
+        };
+
         let folders = [
             ("`DIR`", Folder::ModelDir),
             ("cache of URLs", Folder::UrlCache),
@@ -104,7 +105,9 @@ fn words(cell: Cell) -> [&'static str; 4] {
         Place::MemoryWithCopy => "memory",
         Place::MemoryWithoutRoom => "no room",
     };
-    [command, source, if cell.user == User::Root { "root" } else { "not root" }, place]
+    let user = if cell.user == User::Root { "root" } else { "not root" };
+
+    [command, source, user, place]
 }
 
 /// A first start for each command of each row. Fails if a start has no row, or a row decides no start.
@@ -114,8 +117,10 @@ pub(super) fn examples() -> anyhow::Result<Vec<Cell>> {
         let programs = if cell.entrance == Entrance::RunFolder { Program::ALL } else { &[Program::Engine] };
         for cell in programs.iter().map(|&program| Cell { program, ..cell }) {
             let row = Row::of(cell)?;
-            if !examples.iter().any(|(other, example)| *other == row && words(*example)[0] == words(cell)[0])
-            {
+            let command = words(cell)[0];
+            let is_covered =
+                examples.iter().any(|(other, example)| *other == row && words(*example)[0] == command);
+            if !is_covered {
                 examples.push((row, cell));
             }
         }

@@ -151,7 +151,9 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<PublishRequest> {
         settings["models"] = json!([
             {"name": "model", "nodeSelector": {}, "folder": node.models(), "inMemory": true, "copy": true, "config": config}
         ]);
-        keys.iter().try_for_each(|(name, value)| fs::write(format!("{CREDENTIALS}/{name}"), value))?;
+        for (name, value) in &keys {
+            fs::write(format!("{CREDENTIALS}/{name}"), value)?;
+        }
         json!({"csi.storage.k8s.io/ephemeral": "false", "model": "model"})
     } else {
         let entry = |name: &str| name.replace("DOCKER_AUTH_CONFIG", ".dockerconfigjson");
@@ -172,7 +174,9 @@ fn call(mut socket: UnixStream, method: &str, request: &impl Message) -> anyhow:
         let length = payload.len().to_be_bytes();
         [&length[length.len() - 3..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     };
-    let (path, message) = (format!("/csi.v1.Node/{method}"), request.encode_to_vec());
+
+    let path = format!("/csi.v1.Node/{method}");
+    let message = request.encode_to_vec();
     // POST, http, and a literal `:path`, by their indexes in the static table of HPACK (RFC 7541, appendix A).
     let headers = [&[0x83, 0x86, 0x04, u8::try_from(path.len())?], path.as_bytes()].concat();
     let body = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();

@@ -38,10 +38,10 @@ fn soak(arguments: &Arguments) -> anyhow::Result<()> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     let reader: PathBuf = std::env::current_exe().context("own path")?.with_file_name("ossc-reader");
     let time = Duration::from_secs(arguments.seconds);
+    let config = Config { seed, time, step: arguments.step, owns_process: true, reader };
+
     println!("soak: seed {seed}");
-    let figures = run(&Config { seed, time, step: arguments.step, owns_process: true, reader }, |line| {
-        println!("{line}")
-    })?;
+    let figures = run(&config, |line| println!("{line}"))?;
     println!("soak: seed {seed}, no failure\n{figures}");
     Ok(())
 }
