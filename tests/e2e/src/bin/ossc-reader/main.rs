@@ -68,7 +68,7 @@ enum ExpectErrno {
 pub(crate) enum ReadError {
     /// A wrong byte, or a file that ends too early.
     WrongBytes(Mismatch),
-    /// The system call failed, or that of the program.
+    /// A system call failed, in the reader or in a program that it runs.
     Errno(Errno),
     /// The reader itself failed.
     Internal(anyhow::Error),
@@ -131,6 +131,7 @@ struct Totals {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let totals = Totals::default();
+
     let worst = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..arguments.threads.max(1))
             .map(|thread| {
@@ -143,6 +144,7 @@ fn main() -> ExitCode {
         // The lowest status is the most severe one.
         threads.into_iter().filter_map(|thread| thread.join().unwrap_or(Some(3))).min()
     });
+
     let (reads, errnos) = (totals.reads.into_inner(), totals.errnos.into_inner());
     println!("kind={} reads={reads} errnos={errnos}", arguments.kind.name());
     ExitCode::from(worst.unwrap_or(0))
@@ -154,12 +156,14 @@ fn run_thread(arguments: &Arguments, thread: u64, totals: &Totals) -> Option<u8>
     let seed = arguments.seed.wrapping_add(thread.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut rng = fastrand::Rng::with_seed(seed);
     let scratch = arguments.scratch.clone().unwrap_or_else(std::env::temp_dir);
+
     // The first read of a range waits for its bytes. Each further one only copies and compares them again.
     let is_long = arguments.range.is_some_and(RangeSpec::is_long);
     for op in 0..arguments.ops.unwrap_or(if is_long { 2 * arguments.files.len() as u64 } else { 100 }) {
         if totals.stop.load(Ordering::Relaxed) {
             return None;
         }
+
         // A given range is read from each file in turn, random ranges from random files.
         let index = match arguments.range {
             Some(_) => usize::try_from(op).unwrap_or(0) % arguments.files.len(),
@@ -168,6 +172,7 @@ fn run_thread(arguments: &Arguments, thread: u64, totals: &Totals) -> Option<u8>
         let target = arguments.files.get(index)?;
         let result = read_once(arguments, target, &mut rng, &scratch);
         totals.reads.fetch_add(1, Ordering::Relaxed);
+
         match result {
             Ok(()) => {}
             Err(ReadError::Errno(_)) if arguments.expect_errno == ExpectErrno::Any => {
@@ -195,6 +200,7 @@ fn read_once(
         Some(pick) => pick.resolve(size),
         None => ranges::random_range(rng, size),
     };
+
     let scratch = tempfile::tempdir_in(scratch).context("make a scratch directory")?;
     arguments.kind.read(target, size, range, rng, scratch.path())
 }

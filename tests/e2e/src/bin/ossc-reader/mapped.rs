@@ -45,6 +45,7 @@ pub(crate) fn read(target: &Target, range: Range<u64>, mode: MapMode) -> Result<
     let length = usize::try_from(range.end - start).map_err(|_| Errno::EOVERFLOW)?;
     // An empty file cannot be mapped, and has no bytes to verify.
     let Some(mapped) = NonZeroUsize::new(length) else { return Ok(()) };
+
     let flags = match mode {
         MapMode::Private | MapMode::AdvisePopulate => MapFlags::MAP_PRIVATE,
         MapMode::Shared | MapMode::Mremap | MapMode::Forked => MapFlags::MAP_SHARED,
@@ -55,6 +56,7 @@ pub(crate) fn read(target: &Target, range: Range<u64>, mode: MapMode) -> Result<
         MapMode::Mremap => mapped.min(INITIAL_LENGTH),
         _ => mapped,
     };
+
     let mut mapping = Mapping::new(&file, offset, first, flags)?;
     if first < mapped {
         mapping.grow(mapped)?;
@@ -62,6 +64,7 @@ pub(crate) fn read(target: &Target, range: Range<u64>, mode: MapMode) -> Result<
     if matches!(mode, MapMode::AdvisePopulate) {
         mapping.populate()?;
     }
+
     let mut bytes = vec![0; length - skip];
     match mode {
         MapMode::Forked => mapping.copy_in_child(skip, &mut bytes)?,

@@ -44,6 +44,7 @@ with safe_open(sys.argv[1], framework='np') as file:
 pub(crate) fn cp(target: &Target, size: u64, scratch: &Path) -> Result<(), ReadError> {
     let copy = scratch.join("copy");
     run(Command::new("cp").arg(target.path()).arg(&copy))?;
+
     let mut file = std::fs::File::open(&copy)?;
     let mut bytes = vec![0; CHUNK];
     let mut offset = 0;
@@ -55,6 +56,7 @@ pub(crate) fn cp(target: &Target, size: u64, scratch: &Path) -> Result<(), ReadE
         target.check(offset, bytes.get(..got).unwrap_or_default())?;
         offset += got as u64;
     }
+
     if offset == size { Ok(()) } else { Err(Mismatch::early_end(offset).into()) }
 }
 
@@ -63,6 +65,7 @@ pub(crate) fn cp(target: &Target, size: u64, scratch: &Path) -> Result<(), ReadE
 pub(crate) fn sha256sum(target: &Target, size: u64) -> Result<(), ReadError> {
     let output = run(Command::new("sha256sum").arg("-b").arg(target.path()))?;
     let found = output.get(..64).map(String::from_utf8_lossy).context("sha256sum printed no digest")?;
+
     let mut hasher = Sha256::new();
     let mut bytes = vec![0; CHUNK];
     let mut offset = 0;
@@ -73,6 +76,7 @@ pub(crate) fn sha256sum(target: &Target, size: u64) -> Result<(), ReadError> {
         hasher.update(&*part);
         offset += length as u64;
     }
+
     let expected: String = hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
     if found == expected { Ok(()) } else { Err(Mismatch::digest(&expected, &found).into()) }
 }
@@ -100,6 +104,7 @@ pub(crate) fn python_mmap(
 ) -> Result<(), ReadError> {
     let mut slices = vec![range];
     slices.resize_with(SLICES, || ranges::random_range(rng, size));
+
     let arguments = slices.iter().flat_map(|slice| [slice.start.to_string(), slice.end.to_string()]);
     let output = python(MMAP_SCRIPT, target.path(), arguments)?;
     check_slices(target, &slices, &output)
@@ -110,6 +115,7 @@ pub(crate) fn safetensors(target: &Target, rng: &mut fastrand::Rng) -> Result<()
     let mut tensors = tensors(target)?;
     rng.shuffle(&mut tensors);
     tensors.truncate(TENSORS);
+
     let output = python(SAFETENSORS_SCRIPT, target.path(), tensors.iter().map(|(name, _)| name.clone()))?;
     let slices: Vec<_> = tensors.into_iter().map(|(_, range)| range).collect();
     check_slices(target, &slices, &output)
@@ -121,10 +127,12 @@ fn tensors(target: &Target) -> anyhow::Result<Vec<(String, Range<u64>)>> {
     let mut length = [0; 8];
     target.fill(0, &mut length)?;
     let length = u64::from_le_bytes(length);
+
     let mut header = vec![0; usize::try_from(length).context("safetensors header")?];
     target.fill(8, &mut header)?;
     let header: serde_json::Map<String, serde_json::Value> =
         serde_json::from_slice(&header).context("read the safetensors header of the reference")?;
+
     let data = 8 + length;
     header
         .into_iter()
@@ -164,12 +172,14 @@ fn run(command: &mut Command) -> Result<Vec<u8>, ReadError> {
     if output.status.success() {
         return Ok(output.stdout);
     }
+
     let message = String::from_utf8_lossy(&output.stderr);
     if let Some(errno) = parse_errno(&message) {
         // The message has more details than the errno.
         std::io::stderr().write_all(&output.stderr)?;
         return Err(errno.into());
     }
+
     Err(ReadError::Internal(failure(command, &message).unwrap_or_else(|error| error)))
 }
 

@@ -36,12 +36,14 @@ pub(crate) fn read(target: &Target, range: Range<u64>, naming: FileReference) ->
             RingFile::Registered(0)
         }
     };
+
     let piece = (range.end - range.start).div_ceil(BATCH_READS).max(1);
     let mut wanted: Vec<Range<u64>> = (0..BATCH_READS)
         .map(|index| range.start + index * piece)
         .filter(|start| *start < range.end)
         .map(|start| start..(start + piece).min(range.end))
         .collect();
+
     while !wanted.is_empty() {
         let reads = wanted.iter().map(request).collect::<Result<Vec<_>, Errno>>()?;
         let mut rest = Vec::new();
@@ -51,6 +53,7 @@ pub(crate) fn read(target: &Target, range: Range<u64>, naming: FileReference) ->
                 return Err(Mismatch::early_end(range.start).into());
             }
             target.check(range.start, read.buffer.get(..got).ok_or(Errno::EOVERFLOW)?)?;
+
             let end = range.start + got as u64;
             if end < range.end {
                 rest.push(end..range.end);

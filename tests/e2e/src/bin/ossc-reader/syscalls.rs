@@ -69,6 +69,7 @@ impl SyscallRead<'_> {
             }
             done += got;
         }
+
         Ok(self.target.check(self.range.start, &bytes)?)
     }
 
@@ -161,6 +162,7 @@ impl SyscallRead<'_> {
         let alignment = usize::try_from(DIRECT_ALIGNMENT).map_err(|_| Errno::EOVERFLOW)?;
         let length = usize::try_from(self.range.end.next_multiple_of(DIRECT_ALIGNMENT) - start)
             .map_err(|_| Errno::EOVERFLOW)?;
+
         let mut memory = vec![0_u8; length + alignment];
         let skip = memory.as_ptr().align_offset(alignment);
         let buffer = memory.get_mut(skip..skip + length).ok_or(Errno::EOVERFLOW)?;
@@ -173,6 +175,7 @@ impl SyscallRead<'_> {
             }
             done += got;
         }
+
         Ok(self.target.check(start, buffer.get(..done).unwrap_or_default())?)
     }
 }
