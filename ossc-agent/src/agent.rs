@@ -1,12 +1,13 @@
-//! Starts, runs and stops one load. [`run`], which `cli` calls, takes a checked config, builds every part, runs one
-//! event loop, drains and stops. This is the only module that uses every part, and it decides only the order of the
-//! steps.
+//! Starts, runs and stops one load.
 //!
-//! The start order keeps readers from seeing holes, which are bytes that have not been fetched yet and read as zeros.
-//! Files are created hidden, marked by the gate, and only then made visible; before the first mark, the keeper has
-//! copies of the descriptors that hold readers. Shutdown uses the reverse order: incomplete files are hidden first,
-//! then waiting readers get an error, then the keeper is told that the agent exits. Shutdown for a restart leaves files
-//! and readers as they are and hands them over to the keeper.
+//! `cli` calls [`run`] with a validated config. It builds every part, runs one event loop, drains and stops. This is
+//! the only module that uses every part, and it decides only the order of the steps.
+//!
+//! The start order keeps readers from seeing holes, which are bytes that are not fetched yet and read as zeros. Files
+//! are created hidden, marked by the gate, and only then made visible. Before the first mark, the keeper receives
+//! copies of the descriptors that hold readers. Shutdown reverses the order: the agent hides incomplete files, fails
+//! the waiting readers, and then tells the keeper that it exits. A shutdown for a restart leaves files and readers as
+//! they are and hands them over to the keeper.
 
 mod checkpoint;
 mod command;
@@ -60,16 +61,16 @@ use ossc_load::{Destination, Plan};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
-/// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
+/// Timeout and interval for retrying a takeover that the keeper refuses although no agent holds the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
 
-/// The part that `ossc-agent run` has in the start of an agent.
+/// The role of `ossc-agent run` in the start of an agent.
 #[derive(Clone, Copy, Default)]
 pub struct Launcher<'a> {
     /// The process of `run --sudo` that starts the PROGRAM in place of this one.
     pub pid: Option<u32>,
-    /// Whether `run` has a better way to carry out a plan. The agent then ends without a change.
+    /// Returns whether `run` carries out a plan itself, in a better way. The agent then exits without any change.
     pub takes_plan: Option<&'a dyn Fn(&Plan<'_>) -> bool>,
 }
 
@@ -92,6 +93,7 @@ pub fn run(
     has_started: &mut bool,
 ) -> Result<Option<Outcome>, Error> {
     *has_started = reexec::start_kind() != reexec::StartKind::Fresh;
+
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
@@ -99,11 +101,13 @@ pub fn run(
         let (from, model_dir) = (config.url(), config.files.model_dir.display());
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }
+
     // Checked first, so that the error names the missing privilege or kernel feature.
     drop(ossc_gate::new_group()?);
     let destination = Destination::for_readers(config)?;
     let model_dir = destination.model_dir();
     ossc_modeldir::check_mount(model_dir)?;
+
     if !config.in_memory {
         in_memory::warn_of_old_mount(model_dir);
     }
@@ -122,10 +126,12 @@ pub fn run(
         Some(in_memory) => destination.by_path(in_memory.model_dir()),
         None => destination,
     };
-    // The tmpfs of an earlier agent has the files of the version that is there.
+
+    // The tmpfs of an earlier agent holds the files of the version that is already there.
     let earlier = in_memory.as_ref().filter(|it| it.is_new_mount).and_then(|_| destination.version());
     let mut is_visible = false;
     let result = load(config, launcher, &destination, listen_fds, log, &mut is_visible);
+
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
@@ -144,6 +150,7 @@ pub fn run(
         ossc_sys::process::end_by_signal(signal as i32);
         return Ok(Some(Outcome::Interrupted(signal)));
     }
+
     if let Err(Error::Load(ossc_load::Error::Cancelled)) = result {
         tracing::info!(event = "load_cancelled", "load cancelled by an operator");
         // A cancellation has the outcome of Ctrl-C.
@@ -156,10 +163,12 @@ pub fn run(
 /// Takes over the readers and files that the keeper of this model directory holds. Without a keeper, hides incomplete
 /// files.
 fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited>, Error> {
-    // An agent that was killed may have left a lock, which refuses its incomplete files to all others.
+    // A killed agent may have left a kernel lock, which denies all other processes access to its incomplete files.
     kernel_lock::exempt(model_dir);
+
     // Before anything else opens descriptors: the numbers of the held readers' descriptors must be free.
     let mut restored = listen_fds.for_model_dir(model_dir);
+
     let deadline = Instant::now() + TAKEOVER_TIMEOUT;
     loop {
         match ossc_keeper::take_over(model_dir, &mut restored)? {
@@ -168,18 +177,19 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
             Takeover::Refused if Instant::now() >= deadline => {
                 return Err(ossc_keeper::Error::Refused { model_dir: model_dir.to_owned() }.into());
             }
-            // Fails if the keeper's agent lives. Otherwise that agent is exiting, or another process is asking the keeper.
+            // Fails if the keeper's agent is alive. Otherwise that agent is exiting, or another process is asking
+            // the keeper.
             Takeover::Refused => ossc_modeldir::check_unlocked(model_dir, ossc_modeldir::LOCK_TIMEOUT)?,
         }
         std::thread::sleep(TAKEOVER_RETRY);
     }
-    // No process holds readers of visible incomplete files, so they are hidden, whether the object store answers or not.
+
+    // No process holds the readers of visible incomplete files, so hide the files even if the object store is down.
     ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT)?;
     Ok(None)
 }
 
-/// Runs the load from the takeover to its end. Also returns whether the model is no longer needed. Sets `is_visible`
-/// once the files are visible.
+/// Runs the load from the takeover to its end. Sets `is_visible` once the files are visible.
 fn load(
     config: &Config,
     launcher: Launcher<'_>,
@@ -191,23 +201,27 @@ fn load(
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
+
     // Before the probes are attached, so that a PROGRAM has the same limit whenever it starts.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");
     }
+
     // The open descriptor keeps an exiting agent from unmounting the tmpfs that this one is about to fill.
     let _in_use = config.in_memory.then(|| File::open(destination.model_dir())).transpose();
     let _in_use = _in_use.map_err(ossc_sys::Error::context("open the model directory"))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        // Blocking tasks write ready files, and hide files of which the disk has lost data.
+        // Blocking tasks write ready files, and hide files whose data the disk lost.
         .on_thread_start(|| privileges::retain_capabilities(privileges::AGENT))
         .build()
         .map_err(ossc_sys::Error::context("start the event loop"))?;
+
     let mut telemetry = Telemetry::new(log);
     telemetry.open_audit_log(config)?;
     telemetry.start_trace(config)?;
+
     let end = runtime.block_on(async {
         telemetry.reopen_on_hangup()?;
         download::catch_file_signals()?;
@@ -217,9 +231,11 @@ fn load(
         load::run(config, launcher.pid, load, parts).await.map(Some)
     });
     drop(telemetry);
+
     if !*is_visible && !is_takeover {
         destination.release(None);
     }
+
     match end? {
         None => Ok(None),
         Some(load::LoadEnd::Finished { outcome, is_model_unneeded }) => {

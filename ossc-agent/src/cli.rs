@@ -1,5 +1,7 @@
-//! Command-line interface of the agent. It parses the arguments, sets up logging, runs the agent and turns the outcome
-//! into an exit status. It is thin on purpose: every decision is made in `config`, `agent` or `run`.
+//! Command-line interface of the agent.
+//!
+//! It parses the arguments, sets up logging, runs the agent and turns the outcome into an exit status. It is thin on
+//! purpose: every decision is made in `config`, `agent` or `run`.
 
 mod agent_options;
 mod cache;
@@ -128,8 +130,8 @@ enum CliCommand {
     Elevate,
 }
 
-/// The same error with a similar subcommand, if one was mistyped. Clap suggests none if a PROGRAM may follow `--`, so the
-/// word is parsed again without that argument.
+/// Adds a similar subcommand to the error, if one was mistyped. Clap suggests none if a PROGRAM may follow `--`, so
+/// the word is parsed again without that argument.
 fn suggest_subcommand(error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
     let only_subcommands = clap::Command::new("ossc-agent").subcommands(command().get_subcommands().cloned());
@@ -145,7 +147,7 @@ pub fn command() -> clap::Command {
     help::grouped(Cli::command())
 }
 
-/// Runs the program with this process's arguments; `main` ends with what it returns.
+/// Runs the program with this process's arguments, and returns the exit status for `main`.
 #[must_use]
 pub fn run() -> Exit {
     signatures::hide();
@@ -155,7 +157,8 @@ pub fn run() -> Exit {
     if let Err(source) = ossc_sys::signals::unblock() {
         return exit::of_system("unblock signals", source, false);
     }
-    // Messages repeat these.
+
+    // Messages quote `arguments`, whose signatures stay hidden.
     let arguments = crate::run::role::arguments();
     let mut whole = signatures::restore(arguments.clone());
     // No `--` tells where the arguments of its program begin, which must stay as they are.
@@ -167,6 +170,7 @@ pub fn run() -> Exit {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
     };
+
     let has_keys =
         matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));
     if has_keys && let Err(source) = privileges::set_nondumpable() {
@@ -175,27 +179,31 @@ pub fn run() -> Exit {
     if let Some(task) = cli.task {
         return task.run();
     }
+
     // Before anything opens descriptors, because the numbers of held readers' descriptors must stay free.
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
         return exit::of_system("keep memory out of core files", source, false);
     }
+
     let report = |error: &agent::Error, log_on_stderr| {
         if let Some(path) = environment.get_raw(Volume::ERROR_FILE_VARIABLE) {
-            // Without the file, the driver names the exit status.
+            // If the file cannot be written, the driver reports the exit status instead.
             File::create_new(path)
                 .and_then(|mut file| write!(file, "{}", error_chain(error)))
                 .unwrap_or_default();
         }
         exit::report(error, log_on_stderr)
     };
+
     let config = match ossc_config::resolve(&cli.flags, &environment) {
         Ok(config) => config,
         Err(error) => return report(&error.into(), false),
     };
     // From here on, only the checked settings contain the secrets, which are wiped when dropped.
     privileges::wipe_env_vars(&ossc_config::secret_variables_of(&config));
+
     let log = match logging::start(&config.log) {
         Ok(log) => log,
         Err(error) => return report(&error, false),

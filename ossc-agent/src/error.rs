@@ -6,13 +6,13 @@ use std::path::PathBuf;
 
 pub(crate) use ossc_load::Error as LoadError;
 
-/// Whether a variable or an option with this name usually has a secret as its value.
+/// Whether an environment variable or an option with this name usually holds a secret.
 pub(crate) fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     ["token", "key", "secret", "password"].iter().any(|end| name.ends_with(end))
 }
 
-/// A word of a command line for a message: the value of a secret `NAME=VALUE` is left out.
+/// Redacts a command-line word for a message: hides the value of a secret `NAME=VALUE` or `--option VALUE`.
 pub(crate) fn without_secret(word: &str) -> String {
     let mut is_value = false;
     let mut hide = |part: &str| {
@@ -36,7 +36,7 @@ pub enum Error {
     /// The files cannot be listed, fetched or stored.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// A signal has ended the start, before any file was visible.
+    /// A signal interrupted the start, before any file was visible.
     #[error("the start was interrupted by {0}")]
     Interrupted(nix::sys::signal::Signal),
     /// A file that cannot be in a manifest.
@@ -63,7 +63,7 @@ pub enum Error {
     /// The PROGRAM cannot be started.
     #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
-    /// The agent of `run --sudo` was killed, so the program lacks files or has read holes.
+    /// The agent of `run --sudo` was killed, so the program lacks files or read holes.
     #[error("the process that sudo started was killed before {url} was loaded; repeat the command to resume")]
     AgentKilled { url: String },
     /// The log file cannot be opened.

@@ -1,10 +1,12 @@
-//! Starts the PROGRAM of a load, forwards signals to it, and waits for its exit. If it leaves programs behind that may
-//! read the model, the load continues for them.
+//! Starts the PROGRAM of a load, forwards signals to it, and waits for its exit.
 //!
-//! The program does not wait for the eBPF probes, which the kernel attaches meanwhile. They find it and its child processes
-//! when they are attached. Until then, the gate reports its accesses to incomplete files.
+//! If the program leaves processes behind that may read the model, the load continues for them.
 //!
-//! With `run --sudo`, the launcher starts the program. It gets a line when the files are visible, and sends the exit status.
+//! The program starts while the kernel attaches the eBPF probes. Once attached, the probes find the program and its
+//! child processes. Until then, the gate reports its accesses to incomplete files.
+//!
+//! With `run --sudo`, the launcher starts the program. The agent sends the launcher a line when the files are visible,
+//! and the launcher sends back the exit status.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -28,7 +30,7 @@ pub(super) struct LoadCommand<'a> {
     config: &'a Config,
     /// Process id of the launcher that starts the program, if this process does not.
     launcher: Option<u32>,
-    /// Whether its client waits at the locks of the blobs.
+    /// Whether the program's hub client waits on the lock files of the blobs.
     waits_at_locks: bool,
     /// Bytes that the load has to fetch.
     missing: u64,
@@ -37,7 +39,7 @@ pub(super) struct LoadCommand<'a> {
     /// Process id of the program, if the agent was restarted while it ran.
     inherited: Option<u32>,
     child: Option<ChildProcess>,
-    /// Whether a signal asked the program to end.
+    /// Whether a signal asked the program to exit.
     is_stopped: bool,
     /// Its exit status, and the programs that it left behind.
     ended: Option<(ExitStatus, RemainingPrograms)>,
@@ -50,6 +52,7 @@ impl<'a> LoadCommand<'a> {
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
+
         Self {
             config,
             launcher,
@@ -63,12 +66,13 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Starts the program, unless it was started. `watch` is called before the program runs, with the id of the process
-    /// that is its parent, and that of the processes that it leaves behind.
+    /// Starts the program, unless it was already started. Before the program runs, `watch` is called with the id of its
+    /// parent process, which also adopts the processes that the program leaves behind.
     pub(super) fn start_once(&mut self, watch: impl FnOnce(u32) + Send) -> Result<(), Error> {
         if !std::mem::take(&mut self.is_waiting) {
             return Ok(());
         }
+
         self.child = self.start(watch).map_err(|source| {
             let program = self.config.command.first().map(|word| word.to_string_lossy().into_owned());
             Error::Command { program: program.unwrap_or_default(), source }
@@ -116,8 +120,8 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Forwards a signal to the program. Returns how the load ends, if the signal ends it: the program does not run, or
-    /// there is none.
+    /// Forwards a signal to the program. If no program is running, a shutdown signal ends the load, and its outcome is
+    /// returned.
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Outcome> {
         if let Some(child) = &mut self.child {
             // Only an administrator sends SIGTERM to an elevated agent. Other signals are not for the program.
@@ -147,7 +151,7 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Waits for the program after the end of the load, and forwards signals to it. Also returns what still needs the model.
+    /// Waits for the program after the load ended, and forwards signals to it. Also returns what still needs the model.
     pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Option<Need>) {
         while self.child.is_some() {
             tokio::select! {
@@ -159,18 +163,18 @@ impl<'a> LoadCommand<'a> {
             .map_or((Outcome::Stopped, None), |(status, need)| (Outcome::CommandExited(status), need))
     }
 
-    /// The program has exited.
+    /// Records the exit of the program.
     pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
-        // A launcher that was killed asks for nothing: the load continues for the programs that remain.
+        // A killed launcher cannot ask the agent to exit, so the load continues for the remaining programs.
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
         self.ended = Some((status, RemainingPrograms::new()));
     }
 
-    /// Whether the program has exited by itself, and a hub's client may have returned paths that must stay readable. Any client takes
-    /// the link to an incomplete file for the file, whatever the program's status.
+    /// Whether the program exited by itself, and a hub client may have returned paths that must stay readable. Every
+    /// client treats the link to an incomplete file as the file, whatever the program's exit status.
     fn has_promised_model(&self) -> bool {
         let has_links =
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
@@ -179,12 +183,13 @@ impl<'a> LoadCommand<'a> {
         has_links && has_exited || self.config.hub_client().is_online() && self.has_succeeded()
     }
 
-    /// Whether the program has ended by itself with status 0.
+    /// Whether the program exited by itself with status 0.
     pub(super) fn has_succeeded(&self) -> bool {
         !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.success())
     }
 
-    /// The status of a program that has exited, and what still needs the model. `is_awaited`: the load could deliver further files.
+    /// Returns the exit status and what still needs the model, or `None` if the program did not exit yet. `is_awaited`
+    /// means that the load could deliver more files.
     pub(super) fn ended(
         &mut self,
         readers: &[u32],
@@ -205,22 +210,22 @@ impl<'a> LoadCommand<'a> {
         Some((*status, programs.need(known, readers, is_awaited)))
     }
 
-    /// Whether the program has exited so recently that its remaining processes may be about to end, too.
+    /// Whether the program exited so recently that its remaining processes may be about to exit, too.
     pub(super) fn may_be_ending(&self) -> bool {
         self.ended.as_ref().is_some_and(|(_, programs)| programs.may_be_ending())
     }
 
-    /// Whether a signal has asked the program to end.
+    /// Whether a signal asked the program to exit.
     pub(super) fn is_stopped(&self) -> bool {
         self.is_stopped
     }
 
-    /// Whether the program has exited.
+    /// Whether the program exited.
     pub(super) fn has_ended(&self) -> bool {
         self.ended.is_some()
     }
 
-    /// Reaps processes that the program left behind and that have ended. To be called every few seconds.
+    /// Reaps the exited processes that the program left behind. Call this every few seconds.
     pub(super) fn reap_orphans(&self) {
         if self.child.is_some() {
             dependents::reap_orphans(self.pid());
@@ -233,7 +238,7 @@ impl<'a> LoadCommand<'a> {
     }
 }
 
-/// Whether `run` has started this agent, so that its caller takes it for the program.
+/// Whether `run` started this agent, in which case the caller treats the agent as the program.
 fn is_of_run(config: &Config) -> bool {
     config.wait_mode != WaitMode::Service
 }
@@ -246,17 +251,17 @@ fn status_from_launcher() -> ExitStatus {
         .map_or(ExitStatus::from_raw(Signal::SIGKILL as i32), |()| exit_status(code[0]))
 }
 
-/// Ends the agent as after Ctrl-C when the launcher closes the pipe. To be called after the event loop has the exit status: an
-/// earlier signal would count as the cause of the program's end.
+/// Sends SIGINT to the agent when the launcher closes the pipe. Call this only after the event loop received the exit
+/// status, because an earlier signal would count as the cause of the program's exit.
 fn interrupt_when_launcher_asks() {
     let interrupt = || io::copy(&mut io::stdin(), &mut io::sink()).map(|_| kill(Pid::this(), Signal::SIGINT));
-    // Without this thread, the agent ends with the programs that remain.
+    // If the thread cannot start, the agent exits when the remaining programs do.
     std::thread::Builder::new().spawn(interrupt).ok();
 }
 
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
-    // Those that the agent has used are empty.
+    // The agent emptied the secret variables that it used.
     let is_used =
         |name: &&str| !is_of_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty());
     let secrets =

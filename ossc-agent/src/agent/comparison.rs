@@ -1,8 +1,9 @@
-//! Compares files that other programs made or changed with their objects. The model is visible meanwhile, and readers of
-//! these files wait. Files with waiting readers come first.
+//! Compares files that other programs created or changed with their objects.
 //!
-//! If a file is not the listed object, its readers get an error. The agent restarts when all files are compared, because
-//! only a new start can set a file aside or name all files in the way.
+//! The model is visible meanwhile, and readers of these files wait. Files with waiting readers are compared first.
+//!
+//! If a file differs from the listed object, its readers fail. The agent restarts when all files are compared, because
+//! only a new start can move a file aside or report all conflicting files.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -16,13 +17,13 @@ use ossc_gate::GateMetrics;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
-/// Readers whose files are looked up.
+/// Maximum number of waiting readers that are considered when the next file is picked.
 const MAX_READERS: usize = 64;
 
 /// The comparison of one load.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
-    /// Files that are not compared yet.
+    /// Number of files that are not compared yet.
     left: AtomicUsize,
     has_other_bytes: AtomicBool,
     /// Files whose readers must fail, with the error unless a restart helps.
@@ -53,7 +54,7 @@ impl Comparison {
         self.left.load(Relaxed) > 0
     }
 
-    /// Files whose readers must fail since the last call, with the error unless a restart helps.
+    /// Takes the files that failed since the last call, each with its error unless a restart helps.
     pub(super) fn take_failed(&self) -> Vec<(FileId, Option<String>)> {
         std::mem::take(&mut lock(&self.failed))
     }
@@ -77,6 +78,7 @@ impl Comparison {
             %bytes,
             "comparing existing files by checksum; their readers wait"
         );
+
         while !files.is_empty() {
             let waiting = gate.waiting(MAX_READERS);
             let is_awaited = |file: &Arc<File>| waiting.iter().any(|reader| reader.file == file.id());
@@ -109,6 +111,7 @@ impl Comparison {
                     lock(&self.failed).push((id, Some(error)));
                 }
             }
+
             self.left.fetch_sub(1, Relaxed);
         }
     }

@@ -1,5 +1,6 @@
-//! Keeps a disk copy of a model that is loaded into memory. The next start fills memory from the copy and from the
-//! object store at the same time.
+//! Keeps a disk copy of a model that is loaded into memory.
+//!
+//! The next start fills memory from the copy and from the object store at the same time.
 //!
 //! The copy is a model directory like any other. It is written when the load is complete, at the speed of the disk and
 //! without filling the page cache, so that it never slows down a load or a reader. Errors of the copy are only logged,
@@ -19,13 +20,13 @@ use ossc_modeldir::{CopyError, File, FinalizeOutcome, Location, ModelFiles, Star
 use ossc_sys::file::{AlignedBuffer, FileSystem};
 use ossc_sys::privileges;
 
-/// Threads that each write one block at a time.
+/// Number of writer threads. Each writes one block at a time.
 const THREADS: usize = 4;
 /// Bytes that a thread writes between two syncs.
 const FLUSH_BYTES: u64 = 16 << 20;
-/// Interval of the checks whether the load is complete.
+/// Interval at which the copy thread polls for the completion of the load.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the end of a load waits for the copy thread, and the interval of its checks.
+/// Timeout and poll interval for joining the copy thread at the end of a load.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -54,6 +55,7 @@ impl DiskCopy {
             );
             return None;
         }
+
         let state = Arc::new(CopyState::default());
         let (thread_state, model, filled) = (Arc::clone(&state), Arc::clone(model), fetcher.clone());
         let locations = ossc_load::listing::locations(config);
@@ -69,6 +71,7 @@ impl DiskCopy {
             }
             thread_state.is_done.store(true, Relaxed);
         };
+
         match thread::Builder::new().name("ossc-copy".into()).spawn(copy) {
             Ok(thread) => Some(Self { state, thread: Some(thread) }),
             Err(error) => {
@@ -95,6 +98,7 @@ impl Drop for DiskCopy {
     fn drop(&mut self) {
         self.state.is_cancelled.store(true, Relaxed);
         let Some(thread) = self.thread.take() else { return };
+
         let started = Instant::now();
         while !thread.is_finished() {
             if started.elapsed() > JOIN_TIMEOUT {
@@ -102,6 +106,7 @@ impl Drop for DiskCopy {
             }
             thread::sleep(JOIN_POLL_INTERVAL);
         }
+
         if thread.join().is_err() {
             tracing::error!(
                 event = "disk_copy_failed",
@@ -122,6 +127,7 @@ fn run_copy(
 ) -> Result<(), BoxError> {
     let copy = open_copy(directory, locations, model)?;
     privileges::retain_capabilities(privileges::AGENT);
+
     let copied: u64 = copy.files().iter().map(|file| file.ready().bytes()).sum();
     if copied > 0 && model.files().iter().any(|file| !file.is_complete()) {
         tracing::info!(
@@ -132,6 +138,7 @@ fn run_copy(
         );
         fetcher.fill_from(&copy)?;
     }
+
     // An evicted file is not fetched again for the copy.
     loop {
         let is_load_complete = fetcher.file_counts().is_load_complete();
@@ -145,8 +152,10 @@ fn run_copy(
         }
         thread::sleep(POLL_INTERVAL);
     }
+
     let write_started = Instant::now();
     let written = write_missing_blocks(state, model, &copy)?;
+
     let missing = copy.files().iter().filter(|file| !file.is_complete()).count();
     if missing > 0 {
         copy.persist()?;
@@ -155,6 +164,7 @@ fn run_copy(
         }
         return Err(format!("{missing} of {} files are incomplete", copy.files().len()).into());
     }
+
     copy.publish_all()?;
     copy.persist()?;
     if written > 0 {
@@ -173,29 +183,32 @@ fn run_copy(
 fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> Result<ModelFiles, BoxError> {
     let objects: Vec<_> = model.files().iter().map(|file| file.object().clone()).collect();
     let block_size = model.files().first().map(|file| file.layout().block_size());
+
     ossc_sys::file::create_public_dirs(directory, |_| ())?;
     let file_system = FileSystem::of(fs::File::open(directory)?)?;
     if !file_system.is_disk() {
         let why = format!("the copy directory must be on a disk, but is on {}", file_system.name());
         return Err(why.into());
     }
+
     let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
     Ok(ModelFiles::open_with(&config, objects, StartOptions { locations, ..StartOptions::default() })?)
 }
 
-/// Writes the blocks that the copy lacks. Returns the number of bytes written.
+/// Writes the blocks that the copy lacks, and finalizes the files that are then full. Returns the bytes written.
 fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles) -> Result<u64, BoxError> {
     let mut missing = Vec::new();
     let files = model.files().iter().zip(copy.files());
     for (source, target) in files.filter(|(_, target)| !target.is_complete()) {
         if source.layout() != target.layout() {
-            // Loaded with another block size; the next version of the model will have one block size for all files.
+            // The block sizes differ. The next version of the model will use one block size for all files.
             continue;
         }
         target.copy_digests(source);
         let blocks = target.layout().blocks().filter(|block| !target.ready().is_ready(*block));
         missing.extend(blocks.map(|block| (target.id(), block)));
     }
+
     let next = AtomicUsize::new(0);
     let write = || -> Result<u64, BoxError> {
         let (mut buffer, mut written, mut unflushed) = (AlignedBuffer::default(), 0, 0);
@@ -210,6 +223,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
                 Err(CopyError::Checksum) => continue,
                 copied => copied?,
             }
+
             let bytes = target.layout().range_of(block).len();
             (written, unflushed) = (written + bytes, unflushed + bytes);
             if unflushed >= FLUSH_BYTES {
@@ -219,6 +233,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
         }
         Ok(written)
     };
+
     let written = thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(write)).collect();
         let results = threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(0)));
@@ -234,6 +249,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
 fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
     while file.hash_next_block()? {}
     file.sync_and_drop_page_cache()?;
+
     if let FinalizeOutcome::Mismatch { expected, found } = file.finalize()? {
         file.invalidate();
         let (name, algorithm) = (file.name(), found.algorithm());

@@ -1,9 +1,12 @@
-//! Answers whether any program still needs a load.
+//! Decides whether any program still needs a load.
 //!
-//! [`Evidence::need`] is the answer, for an agent and for the downloader of `run`. The evidence is of three kinds:
-//! - The processes that the PROGRAM has started. An agent adopts them (PR_SET_CHILD_SUBREAPER), and the downloader gives them a pipe.
-//! - The program of another `run`, which inherits a shared flock(2) of the model directory. Any user can take it.
-//! - Readers, which the gate or the watch of the client's locks reports. Only these tell of a container that the PROGRAM has started.
+//! [`Evidence::need`] makes the decision, for an agent and for the downloader of `run`. It uses three kinds of
+//! evidence:
+//! - The processes that the PROGRAM started. An agent adopts them (PR_SET_CHILD_SUBREAPER), and the downloader passes
+//!   them a pipe.
+//! - The program of another `run`, which inherits a shared flock(2) on the model directory. Any user can take the lock.
+//! - Readers, which the gate or the watch on the client's locks reports. They are the only sign of a container that the
+//!   PROGRAM started.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -17,16 +20,16 @@ use super::start_mode::RUN_TARGET;
 use ossc_modeldir::UsageLock;
 use ossc_sys::procfs;
 
-/// How long a program that another service starts for the PROGRAM has until its first read: several times as long as a
-/// container with an inference engine takes.
+/// Timeout for the first read of a program that another service starts for the PROGRAM. It is several times as long as
+/// a container with an inference engine takes.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the worker processes of an engine may need to end after it, before the memory of the model can be freed.
+/// How long an engine's worker processes may take to exit after the engine, before the model's memory can be freed.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two scans of /proc.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Most programs in a log line.
+/// Maximum number of programs that a log line names.
 const MAX_NAMED: usize = 5;
-/// Tries to join, and the time between them. [`has_joined_program`] has the lock for a moment.
+/// Number and interval of the attempts to join a load. [`has_joined_program`] holds the lock for a moment.
 const JOIN_TRIES: u32 = 100;
 const JOIN_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -37,7 +40,7 @@ pub(crate) struct Evidence {
     pub(crate) has_returned_paths: bool,
     /// The program of another `run` is alive.
     pub(crate) has_joined_program: bool,
-    /// A signal has asked the PROGRAM and its processes to end.
+    /// A signal asked the PROGRAM and its processes to exit.
     pub(crate) is_stopped: bool,
     /// The PROGRAM, a process of it or a reader is alive.
     pub(crate) has_programs: bool,
@@ -55,7 +58,7 @@ pub(crate) enum Need {
 }
 
 impl Evidence {
-    /// `None`: the load may end.
+    /// Returns why the load is still needed, or `None` if it may end.
     pub(crate) fn need(self) -> Option<Need> {
         match self {
             Self { has_returned_paths: true, is_stopped: false, .. } => Some(Need::ReturnedPaths),
@@ -67,7 +70,7 @@ impl Evidence {
     }
 }
 
-/// Joins the load that another process has in this directory, if there is one. The descriptor stays open across execve(2).
+/// Joins the load that another process runs in this directory, if any. The descriptor stays open across execve(2).
 pub(crate) fn join_load(model_dir: &Path) -> Option<File> {
     let directory = File::open(model_dir).ok().filter(|_| UsageLock::is_held(model_dir))?;
     let is_joined = |_| {
@@ -87,10 +90,10 @@ pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
     File::open(model_dir).is_ok_and(|directory| matches!(directory.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-/// The programs that remain after the end of an agent's PROGRAM.
+/// The programs that remain after an agent's PROGRAM exited.
 #[derive(Debug)]
 pub(super) struct RemainingPrograms {
-    /// When the PROGRAM ended.
+    /// When the PROGRAM exited.
     since: Instant,
     /// When /proc was scanned, for how many readers, and the names of the programs.
     scanned: Option<(Instant, usize, String)>,
@@ -102,13 +105,13 @@ impl RemainingPrograms {
         Self { since: Instant::now(), scanned: None, logged: None }
     }
 
-    /// Whether the programs that remain may be about to end, too.
+    /// Whether the remaining programs may be about to exit, too.
     pub(super) fn may_be_ending(&self) -> bool {
         self.since.elapsed() < END_TIMEOUT
     }
 
-    /// Adds the living programs to the `known` evidence. `readers` have read the model. If the load `is_awaited`, the log says why it
-    /// continues. Cheap enough for several calls a second.
+    /// Adds the living programs to the `known` evidence, and returns the need. `readers` are the processes that read
+    /// the model. If the load `is_awaited`, logs why it continues. Cheap enough for several calls a second.
     pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
         self.scanned.take_if(|(at, known, _)| at.elapsed() >= SCAN_INTERVAL || *known != readers.len());
         let (.., programs) =
@@ -116,6 +119,7 @@ impl RemainingPrograms {
         let expects_reader =
             known.expects_reader && readers.is_empty() && self.since.elapsed() < FIRST_READ_TIMEOUT;
         let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
+
         let line = Some((need, if need == Need::Programs { programs.clone() } else { String::new() }));
         if is_awaited && self.logged != line {
             log_wait(need, programs);
@@ -136,7 +140,7 @@ pub(super) fn adopt_orphans() {
     }
 }
 
-/// Reaps adopted processes that have ended. The PROGRAM and the keeper are left to the threads that wait for them.
+/// Reaps the adopted processes that exited. The PROGRAM and the keeper are left to the threads that wait for them.
 pub(super) fn reap_orphans(command: Option<u32>) {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) =
@@ -153,12 +157,12 @@ fn is_keeper(pid: u32) -> bool {
     procfs::name_of(pid).is_ok_and(|name| name == ossc_keeper::PROCESS_NAME)
 }
 
-/// Whether processes that the PROGRAM has left behind are alive.
+/// Whether any process that the PROGRAM left behind is alive.
 pub(super) fn has_children() -> bool {
     !living_programs(&[]).is_empty()
 }
 
-/// Names the processes that the PROGRAM has left behind, and those of `readers` that are alive.
+/// Names the processes that the PROGRAM left behind, and those of `readers` that are alive.
 fn living_programs(readers: &[u32]) -> String {
     reap_orphans(None);
     let own = std::process::id();
@@ -167,12 +171,14 @@ fn living_programs(readers: &[u32]) -> String {
         readers.contains(pid) || is_child()
     };
     let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_left);
-    // Readers outside of the agent's pid namespace have no number, so their end cannot be detected.
+
+    // Readers outside of the agent's pid namespace are reported as pid 0, so their exit cannot be detected.
     let outside = readers.iter().find(|pid| **pid == 0);
     let name = |pid: u32| match procfs::name_of(pid) {
         Ok(name) => format!("{name} ({pid})"),
         Err(_) => "a program of another pid namespace".to_owned(),
     };
+
     left.chain(outside.copied()).map(name).take(MAX_NAMED).collect::<Vec<_>>().join(", ")
 }
 
@@ -184,6 +190,7 @@ fn log_wait(need: Need, programs: &str) {
             "the program has ended; completing the model {reason}; a signal ends the load now"
         );
     };
+
     match need {
         Need::ReturnedPaths => continued("for the programs that have found it in the cache"),
         Need::OtherRun => continued("for the program of another `run`"),

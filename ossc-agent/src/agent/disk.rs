@@ -1,7 +1,8 @@
-//! Detects that the disk, not the network, limits the speed of a load. Then estimates how long the load would take in
-//! memory.
+//! Detects that the disk, not the network, limits the speed of a load.
 //!
-//! The kernel counts the bytes that each disk has written and the time it was busy. [`DiskBottleneckDetector`] compares
+//! It also estimates how long the load would take in memory.
+//!
+//! The kernel counts the bytes that each disk wrote and the time it was busy. [`DiskBottleneckDetector`] compares
 //! these counters every few seconds, and logs a bottleneck once.
 
 use std::fs;
@@ -14,11 +15,11 @@ use ossc_fetch::LoadProgress;
 use ossc_status::DiskBottleneck;
 use ossc_sys::{file, memory};
 
-/// Least time between two samples that are compared.
+/// Minimum time between two samples that are compared.
 const WINDOW: Duration = Duration::from_secs(4);
 /// A disk that is the bottleneck is busy for at least this share of the time, in percent.
 const MIN_BUSY_PERCENT: u64 = 80;
-/// A load that ends sooner than this gets no warning.
+/// No warning is logged for a load that completes sooner than this.
 const MIN_SECONDS_LEFT: u64 = 10;
 /// Bytes of a sector in the kernel's counters, on every disk (Documentation/block/stat.rst).
 const SECTOR_BYTES: u64 = 512;
@@ -29,7 +30,7 @@ struct Sample {
     at: Duration,
     /// Bytes that came from the network.
     fetched: u64,
-    /// Bytes that the disk has written.
+    /// Bytes that the disk wrote.
     written: u64,
     /// Milliseconds for which the disk was busy.
     busy_ms: u64,
@@ -45,7 +46,7 @@ pub(super) struct DiskBottleneckDetector {
     /// Highest rate so far, in bytes per second.
     peak_network_rate: u64,
     is_logged: bool,
-    /// What helps if the model fits into memory.
+    /// The advice to log if the model fits into memory.
     advice: &'static str,
 }
 
@@ -67,9 +68,11 @@ impl DiskBottleneckDetector {
         if self.last.is_some_and(|last| now.saturating_sub(last.at) < WINDOW) {
             return None;
         }
+
         let counts = fs::read_to_string(self.stat_path.as_ref()?).ok()?;
         let sample = parse_stat(&counts, now, progress.fetched)?;
         let last = self.last.replace(sample)?;
+
         let left = progress.total.saturating_sub(progress.ready);
         let bottleneck = detect_bottleneck(last, sample, &mut self.peak_network_rate, left, progress.total);
         if let Some(disk) = &bottleneck
@@ -107,9 +110,11 @@ fn detect_bottleneck(
 ) -> Option<DiskBottleneck> {
     let millis = ossc_base::millis(now.at - last.at).max(1);
     let speed = |bytes: u64| bytes.saturating_mul(1000) / millis;
+
     let fetched = speed(now.fetched.saturating_sub(last.fetched));
     *peak_network_rate = fetched.max(*peak_network_rate);
     let written = speed(now.written.saturating_sub(last.written));
+
     let is_busy = now.busy_ms.saturating_sub(last.busy_ms).saturating_mul(100) / millis >= MIN_BUSY_PERCENT;
     // Until the page cache reaches its limit of dirty pages, the network sets the rate.
     let is_slow = fetched < *peak_network_rate - *peak_network_rate / 4 && written > 0;

@@ -1,4 +1,4 @@
-//! Runs a download as the work of a process: event loop and signals.
+//! Runs a download with its own event loop and signal handling.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_sys::{signals, start_state};
 
-/// `ossc-agent download` of `spec`, with the reports of `config`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`]. `show` replaces the progress bar.
+/// Runs `ossc-agent download` for `spec`, with the reports that `config` asks for. The outcome is [`Outcome::Complete`]
+/// or [`Outcome::Interrupted`]. `show` replaces the progress bar.
 pub(crate) fn download(
     config: &Config,
     spec: &LoadSpec,
@@ -24,8 +25,10 @@ pub(crate) fn download(
         let mut stop = StopSignals::listen()?;
         let mut monitor = Monitor::start(config);
         monitor.show = show;
+
         let download = ossc_load::download::download(spec, target, &mut stop, &mut monitor).await;
         ossc_load::Destination::of(spec).close(spec, None);
+
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })
@@ -47,7 +50,7 @@ pub(crate) fn block_on<T>(download: impl Future<Output = Result<T, Error>>) -> R
     })
 }
 
-/// Keeps the signals that operations on files cause from ending this process. To be called in a tokio runtime.
+/// Catches the signals that file operations raise, so that they do not kill this process. Needs a tokio runtime.
 pub(super) fn catch_file_signals() -> Result<(), Error> {
     signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
     // Sent when a process opens a file whose lease this one requests (`sys::lease`).
@@ -55,7 +58,7 @@ pub(super) fn catch_file_signals() -> Result<(), Error> {
     Ok(())
 }
 
-/// The signals that end a download in order. Others have their default action, which loses only blocks in flight.
+/// The signals that stop a download gracefully. Others keep their default action, which loses only blocks in flight.
 pub(crate) struct StopSignals {
     interrupt: SignalStream,
     terminate: SignalStream,
@@ -69,10 +72,11 @@ impl StopSignals {
         Ok(Self { interrupt, terminate, received: None })
     }
 
-    /// Gives the signals their first actions back. Returns the one that has arrived, also while the event loop was blocked.
+    /// Restores the original signal actions. Returns the signal that arrived, even while the event loop was blocked.
     pub(crate) async fn finish(mut self) -> Option<Signal> {
         start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
-        // The event loop looks for signals when it waits.
+
+        // The event loop polls for signals only while it waits. The timeout expires if no signal is pending.
         tokio::time::sleep(Duration::from_millis(1)).await;
         tokio::time::timeout(Duration::ZERO, self.next_demand()).await.ok();
         self.received

@@ -1,11 +1,13 @@
-//! Evicts complete files that are not in use. This frees memory and disk space when files have been idle for long
-//! (`expireTimeSec`), when all files together take too much memory (`--memory-budget`), or when an operator asks for it
-//! (`ossc-agent evict`). For files on a disk, the first two release only the page cache. On a tmpfs, and for the
-//! operator, the file's data is removed, and its readers are held until it has been fetched again.
+//! Evicts complete files that are not in use.
+//!
+//! This frees memory and disk space when files are idle for long (`expireTimeSec`), when all files together take too
+//! much memory (`--memory-budget`), or when an operator asks for it (`ossc-agent evict`). For files on a disk, the
+//! first two release only the page cache. On a tmpfs, and for the operator, the file's data is removed, and its readers
+//! are held until it is fetched again.
 //!
 //! A file with an open descriptor or a mapping is never evicted. The loop of `load` drives the evictor, one file at a
 //! time; blocking steps run on a thread of the runtime. The order of the steps keeps readers from seeing a hole:
-//! the gate holds readers, and the keeper has its copies of the descriptors, before [`File::evict`] is called.
+//! the gate holds readers, and the keeper holds its copies of the descriptors, before [`File::evict`] is called.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use ossc_telemetry::metrics::{self, EvictionCause};
 struct FileUse {
     /// When it became complete, or was last seen in use.
     last_used: Instant,
-    /// It was evicted since then, or that failed.
+    /// Whether the file was evicted since then, or its eviction failed.
     is_evicted: bool,
 }
 
@@ -119,7 +121,7 @@ impl Evictor {
         }
     }
 
-    /// Starts a scan for files to evict, unless a job runs or files are queued. To be called every few seconds.
+    /// Starts a scan for files to evict, unless a job is running or files are queued. Call this every few seconds.
     pub(super) fn start_scan(&mut self) {
         if !self.limits.is_limited() || self.job.is_some() || !self.queue.is_empty() {
             return;
@@ -169,13 +171,14 @@ impl Evictor {
                     }
                     fetcher.resume_file(task.file.id());
                 }
+
                 self.report(task, outcome.map_err(Error::from));
                 kept
             }
         }
     }
 
-    /// Starts to evict the next file, unless a job runs. `protect` has the gate and the keeper hold the file's readers.
+    /// Starts the next eviction, unless a job is running. `protect` makes gate and keeper hold the file's readers.
     pub(super) fn start_next(
         &mut self,
         fetcher: &Fetcher,
@@ -199,6 +202,7 @@ impl Evictor {
                 self.report(task, outcome);
                 continue;
             }
+
             let is_data_removed = task.is_data_removed();
             if is_data_removed {
                 fetcher.suspend_file(file.id());
@@ -208,13 +212,14 @@ impl Evictor {
                     continue;
                 }
             }
+
             let evict = move || if is_data_removed { file.evict() } else { file.drop_page_cache() };
             self.job = Some(tokio::task::spawn_blocking(move || JobResult::Evicted(evict())));
             self.current = Some(task);
         }
     }
 
-    /// Drops the queue and waits for the current job. To be called before files are hidden, and before the gate stops.
+    /// Clears the queue and waits for the current job. Call this before files are hidden, and before the gate stops.
     pub(super) async fn finish(&mut self) {
         self.queue.clear();
         if let Some(job) = self.job.take()
@@ -252,9 +257,11 @@ impl Evictor {
                 );
             }
         }
+
         if let Some(file_use) = self.file_uses.get_mut(index) {
             file_use.is_evicted = matches!(outcome, Ok(EvictOutcome::Freed(_)) | Err(_));
         }
+
         if let Some(request) = request {
             // The client may have disconnected.
             request.reply.send(outcome.map_err(|error| error_chain(&error))).ok();
@@ -302,10 +309,12 @@ fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::Eviction
         let estimate = if file_use.is_evicted { 0 } else { file.size() };
         let bytes = file.resident_bytes().unwrap_or(estimate);
         memory_bytes += bytes;
+
         if !file.is_complete() || file_use.is_evicted || bytes == 0 {
             continue;
         }
-        // If the kernel does not say it, the eviction fails and is logged.
+
+        // If the kernel cannot tell whether the file is in use, the eviction fails later and logs the error.
         if matches!(file.is_in_use(), Ok(true)) {
             in_use.push(index);
         } else {
@@ -316,6 +325,7 @@ fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::Eviction
             });
         }
     }
+
     JobResult::Scanned { memory_bytes, in_use, selected: select_files(idle, memory_bytes, limits) }
 }
 
@@ -336,6 +346,7 @@ fn select_files(
     limits: ossc_config::EvictionLimits,
 ) -> Vec<(usize, EvictionCause)> {
     files.sort_by_key(|file| (std::cmp::Reverse(file.idle_time), file.index));
+
     let mut selected = Vec::new();
     for file in files {
         let cause = if limits.idle_timeout.is_some_and(|timeout| file.idle_time >= timeout) {
@@ -345,6 +356,7 @@ fn select_files(
         } else {
             break;
         };
+
         memory_bytes = memory_bytes.saturating_sub(file.memory_bytes);
         selected.push((file.index, cause));
     }

@@ -1,6 +1,7 @@
-//! Prefetches the metadata header of every model file. The default plan fetches the first bytes of each file. When they
-//! are ready, [`HeaderPrefetch`] parses them and plans the rest of the header, until it is complete. Driven by the loop
-//! of `load`, or by the downloader of `run`.
+//! Prefetches the metadata header of every model file.
+//!
+//! The default plan fetches the first bytes of each file. When they are ready, [`HeaderPrefetch`] parses them and plans
+//! the rest of the header, until it is complete. The loop of `load`, or the downloader of `run`, drives the prefetch.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -15,7 +16,7 @@ use ossc_order::Plan;
 /// Longest header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
 const MAX_HEADER: u64 = 64 << 20;
 
-/// Bytes that are read first. They show an unknown format, and contain most headers of safetensors files.
+/// Bytes that are read first. They suffice to detect an unknown format, and contain most safetensors headers.
 const SHORT_HEADER: u64 = 64 << 10;
 
 /// The first bytes of a file, up to `end`, are ready.
@@ -29,7 +30,7 @@ pub(crate) struct HeaderReady {
 pub(crate) struct HeaderPrefetch {
     sender: UnboundedSender<HeaderReady>,
     receiver: UnboundedReceiver<HeaderReady>,
-    /// Parts of headers behind the first bytes of their files.
+    /// The parts of headers that lie beyond the first bytes of their files.
     rests: Plan,
 }
 
@@ -44,9 +45,11 @@ impl HeaderPrefetch {
         let learned = learner.fetch_order(learner.plan(), opens_wait);
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, rests: Plan::new() };
+
         let default: Plan =
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
-        // The files of a volume have one folder above them all.
+
+        // The files of a volume share one top-level folder.
         let top = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
         let top = top.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
         let named = model.files().iter().map(|file| {
@@ -54,9 +57,11 @@ impl HeaderPrefetch {
             (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.size())
         });
         let weights = ossc_order::weights_before_copies(named);
+
         for (file, range) in ossc_order::initial_plan(&default, &learned).into_iter().chain(weights) {
             fetcher.plan(file, range);
         }
+
         // Plans the headers again, to be notified when they are ready.
         let has_rest = |file, range: &ByteRange| {
             model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.size())
@@ -103,7 +108,7 @@ impl HeaderPrefetch {
     }
 }
 
-/// Whether readers wait in open(2), until the whole file is there.
+/// Whether readers wait in open(2) until the whole file is complete.
 pub(super) fn opens_wait(protection: Option<&ReaderProtection>) -> bool {
     protection.is_some_and(|protection| protection.gate().mode() == Mode::Open)
 }
@@ -113,6 +118,7 @@ fn read_prefix(file: &File, end: u64) -> Option<Vec<u8>> {
     if end > MAX_HEADER {
         return None;
     }
+
     let mut bytes = vec![0; usize::try_from(end).ok()?];
     match file.read_at(0, &mut bytes) {
         Ok(read) => {

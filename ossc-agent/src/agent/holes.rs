@@ -1,7 +1,7 @@
 //! Logs programs that search incomplete files for holes.
 //!
 //! With pre-content events, the gate cannot hold such a search: the program sees missing bytes as holes, and a copy
-//! that it makes has zeros there. Driven by the eBPF probes.
+//! that it makes contains zeros there. The eBPF probes report the searches.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use ossc_bpf::HoleSearch;
 use ossc_modeldir::ModelFiles;
 use ossc_sys::procfs;
 
-/// Most searches that are remembered, so that each is logged once.
+/// Maximum number of searches that are remembered, so that each is logged once.
 const MAX_REMEMBERED: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -20,12 +20,14 @@ pub(super) struct HoleSearchLog {
 impl HoleSearchLog {
     pub(super) fn log_once(&mut self, model: &ModelFiles, search: HoleSearch) {
         let Some(file) = model.file(search.file).filter(|file| !file.is_complete()) else { return };
+
         if self.logged.len() >= MAX_REMEMBERED {
             self.logged.clear();
         }
         if !self.logged.insert(search) {
             return;
         }
+
         let name = procfs::name_of(search.pid);
         tracing::warn!(
             event = "hole_search_detected",

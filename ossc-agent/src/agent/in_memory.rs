@@ -17,11 +17,11 @@ use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
-/// At least one part in so many of the memory stays free for other programs.
+/// The memory divided by this number stays free for other programs.
 const RESERVE_DIVISOR: u64 = 20;
-/// Least size in bytes, because 0 would mean no limit.
+/// Minimum size in bytes, because 0 would mean no limit.
 const MIN_SIZE: u64 = 1 << 20;
-/// How long the unmount is retried, because the keeper has files open until it exits.
+/// How long the unmount is retried, because the keeper holds files open until it exits.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -38,8 +38,8 @@ pub(super) struct TmpfsModelDir {
 }
 
 impl TmpfsModelDir {
-    /// Mounts a tmpfs at the model directory, unless it is on one. `directory` is the open directory, if another user can
-    /// change where its path leads.
+    /// Mounts a tmpfs at the model directory, unless it is already on one. `directory` is the open directory, if
+    /// another user can change where its path leads.
     pub(super) fn mount_if_needed(
         model_dir: &Path,
         directory: Option<File>,
@@ -55,6 +55,7 @@ impl TmpfsModelDir {
             let path = model_dir.clone();
             move |source| Error::InMemory { action, path, source }
         };
+
         let file_system = FileSystem::of(&directory).map_err(failed("examine"))?;
         let is_old_mount = tmpfs::is_agent_mount(&model_dir).map_err(failed("examine"))?;
         if is_old_mount {
@@ -65,6 +66,7 @@ impl TmpfsModelDir {
                 used = %ByteSize(used),
                 "model directory is on the tmpfs of an earlier agent, which is used again"
             );
+
             // Never smaller, because another agent may be loading into it.
             if let Err(error) = tmpfs::resize(&model_dir, tmpfs_size(used).max(size)) {
                 tracing::warn!(
@@ -92,6 +94,7 @@ impl TmpfsModelDir {
                 options,
                 "tmpfs mounted at the model directory"
             );
+
             if !tmpfs::is_visible_to_host(&model_dir).unwrap_or(true) {
                 tracing::warn!(
                     event = "tmpfs_invisible",
@@ -101,6 +104,7 @@ impl TmpfsModelDir {
                 );
             }
         }
+
         let is_new_mount = !is_old_mount && file_system != FileSystem::Tmpfs;
         Ok(Self { model_dir, is_agent_mount: is_old_mount || is_new_mount, is_new_mount, is_new_directory })
     }
@@ -110,7 +114,7 @@ impl TmpfsModelDir {
         &self.model_dir
     }
 
-    /// Undoes the mount after a failed start, unless another agent has loaded a model into it meanwhile.
+    /// Undoes the mount after a failed start, unless another agent loaded a model into it meanwhile.
     pub(super) fn roll_back(self) {
         if self.is_new_mount
             && ossc_modeldir::recorded_objects(&self.model_dir).is_ok_and(|objects| objects.is_empty())
@@ -162,7 +166,7 @@ impl TmpfsModelDir {
     }
 }
 
-/// Warns if an earlier agent has left its tmpfs at the model directory. A load without `--in-memory` uses it as well.
+/// Warns if an earlier agent left its tmpfs at the model directory. A load without `--in-memory` uses it as well.
 pub(super) fn warn_of_old_mount(model_dir: &Path) {
     // If the directory does not exist yet, nothing is mounted there.
     if tmpfs::is_agent_mount(model_dir).unwrap_or(false) {
@@ -187,6 +191,7 @@ fn tmpfs_size(used: u64) -> u64 {
     let meminfo = fs::read_to_string(memory::MEMINFO).unwrap_or_default();
     let limit = memory::cgroup_limit().map(|(_, limit)| limit);
     let size = tmpfs_size_for(&meminfo, used, limit);
+
     tracing::debug!(
         event = "tmpfs_size_chosen",
         used = %ByteSize(used),

@@ -1,9 +1,10 @@
-//! Learns the order in which readers access the model, and prefetches in this order. [`AccessLearner`] receives every
-//! access, from the gate's thread and from the probes' thread. It records the access for later loads, and prefetches
-//! what the reader is likely to need next. The loop of `load` saves the recording when the load is complete, and again
-//! at the end of the run.
+//! Learns the order in which readers access the model, and prefetches in this order.
 //!
-//! A node that has not learned the order of a model yet uses that of other nodes (`shared_order`).
+//! [`AccessLearner`] receives every access, from the gate's thread and from the probes' thread. It records the access
+//! for later loads, and prefetches what the reader is likely to need next. The loop of `load` saves the recording when
+//! the load is complete, and again at the end of the run.
+//!
+//! A node that does not know the order of a model yet uses the order of other nodes (`shared_order`).
 //!
 //! A learned order that cannot be read or saved is only logged, because the load works without it.
 
@@ -23,7 +24,7 @@ use ossc_telemetry::metrics::PrefetchMetrics;
 
 /// The order of all readers together is stored under this name, if no command or process was chosen.
 const ALL_READERS: &str = "everybody";
-/// A run that read less of the model is not saved: it ended early, or was not a load.
+/// A run that read a smaller percentage of the model is not saved: it ended early, or was not a load.
 const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.
@@ -58,11 +59,13 @@ impl AccessLearner {
         let model = Model::new(source, model_files.files().iter().map(|file| file.object()));
         let command = command_key(config);
         let layouts: Vec<Layout> = model_files.files().iter().map(|file| file.layout()).collect();
+
         let plan_store = PlanStore::new(&config.state_dir);
         if let Some(shared) = shared {
             add_shared(&plan_store, &model, shared, "bucket", unix_time_ms());
         }
         let plan = load_learned_plan(&plan_store, &model, &command, &layouts);
+
         Self {
             is_recording: config.agent.observe,
             target_filter: TargetFilter::new(&config.agent.targets, config.observes_all_processes()),
@@ -107,7 +110,7 @@ impl AccessLearner {
         self.read_ahead(access);
     }
 
-    /// Handles an access that the probes report, by a process that they watch, or one that the preloaded library reports.
+    /// Handles an access that the probes report for a watched process, or that the preloaded library reports.
     pub(crate) fn on_probe_access(&self, access: Access) {
         if access.kind == AccessKind::Unmap {
             return;
@@ -116,23 +119,24 @@ impl AccessLearner {
         self.read_ahead(access);
     }
 
-    /// The learned orders of this model. Waits for the disk.
+    /// Reads the learned orders of this model. Blocks on the disk.
     pub(super) fn recorded(&self) -> Option<RecordedRuns> {
         lock(&self.plan_store).load(&self.model.id()).ok().flatten()
     }
 
-    /// Whether the order of this command is known, and not only that of others. Waits for the disk.
+    /// Whether the order of this command is known, and not only that of others. Blocks on the disk.
     pub(super) fn knows_command(&self) -> bool {
         self.recorded().is_some_and(|recorded| recorded.commands.contains_key(&self.command))
     }
 
-    /// Takes over the orders that a peer has learned, and fetches in this order from now on. `opens_wait`: open(2) waits
-    /// for whole files. Returns whether the order of this command is known now. Waits for the disk.
+    /// Imports the orders that a peer learned, and continues the fetch in this order. `opens_wait` means that open(2)
+    /// waits for whole files. Returns whether the order of this command is known afterwards. Blocks on the disk.
     pub(super) fn add_peer_order(&self, text: &[u8], opens_wait: bool) -> bool {
         let plan_store = lock(&self.plan_store);
         if !add_shared(&plan_store, &self.model, text, "peer", unix_time_ms()) {
             return false;
         }
+
         let layouts: Vec<Layout> = self.model_files.files().iter().map(|file| file.layout()).collect();
         let plan = load_learned_plan(&plan_store, &self.model, &self.command, &layouts);
         lock(&self.readahead).set_plan(&plan);
@@ -140,6 +144,7 @@ impl AccessLearner {
             self.fetcher.plan(file, range);
         }
         drop(plan_store);
+
         self.knows_command()
     }
 
@@ -152,6 +157,7 @@ impl AccessLearner {
     fn read_ahead(&self, access: Access) {
         tracing::trace!(event = "file_accessed", ?access, "file accessed");
         self.positions.record(&access);
+
         let is_ready = |file: FileId, range: ByteRange| {
             self.model_files.file(file).is_none_or(|file| file.ready().covers(range))
         };
@@ -167,10 +173,11 @@ impl AccessLearner {
         self.recorder.touched_blocks()
     }
 
-    /// Saves the recording so far, and replaces the one that this run saved before. Waits for the disk.
+    /// Saves the recording so far, and replaces the one that this run saved before. Blocks on the disk.
     pub(crate) fn save(&self) {
         let steps = self.model.to_stored(&self.recorder.steps());
         let run = Run { version: self.model.version.clone(), started_ms: self.started_ms, steps };
+
         let plan_store = lock(&self.plan_store);
         let known = plan_store.load(&self.model.id()).unwrap_or_else(|error| {
             tracing::warn!(
@@ -193,6 +200,7 @@ impl AccessLearner {
         if recorded.runs(&self.command, &run.version).contains(&&run) {
             return;
         }
+
         let steps = run.steps.len();
         recorded.source.clone_from(&self.model.source);
         recorded.add(&self.command, run);
@@ -231,11 +239,13 @@ fn load_learned_plan(plan_store: &PlanStore, model: &Model, command: &str, layou
             return Plan::new();
         }
     };
+
     let found = recorded.runs(command, &model.version);
     let command = command_of(&recorded, &found);
     let runs: Vec<Vec<AccessStep>> = found.iter().map(|run| model.from_stored(&run.steps)).collect();
     let runs: Vec<&[AccessStep]> = runs.iter().map(Vec::as_slice).collect();
     let plan = ossc_order::merge(layouts, &runs);
+
     let planned: u64 = plan.iter().map(|(_, range)| range.len()).sum();
     if planned > 0 {
         tracing::info!(
@@ -249,7 +259,7 @@ fn load_learned_plan(plan_store: &PlanStore, model: &Model, command: &str, layou
     plan
 }
 
-/// The command whose runs these are. It may be another one than that of this load.
+/// The command that these runs belong to. It may differ from the command of this load.
 fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> {
     let has_first = |all: &Vec<Run>| all.iter().any(|run| runs.first().is_some_and(|first| run == *first));
     recorded.commands.iter().find(|(_, all)| has_first(all)).map(|(name, _)| name.as_str())
@@ -265,15 +275,15 @@ fn command_key(config: &Config) -> String {
     ossc_order::command_name(&words).unwrap_or_else(|| ALL_READERS.to_owned())
 }
 
-/// The command line of a running process (proc_pid_cmdline(5)); empty if it has exited.
+/// The command line of a running process (proc_pid_cmdline(5)); empty if it exited.
 pub(super) fn command_line(pid: u32) -> Vec<OsString> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let words = line.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
     words.take_while(|word| !word.is_empty()).collect()
 }
 
-/// Stores the orders that another node has learned, for the commands that this node knows nothing about. Returns whether
-/// there were any.
+/// Stores the orders that another node learned, for the commands that this node does not know. Returns whether there
+/// were any.
 fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, now_ms: u64) -> bool {
     let mut recorded = match plan_store.load(&model.id()) {
         Ok(recorded) => recorded.unwrap_or_else(|| RecordedRuns::new(model)),

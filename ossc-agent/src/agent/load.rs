@@ -1,5 +1,6 @@
-//! Event loop of a running load. `events` handles the events, from fetched files to signals, and `end` shuts the parts
-//! down in order.
+//! The event loop of a running load.
+//!
+//! `events` handles the events, from fetched files to signals, and `end` shuts the parts down in order.
 
 mod completion;
 mod end;
@@ -32,7 +33,7 @@ use ossc_load::{IdleTimeouts, Load, LoadEvent};
 use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
-/// Interval of writes of the ready files. Until then, committed blocks are in the journals.
+/// Interval at which the ready files are written. Until then, committed blocks are in the journals.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for blocks in flight: less than the 10 s that container runtimes give before SIGKILL.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum LoadEnd {
     /// The load is over.
     Finished {
-        /// How.
+        /// How the load ended.
         outcome: Outcome,
         /// Neither another agent nor later readers need the model.
         is_model_unneeded: bool,
@@ -56,7 +57,7 @@ pub(super) enum LoadEnd {
 /// What happens to readers of incomplete files when the agent exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownMode {
-    /// They get an error, and the files are hidden.
+    /// The readers fail, and the files are hidden.
     FailReaders,
     /// The keeper holds them for the next agent.
     HandOver,
@@ -102,11 +103,11 @@ struct AgentLoop<'a> {
     refusal: Option<ossc_load::Error>,
     /// The version is final.
     is_confirmed: bool,
-    /// When files that the cache of a hub has lose their names in the model directory.
+    /// When to unlink from the model directory the files that were moved into a hub cache.
     unstage_at: Option<Instant>,
     /// When to restart the agent, because an object changed in the object store.
     restart_at: Option<Instant>,
-    /// When to try again to start a keeper.
+    /// When to retry starting a keeper.
     next_keeper_at: Option<Instant>,
     has_setup_capabilities: bool,
     shutdown_mode: ShutdownMode,
@@ -131,10 +132,11 @@ pub(super) async fn run(
             break exit;
         }
     };
+
     match exit {
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
-            // The kernel needs some time for this, and the shutdown as well.
+            // Detaching takes the kernel some time, so it overlaps with the shutdown.
             agent.parts.probes.detach();
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
             agent.shut_down(false).await.0?;
@@ -161,7 +163,7 @@ async fn wait_until(moment: Option<Instant>) {
     }
 }
 
-/// Waits until the keeper has exited or resigned and a new one may be started, or forever if there is none.
+/// Waits until the keeper exits or resigns and a new one may be started, or forever if there is no keeper.
 async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Option<Instant>) {
     let Some(protection) = protection else { return std::future::pending().await };
     protection.keeper_ended().await;
@@ -181,6 +183,7 @@ impl<'a> AgentLoop<'a> {
         let (evict, evictions) = unbounded_channel();
         let evictor = Evictor::start(config, &load.model);
         let (view, server) = super::status_server::serve(config, &load, &mut parts, &evictor, evict);
+
         let headers = HeaderPrefetch::start(
             &load.model,
             &load.fetcher,
@@ -202,6 +205,7 @@ impl<'a> AgentLoop<'a> {
         } else {
             tracing::info!(event = "probes_disabled", "eBPF probes disabled by the configuration");
         }
+
         let mut persist = interval(PERSIST_EVERY);
         persist.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let progress = progress(&load, &parts);
@@ -238,18 +242,20 @@ impl<'a> AgentLoop<'a> {
             headers,
             view,
         };
+
         if agent.is_complete() {
             agent.schedule_unstage();
         }
         (agent, server)
     }
 
-    /// Does what is due before the next event. Returns why the load ends, if it does.
+    /// Does the work that is due before the next event. Returns why the load ends, if it does.
     fn advance(&mut self) -> Option<Exit> {
         if self.refusal.is_some() {
             let restarts = self.config.agent.on_change == OnChange::Restart && self.may_restart();
             return Some(if restarts { Exit::Restart } else { Exit::Ended(Outcome::Stopped) });
         }
+
         let watch = |parent: u32| {
             self.parts.learner.add_pid(parent);
             self.parts.probes.add_pid(parent);
@@ -257,12 +263,14 @@ impl<'a> AgentLoop<'a> {
         if let Err(error) = self.command.start_once(watch) {
             return Some(Exit::Failed(error));
         }
+
         if !self.parts.probes.is_attaching() {
             self.drop_setup_capabilities();
         }
         if let Some(error) = self.serve_client() {
             return Some(Exit::Fallback(error.into()));
         }
+
         let is_awaited = self.command.has_ended() && self.is_awaited();
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
@@ -275,6 +283,7 @@ impl<'a> AgentLoop<'a> {
                     Exit::Ended(Outcome::CommandExited(status))
                 });
             }
+
             self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
             // If only the worker processes of an engine remain, the memory of the model can be freed in a moment.
             let is_freeing = self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
@@ -282,6 +291,7 @@ impl<'a> AgentLoop<'a> {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
             }
         }
+
         if !self.exits_when_complete() {
             return None;
         }
@@ -291,20 +301,21 @@ impl<'a> AgentLoop<'a> {
         self.load.pending.completion_error().map(|error| Exit::Failed(error.into()))
     }
 
-    /// Drops the capabilities that only the set-up needs: the probes are attached, and the command was started. An agent
-    /// that restarts itself sets everything up again and needs them all.
+    /// Drops the capabilities that only the setup needs, once the probes are attached and the command is started. An
+    /// agent that may restart itself keeps them, because it repeats the setup.
     fn drop_setup_capabilities(&mut self) {
         let may_restart = self.parts.comparison.is_running() || self.parts.comparison.needs_restart();
         if may_restart || !std::mem::take(&mut self.has_setup_capabilities) {
             return;
         }
+
         if self.config.agent.on_change == OnChange::Fail {
             privileges::retain_capabilities(privileges::AGENT);
             tracing::debug!(event = "capabilities_dropped", "unneeded capabilities dropped");
         }
     }
 
-    /// A restarted agent does not start the command, and does not know the status of one that has ended.
+    /// A restarted agent does not start the command, and does not know the status of one that already exited.
     fn may_restart(&self) -> bool {
         self.command.pid().is_some() || self.config.command.is_empty()
     }

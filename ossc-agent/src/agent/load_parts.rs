@@ -21,14 +21,14 @@ pub(super) struct LoadParts {
     pub(super) probes: ProbeSession,
     /// `None` if every file was complete from the start.
     pub(super) protection: Option<ReaderProtection>,
-    /// Complete files of the model that the cache of a hub's clients has outside of the load: names, sizes, descriptors.
+    /// Name, size and descriptor of each complete model file that the hub cache holds outside of the load.
     pub(super) downloaded: Vec<(String, u64, File)>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
-    /// Received since before the first file was visible.
+    /// The signal handlers, which are installed before the first file is visible.
     pub(super) signals: Signals,
     /// The bound port of the status server.
     pub(super) status_listener: Option<TcpListener>,
-    /// Answers until the status server runs, if the start has unpacked layers.
+    /// Answers status requests until the status server runs, if the start unpacked layers.
     pub(super) unpacking: UnpackingServer,
 }

@@ -1,7 +1,8 @@
-//! `ossc-agent manifest`: creates the signed manifest of a model and checks files against one. The manifest is created
-//! from the loaded files. Because nodes trust its hashes, every byte is read, and each file must have the checksum that
-//! the store reports. Both commands work with or without a running agent and change no file of the model. `cli` prints the
-//! result; `peer::manifest` defines the format and the signature.
+//! `ossc-agent manifest`: creates the signed manifest of a model and checks files against one.
+//!
+//! The manifest is created from the loaded files. Because nodes trust its hashes, every byte is read, and each file
+//! must match the checksum that the store reports. Both commands work with or without a running agent and change no
+//! file of the model. `cli` prints the result; `peer::manifest` defines the format and the signature.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -35,7 +36,7 @@ pub struct ManifestSummary {
 /// `cli`.
 ///
 /// # Errors
-/// If a request to the store fails, a file cannot be read or differs from the object, or the manifest cannot be written.
+/// If a request to the store fails, a file is unreadable or differs from its object, or the manifest cannot be written.
 pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary, Error> {
     let (runtime, client, Listing { mut objects, hub, .. }) = list_objects(config)?;
     objects.extend(hub.into_iter().flat_map(|hub| hub.downloaded));
@@ -46,6 +47,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
         bucket: config.sources.first().map(ossc_origin::Config::bucket_id).unwrap_or_default(),
         objects: Vec::new(),
     };
+
     for object in objects {
         let current = runtime.block_on(client.head(&object))?;
         if (current.size, &current.etag) != (object.size, &object.etag) {
@@ -55,6 +57,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
         let entry = manifest_entry(&config.files.model_dir, &object, current.digest, block_size)?;
         manifest.objects.push(entry);
     }
+
     manifest.sign_and_write(out, key)?;
     let blocks = manifest.objects.iter().map(|entry| entry.blocks.len()).sum();
     Ok(ManifestSummary { files: manifest.objects.len(), bytes: total, blocks })
@@ -71,6 +74,7 @@ fn manifest_entry(
         .ok_or_else(|| fail("it has too many blocks; choose a larger --block-size".to_owned()))?;
     let expected =
         digest.ok_or_else(|| fail("the source reports no checksum to compare the file with".to_owned()))?;
+
     let mut hasher = Hasher::new(&expected, object.size);
     let hashes = checksum_file(model_dir, Path::new(&object.name), layout, |bytes| hasher.update(bytes))
         .map_err(|error| {
@@ -82,6 +86,7 @@ fn manifest_entry(
             fail(format!("{}; remove the file and load it again", mismatch(&expected, &found))).into()
         );
     }
+
     Ok(Entry {
         key: object.key.clone(),
         name: object.name.clone(),
@@ -128,6 +133,7 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
         report.add_finding(Status::Different, what, "create the manifest again");
         return report;
     };
+
     match checksum_file(model_dir, Path::new(&entry.name), layout, |_| ()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             report.add_finding(Status::Incomplete, "the file does not exist", ADVICE_LOAD);
@@ -145,6 +151,7 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
                 let what = format!("the manifest has {found} hashes for its {expected} blocks");
                 report.add_finding(Status::Different, what, "create the manifest again");
             }
+
             report.ready = entry.size;
             report.checksum_agrees = report.status == Status::Ok;
         }
@@ -180,6 +187,7 @@ fn checksum_file(
         use_bytes(&buffer);
         blocks.push(Hash(blake3::hash(&buffer)));
     }
+
     if file.read(&mut [0])? > 0 {
         return Err(io::Error::other(format!("it is longer than {} bytes", layout.size())));
     }

@@ -1,8 +1,8 @@
 //! Keeps incomplete files from readers after a reset, when neither agent nor keeper holds them.
 //!
-//! The agent records each model directory on a disk (`STATE_DIR/model-dirs`) before an incomplete file is visible there.
-//! `ossc-agent hide`, which runs early at boot, hides the incomplete files of all recorded directories. Called by
-//! `startup`, and by `cli` for `hide`.
+//! The agent records each model directory on a disk (`STATE_DIR/model-dirs`) before an incomplete file is visible
+//! there. `ossc-agent hide`, which runs early at boot, hides the incomplete files of all recorded directories. Called
+//! by `startup`, and by `cli` for `hide`.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,7 +17,7 @@ use ossc_load::recorded::missing_files;
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::kernel_lock;
 
-/// Folder of the state directory that has a symbolic link to each model directory.
+/// The folder in the state directory that contains a symbolic link to each model directory.
 const RECORDS: &str = "model-dirs";
 
 /// Result of [`hide_incomplete`].
@@ -27,18 +27,19 @@ pub enum HideOutcome {
     Hidden,
     /// An agent or a keeper holds the readers of incomplete files, which stay visible.
     Guarded,
-    /// No agent has used the directory, or its file system is not mounted.
+    /// No agent ever used the directory, or its file system is not mounted.
     NotFound,
 }
 
-/// Hides the incomplete files of a model directory, unless an agent or a keeper holds their readers. Then only a complete
-/// model has a link.
+/// Hides the incomplete files of a model directory, unless an agent or a keeper holds their readers. Afterwards, the
+/// model link exists only if the model is complete.
 pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     if !model_dir.join(STATE_DIR).is_dir() {
         return Ok(HideOutcome::NotFound);
     }
+
     kernel_lock::exempt(model_dir);
-    // A keeper whose agent has ended passes its descriptors on. It remains responsible if they are only closed.
+    // A keeper whose agent exited passes its descriptors on. It remains responsible if they are only closed.
     if !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper) {
         return Ok(HideOutcome::Guarded);
     }
@@ -47,11 +48,13 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
+
     Destination::at(model_dir.to_owned()).release(None);
-    // Programs that still have a hidden file open get errors as long as the lock is there.
+    // Programs that still have a hidden file open get errors until the lock is removed.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;
-    // Fails if a record is damaged.
+
+    // A damaged record counts as an incomplete model.
     let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     if !objects.is_empty() && missing_files(model_dir, objects)?.is_empty() {
         model_link::create(model_dir);

@@ -1,6 +1,6 @@
 //! Reports a download: progress bar, status, metrics, audit log and trace.
 //!
-//! None of them needs privileges. The status server lasts as long as the load. An agent has the same reports while it
+//! None of them needs privileges. The status server lasts as long as the load. An agent uses the same reports while it
 //! unpacks layers.
 
 use std::net::TcpListener;
@@ -31,7 +31,7 @@ pub(crate) struct Monitor<'a> {
     telemetry: Telemetry,
     port: Option<TcpListener>,
     reporter: Option<ProgressReporter>,
-    /// An agent keeps it until its own server runs.
+    /// The status server for the unpacking of layers. An agent keeps it until its own server runs.
     pub(super) unpacking: UnpackingServer,
     running: Option<RunningLoad>,
 }
@@ -44,7 +44,7 @@ struct RunningLoad {
 }
 
 impl<'a> Monitor<'a> {
-    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure is only a warning.
+    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure only warns.
     pub(crate) fn start(config: &'a Config) -> Self {
         let mut telemetry = Telemetry::default();
         let mut port = None;
@@ -59,7 +59,7 @@ impl<'a> Monitor<'a> {
         Self { telemetry, ..Self::new(config, LoaderKind::Download, port) }
     }
 
-    /// The reports of an agent before its files are laid out. The agent has the audit log and the trace.
+    /// The reports of an agent before its files are laid out. The agent itself owns the audit log and the trace.
     pub(super) fn of_agent(config: &'a Config, port: Option<&TcpListener>) -> Self {
         Self::new(config, LoaderKind::Agent, port.and_then(|port| port.try_clone().ok()))
     }
@@ -77,7 +77,7 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// The port for a further server.
+    /// Duplicates the listening socket for another server.
     fn port(&self) -> Option<TcpListener> {
         self.port.as_ref()?.try_clone().ok()
     }
@@ -115,6 +115,7 @@ impl DownloadMonitor for Monitor<'_> {
         let (view, server) =
             status_server::serve_download(self.config, load, self.readers.clone(), self.port());
         self.unpacking.stop();
+
         self.report(&load.progress());
         self.running = Some(RunningLoad {
             disk: DiskBottleneckDetector::new(self.config, load.model.model_dir()),
@@ -128,6 +129,7 @@ impl DownloadMonitor for Monitor<'_> {
         if progress.files.is_load_complete() {
             return self.fetched();
         }
+
         let Some(RunningLoad { disk, view, .. }) = &mut self.running else { return };
         view.set_refused_files(load.pending.refused());
         if let Medium::Disk { .. } = load.medium

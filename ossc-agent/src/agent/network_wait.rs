@@ -1,4 +1,4 @@
-//! Lets a service wait for a network that comes after it.
+//! Lets a service wait for a network that comes up after it starts.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use ossc_sys::systemd;
 
 /// Pause of a service between two attempts to reach the store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval of the log lines of a service that waits.
+/// Interval at which a waiting service logs.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pauses of a service that waits for the network.
@@ -28,6 +28,7 @@ impl NetworkWait {
                 "waiting for the network; trying again until it works"
             );
         }
+
         systemd::status(&format!("waiting for the network: {error}"));
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

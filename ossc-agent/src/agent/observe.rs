@@ -1,5 +1,7 @@
-//! Starts the eBPF probes that observe accesses during a load. A load works without them, so a failure is only logged.
-//! The probes are detached when there is nothing more to learn, so that they cost nothing after the load.
+//! Starts the eBPF probes that observe accesses during a load.
+//!
+//! A load works without them, so a failure is only logged. The probes are detached when there is nothing more to learn,
+//! so that they cost nothing after the load.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -17,15 +19,15 @@ use ossc_config::Config;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
-/// How long the probes stay after the last first access to a block, when the load is complete. Longer than a started
-/// server waits for its first request, which may access blocks that the start did not.
+/// How long the probes of a complete load stay attached after the last first access to a block. This is longer than a
+/// started server waits for its first request, which may access blocks that the start did not.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The probes of a load.
 pub(super) struct ProbeSession {
     /// `None` if they are disabled, not attached yet, failed to start, or are detached.
     probes: Option<Probes>,
-    /// Returns the probes when the kernel has attached them.
+    /// Returns the probes once the kernel attached them.
     attaching: Option<oneshot::Receiver<Option<Probes>>>,
     /// Tells the thread that attaches them what they observe.
     observed: Option<mpsc::Sender<Observed>>,
@@ -38,7 +40,7 @@ pub(super) struct ProbeSession {
     last_new_touch: Instant,
 }
 
-/// A cgroup that the user has named. systemd creates that of a service at each start, and removes it at each stop.
+/// A cgroup that the user named. systemd creates a service's cgroup at each start, and removes it at each stop.
 struct NamedCgroup {
     path: PathBuf,
     /// Inode of the directory that was last given to the probes.
@@ -49,12 +51,12 @@ struct NamedCgroup {
 struct Observed {
     model: Weak<ModelFiles>,
     learner: Weak<AccessLearner>,
-    /// Programs that search incomplete files for holes see them.
+    /// Whether programs that search incomplete files for holes can see them.
     shows_holes: bool,
 }
 
 /// Loads and attaches the probes on another thread, because the kernel takes some hundred milliseconds, and much longer
-/// on a busy machine. Called before the files are laid out, while no fetch needs the processors.
+/// on a busy machine. Called before the files are laid out, while no fetch needs the CPUs.
 pub(super) fn start(config: &Config) -> ProbeSession {
     if !config.agent.observe {
         return ProbeSession::new(None);
@@ -95,8 +97,8 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     ProbeSession { attaching: Some(attaching), observed: Some(observed), cgroups, ..ProbeSession::new(None) }
 }
 
-/// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if the load has
-/// ended.
+/// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if
+/// the load ended.
 fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option<Probes> {
     let (observed, mut hole_searches) = (Arc::new(OnceLock::<Observed>::new()), HoleSearchLog::default());
     let of_sink = Arc::clone(&observed);
@@ -113,6 +115,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
             _ => {}
         }
     };
+
     let started = Probes::start(config, sink);
     let received = files.recv().ok()?;
     let Observed { model, shows_holes, .. } = observed.get_or_init(|| received);
@@ -127,9 +130,11 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
             return None;
         }
     };
+
     if *shows_holes {
         probes.report_hole_searches();
     }
+
     let files: Vec<Weak<File>> = model.upgrade()?.files().iter().map(Arc::downgrade).collect();
     for file in files {
         let file = file.upgrade()?;
@@ -142,6 +147,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
             );
         }
     }
+
     probes.find_mappings();
     probes.summary().log();
     Some(probes)
@@ -160,14 +166,15 @@ impl ProbeSession {
         }
     }
 
-    /// Has the probes observe the files of a load. `shows_holes`: programs that search incomplete files for holes see them.
+    /// Tells the probes to observe the files of a load. `shows_holes` means that programs that search incomplete files
+    /// for holes can see them.
     pub(super) fn watch(&mut self, model: &Arc<ModelFiles>, learner: &Arc<AccessLearner>, shows_holes: bool) {
         let (model, learner) = (Arc::downgrade(model), Arc::downgrade(learner));
         // Fails only after a panic of the thread, which `attached` reports.
         self.observed.take().and_then(|thread| thread.send(Observed { model, learner, shows_holes }).ok());
     }
 
-    /// Waits until the probes are attached or have failed, and returns once. Cancel safe.
+    /// Waits until the probes are attached or fail to attach. Later calls wait forever. Cancel safe.
     pub(super) async fn attached(&mut self) {
         let Some(attaching) = &mut self.attaching else { return std::future::pending().await };
         let probes = attaching.await;
@@ -180,13 +187,14 @@ impl ProbeSession {
             );
             None
         });
+
         for pid in std::mem::take(&mut self.added_pids) {
             self.add_pid(pid);
         }
         self.poll_cgroups();
     }
 
-    /// Has the probes observe each named cgroup that was created since the last call.
+    /// Tells the probes to observe each named cgroup that was created since the last call.
     pub(super) fn poll_cgroups(&mut self) {
         let Some(probes) = &self.probes else { return };
 
@@ -216,7 +224,7 @@ impl ProbeSession {
     }
 
     /// Whether the probes of a complete load can be detached: every block was accessed, or no new one for a long time.
-    /// To be called every few seconds.
+    /// Call this every few seconds.
     pub(super) fn is_finished(&mut self, touched: u64, all: u64, now: Instant) -> bool {
         if touched != self.touched_blocks {
             (self.touched_blocks, self.last_new_touch) = (touched, now);

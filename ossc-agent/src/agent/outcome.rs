@@ -1,4 +1,4 @@
-//! How a load or a download has ended without an error.
+//! The ways in which a load or a download ends without an error.
 
 use std::process::ExitStatus;
 

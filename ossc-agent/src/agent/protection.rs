@@ -1,15 +1,16 @@
-//! Starts and owns the holders of a load's readers: gate, keeper, kernel lock, descriptor store. They are started
-//! together before the first file is visible, or taken over together from an agent that died.
+//! Starts and owns the holders of a load's readers: gate, keeper, kernel lock, descriptor store.
 //!
-//! The keeper has its copies of the descriptors before the gate marks any file, so this process is never the only one
-//! that holds the readers of a visible file. Before it exits, the agent asks [`ReaderProtection::is_last_holder`].
+//! They are started together before the first file is visible, or taken over together from an agent that died.
 //!
-//! Each holder covers another end of the agent:
+//! The keeper receives its copies of the descriptors before the gate marks any file, so this process is never the only
+//! one that holds the readers of a visible file. Before it exits, the agent asks [`ReaderProtection::is_last_holder`].
+//!
+//! Each holder covers a different way in which the agent can exit:
 //!
 //! | holder | holds readers | until |
 //! |---|---|---|
-//! | kernel lock | by errors, when no process has the fanotify group | the machine stops |
-//! | gate | until their bytes are there | the agent ends |
+//! | kernel lock | by errors, when no process holds the fanotify group | the machine stops |
+//! | gate | until their bytes are fetched | the agent exits |
 //! | keeper | for the next agent | the deadline, or the end of its container |
 //! | descriptor store of systemd | for the next agent | the unit stops |
 
@@ -79,17 +80,20 @@ impl ReaderProtection {
     ) -> Result<Self, Error> {
         let (mode, capacity) = (ossc_gate::probe(model.model_dir())?, Capacity::of_process()?);
         let is_takeover = inherited.is_some();
-        // The readers of an agent in a container have mounted the directory, and a restarted one keeps that mount. The client of
-        // a hub fetches the files that its cache lacks.
+
+        // The readers of an agent in a container mounted the directory, and a restarted reader keeps that mount. A hub
+        // client fetches the files that its cache lacks.
         if ossc_keeper::is_supervised()
             && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
         {
             tracing::warn!(event = "placeholder_failed", %error, "cannot record that links take the place of hidden files");
         }
+
         if mode == Mode::Open && !is_takeover {
             silence(model);
         }
+
         let files = incomplete_fds(model);
         let Inherited { socket, group, record, files: inherited_files, pending } = match inherited {
             Some(inherited) => {
@@ -108,19 +112,23 @@ impl ReaderProtection {
                 Inherited { socket: None, group, record, files: Vec::new(), pending: Vec::new() }
             }
         };
+
         let stale = stale_files(model, inherited_files);
         let stale_inodes: Vec<Inode> = stale.iter().map(|(inode, _)| *inode).collect();
         let (settings, gate_fds) =
             (keeper_settings(config, model.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
         let keeper = Keeper::adopt_or_start(settings, socket, gate_fds, &files, stale)?;
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
+
         let fd_store = service::store_fds(model.model_dir(), group.as_fd(), record.as_fd(), model);
+
         let learner = Arc::clone(learner);
         let observer = move |access| learner.on_gate_access(access);
         let lock_group = group.as_fd().try_clone_to_owned();
         let lock_group = lock_group.map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
         let programs = ReadOnlyPrograms::new(&config.state_dir);
         let lock = FileLock::new(model.model_dir(), lock_group, mode, programs);
+
         let start_gate = || -> Result<_, Error> {
             let gate = Gate::start(mode, capacity, group, record, fetcher.clone(), observer)?;
             let (complete, incomplete): (Vec<_>, Vec<_>) =
@@ -130,12 +138,14 @@ impl ReaderProtection {
                 gate.gate_file(lock.wrap(file))?;
             }
             lock.remove_earlier();
-            // An agent that died may have left its mark on a file that it had completed.
+
+            // An agent that died may have left its mark on a file that it completed.
             complete.into_iter().for_each(|file| gate.release(&**file));
             stale_inodes.into_iter().for_each(|inode| gate.reject_file(inode));
             gate.start_listening(pending);
             Ok((gate, watch_keeper(&keeper)?))
         };
+
         match start_gate() {
             Ok((gate, keeper_exit)) => Ok(Self { gate, lock, keeper, fd_store, keeper_exit }),
             Err(error) => {
@@ -158,7 +168,7 @@ impl ReaderProtection {
         &self.gate
     }
 
-    /// Has the status show the gate and the lock in the kernel.
+    /// Adds the gate and the kernel lock to the status.
     pub(super) fn show(&self, view: &StatusCollector) {
         view.set_gate(self.gate.mode().to_string(), self.gate.metrics(), self.lock.status());
     }
@@ -176,7 +186,7 @@ impl ReaderProtection {
     /// Releases the readers of a complete file.
     pub(super) fn release(&self, file: &File) {
         // The lock must release a file before the gate lets its readers continue, and the keeper only after the gate
-        // has removed its mark.
+        // removed its mark.
         self.lock.release(file);
         self.gate.release(file);
         self.keeper.release(file.inode());
@@ -193,7 +203,7 @@ impl ReaderProtection {
         while self.keeper_exit.clone().changed().await.is_ok() {}
     }
 
-    /// Starts a new keeper in place of the present one. Returns whether it has acknowledged the readers.
+    /// Replaces the keeper with a new one. Returns whether the new keeper acknowledged the readers.
     pub(super) fn replace_keeper(&mut self, model: &ModelFiles) -> bool {
         if self.keeper.has_exited() {
             tracing::error!(
@@ -201,6 +211,7 @@ impl ReaderProtection {
                 "no keeper runs; readers are unprotected against a crash of the agent until a new one runs"
             );
         }
+
         let replaced = self.keeper.replace(&incomplete_fds(model)).map_err(Error::from);
         match replaced.and_then(|()| watch_keeper(&self.keeper)) {
             Ok(keeper_exit) => {
@@ -216,9 +227,10 @@ impl ReaderProtection {
         }
     }
 
-    /// Whether no process holds the readers after this shutdown of the agent. If one does, it has just acknowledged
-    /// them: the keeper, or a new one in place of a keeper that has died or resigned. Otherwise the agent must hide the
-    /// incomplete files and fail their readers before it exits.
+    /// Whether no process holds the readers after this shutdown of the agent.
+    ///
+    /// If a process does, it just acknowledged them. That is the keeper, or the replacement of a keeper that died or
+    /// resigned. Otherwise the agent must hide the incomplete files and fail their readers before it exits.
     pub(super) fn is_last_holder(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
         !(self.confirm_keeper(model, shutdown) && self.keeper.outlives(shutdown))
     }
@@ -227,8 +239,8 @@ impl ReaderProtection {
         self.keeper.confirm(shutdown) || self.replace_keeper(model)
     }
 
-    /// Releases resources that are no longer needed. To be called every few seconds. `is_complete`: all files are
-    /// complete.
+    /// Releases resources that are no longer needed. Call this every few seconds. `is_complete` means that all files
+    /// are complete.
     pub(super) fn maintain(&mut self, is_complete: bool) {
         self.lock.check_mappings();
         self.keeper.release_unused_files();
@@ -246,16 +258,17 @@ impl ReaderProtection {
         drop(self.keeper);
     }
 
-    /// Leaves the readers held until this process has executed itself anew, for up to `deadline`.
+    /// Leaves the readers held until this process re-executes itself, for up to `deadline`.
     pub(super) fn announce_restart(self, deadline: Duration) {
         self.keeper.announce_exit(deadline);
         // Dropping the gate would fail the held readers.
         std::mem::forget(self);
     }
 
-    /// Fails the waiting readers, and has the keeper fail later ones. Incomplete files must be hidden already.
+    /// Fails the waiting readers, and tells the keeper to fail later ones. Incomplete files must be hidden already.
     pub(super) fn shut_down(mut self, model: &ModelFiles) {
         self.release_complete(model);
+
         let files = incomplete_fds(model);
         if !files.is_empty() || self.keeper.has_stale_files() {
             self.confirm_keeper(model, Shutdown::detect());
@@ -264,7 +277,7 @@ impl ReaderProtection {
         self.keeper.shutdown(&files);
     }
 
-    /// Ends the gate and a new keeper after a failed start, and removes the keeper's socket.
+    /// Stops the gate and a new keeper after a failed start, and removes the keeper's socket.
     pub(super) fn abort(self) {
         self.lock.remove();
         drop((self.gate, self.lock));
@@ -272,8 +285,8 @@ impl ReaderProtection {
     }
 }
 
-/// Makes the descriptors of incomplete files silent, so that the gate can hold reads of these files without those of this
-/// process. To be called before the keeper gets copies. Where it fails, the gate holds opens only.
+/// Makes the descriptors of incomplete files silent, so that the gate can hold reads of these files without holding
+/// those of this process. Call this before the keeper receives copies. If it fails, the gate holds only opens.
 fn silence(model: &ModelFiles) {
     let files = model.files().iter().filter(|file| !file.is_complete());
     let result = Silencer::new()
@@ -303,6 +316,7 @@ fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
     ] {
         arguments.extend(value.iter().flat_map(|value| [flag.into(), value.get_name().into()]));
     }
+
     if let Some(path) = &config.log.path {
         arguments.extend(["--log-path".into(), absolute(path).into()]);
     }
@@ -310,7 +324,7 @@ fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
     ossc_keeper::Settings { model_dir, deadline, arguments }
 }
 
-/// The keeper has another working directory.
+/// Makes a path absolute, because the keeper runs in another working directory.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

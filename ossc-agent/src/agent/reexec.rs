@@ -1,16 +1,18 @@
-//! Restarts the agent in the same process when a file has to be replaced. That is the case after an object changed in
-//! the object store, or if an existing file is not its object. The agent executes its program again, which its keeper
-//! treats like a crash and a takeover. Readers of all other files therefore stay held, and no committed block is
-//! fetched again. Readers of the replaced version get an error, and the new version is a new file. A PROGRAM keeps
-//! running, and the restarted agent waits for it by its process id. Called by `agent::run` when the loop of `load` has
-//! ended for this reason.
+//! Restarts the agent in the same process when a file has to be replaced.
+//!
+//! That is the case after an object changed in the object store, or if an existing file differs from its object. The
+//! agent re-executes itself, which its keeper treats like a crash and a takeover. Readers of all other files therefore
+//! stay held, and no committed block is fetched again. Readers of the replaced version get an error, and the new
+//! version is a new file. A PROGRAM keeps running, and the restarted agent waits for it by its process id.
+//!
+//! Called by `agent::run` when the loop of `load` ends for this reason.
 
 use std::time::Duration;
 
 use super::Error;
 use ossc_config::{Config, Environment};
 
-/// Least time between the start and a restart. Objects that an upload replaces one by one then cause one restart.
+/// Minimum time between the start and a restart, so that an upload that replaces objects one by one causes one restart.
 pub(super) const MIN_UPTIME: Duration = Duration::from_secs(5);
 /// Passes the process id of the PROGRAM to the restarted program; 0 if there is none.
 const REEXEC_VARIABLE: &str = "OSSC_RESTARTED";
@@ -18,11 +20,11 @@ const REEXEC_VARIABLE: &str = "OSSC_RESTARTED";
 /// Whether this program was restarted in its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartKind {
-    /// It was not.
+    /// The first start in this process.
     Fresh,
-    /// It was, and there is no PROGRAM.
+    /// A restart without a PROGRAM.
     Reexec,
-    /// It was, and the PROGRAM with this process id runs.
+    /// A restart while the PROGRAM with this process id is running.
     ReexecWithCommand(u32),
 }
 

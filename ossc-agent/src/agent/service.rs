@@ -1,6 +1,8 @@
-//! Integrates the agent with a service manager such as systemd. The agent reports its progress to the manager. The
-//! manager also stores copies of the descriptors that hold readers (`FDSTORE=1`), for a limited time after both agent
-//! and keeper have died. Driven by `load` and `protection`; `systemd` implements the protocol.
+//! Integrates the agent with a service manager such as systemd.
+//!
+//! The agent reports its progress to the manager. The manager also stores copies of the descriptors that hold readers
+//! (`FDSTORE=1`), for a limited time after both agent and keeper die. `load` and `protection` drive this module, and
+//! `systemd` implements the protocol.
 //!
 //! Names of the descriptors: `ossc-group-DEV-INO` with the numbers of the model directory, `ossc-record`, and
 //! `ossc-file-DEV-INO` for each incomplete file. Group and record are enough to keep readers held. The manager stores
@@ -44,7 +46,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct ListenFds(io::Result<Option<(String, RestoredFds)>>);
 
 impl ListenFds {
-    /// Takes over the descriptors. To be called before anything else opens descriptors.
+    /// Takes over the descriptors. Call this before anything else opens descriptors.
     #[must_use]
     pub fn take() -> Self {
         Self(take_listen_fds())
@@ -103,6 +105,7 @@ fn take_listen_fds() -> io::Result<Option<(String, RestoredFds)>> {
             _ => {}
         }
     }
+
     let (Some((name, group)), Some(record)) = (group, record) else { return Ok(None) };
     Ok(Some((name, RestoredFds { group, record, files }.relocate_fds()?)))
 }
@@ -112,11 +115,11 @@ fn take_listen_fds() -> io::Result<Option<(String, RestoredFds)>> {
 pub(super) struct FdStore {
     /// Name of the group's descriptor, and duplicates of group and record; `None` if they cannot be stored.
     group: Option<(String, OwnedFd, OwnedFd)>,
-    /// Whether the manager has group and record.
+    /// Whether the manager stores group and record.
     is_group_held: Cell<bool>,
 }
 
-/// Stores the descriptors that hold readers in the manager. To be called before any file is marked.
+/// Stores the descriptors that hold readers in the manager. Call this before any file is marked.
 pub(super) fn store_fds(
     model_dir: &Path,
     group: BorrowedFd<'_>,
@@ -133,6 +136,7 @@ pub(super) fn store_fds(
         );
     };
     let fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: Cell::new(false) };
+
     fd_store.hold_group();
     model.files().iter().filter(|file| file.lacks_bytes()).for_each(|file| fd_store.hold(file));
     fd_store
@@ -179,8 +183,8 @@ fn file_name(inode: Inode) -> String {
     format!("{FILE}-{}-{}", inode.dev, inode.ino)
 }
 
-/// Whether a service manager or a supervisor runs this agent. Then it waits for a network that comes late. A load that
-/// somebody waits for ends with an error instead.
+/// Whether a service manager or a supervisor runs this agent. A service waits for a network that comes up late, whereas
+/// a load that somebody waits for exits with an error.
 pub(super) fn is_service(config: &Config) -> bool {
     let is_awaited = config.agent.exit_when_complete || !config.command.is_empty();
     !is_awaited && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
@@ -227,6 +231,7 @@ impl ServiceNotifier {
             self.last_watchdog_ping = now;
             systemd::notify_watchdog();
         }
+
         if now.duration_since(self.last_status) >= STATUS_EVERY {
             self.last_status = now;
             let status = status_text(progress);
@@ -249,6 +254,7 @@ fn status_text(progress: &LoadProgress) -> String {
         let evicted = if files.evicted > 0 { format!(", {} evicted", files.evicted) } else { String::new() };
         return format!("complete: {} files, {}{evicted}", files.total, ByteSize(total));
     }
+
     let percent = ready.saturating_mul(100).checked_div(total).unwrap_or(100);
     let (ready, total) = (ByteSize(ready), ByteSize(total));
     format!(

@@ -1,5 +1,7 @@
-//! Gets the read orders that other nodes have learned. They come from an object beside the model in the bucket, and from
-//! peers. Most loads are the first one on their node. `learn` checks and uses the orders. The load does not wait for them.
+//! Fetches the read orders that other nodes learned.
+//!
+//! Most loads are the first one on their node. The orders come from an object beside the model in the bucket, and from
+//! peers. `learn` validates and uses them. The load does not wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +11,11 @@ use ossc_base::{ByteRange, Object, error_chain};
 use ossc_order::ORDER_OBJECT;
 use ossc_peer::{OrderExchange, Peers};
 
-/// Longest learned orders that nodes share, in bytes. Those of a model of 664 GB have less than 1 MB.
+/// Maximum size of the learned orders that nodes share, in bytes. Those of a 664 GB model take less than 1 MB.
 const MAX_BYTES: usize = 8 << 20;
-/// Longest wait for the object, which is read while the agent lays out the files of the model.
+/// Timeout for the object, which is read while the agent lays out the files of the model.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Most bytes that are taken from the response at once.
+/// Maximum number of bytes that are taken from the response at once.
 const CHUNK: usize = 256 << 10;
 
 /// Reads the object with learned orders, if one is among the objects beside the model.
@@ -28,6 +30,7 @@ pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Objec
             Err(_) => format!("the source has not sent it within {TIMEOUT:?}"),
         }
     };
+
     tracing::warn!(
         event = "shared_order_unreadable",
         object = object.key,
@@ -47,8 +50,8 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
     Ok(text)
 }
 
-/// Gives the learned orders to peers, and asks peers for theirs if this node has none. `opens_wait`: open(2) waits for
-/// whole files.
+/// Offers the learned orders to peers, and asks peers for theirs if this node knows none. `opens_wait` means that
+/// open(2) waits for whole files.
 pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
     peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), opens_wait }));
 }

@@ -11,11 +11,11 @@ use ossc_load::medium::{Medium, MemoryFacts};
 pub const RUN_TARGET: &str = "ossc_agent::run";
 /// The line by which the elevated agent tells the launcher that the files are visible.
 pub const READY_LINE: &str = "ossc-agent: ready\n";
-/// Has the words of the program for the processes of `run`.
+/// The environment variable that passes the program's command line to the processes of `run`.
 pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
-/// Has the time at which `run` was started, in nanoseconds of the monotonic clock.
+/// The environment variable that passes the start time of `run`, in nanoseconds of the monotonic clock.
 pub const BEGAN_VARIABLE: &str = "OSSC_RUN_BEGAN";
-/// The variables that only the processes of `run` have.
+/// The environment variables that are set only for the processes of `run`.
 pub const RUN_VARIABLES: [&str; 4] =
     [COMMAND_VARIABLE, BEGAN_VARIABLE, ChosenVersion::VARIABLE, PEERS_KEY_VARIABLE];
 
@@ -32,7 +32,7 @@ pub enum StartMode {
     DownloadFirst,
     /// The files are there, or another process loads them.
     Present,
-    /// The program gets no help.
+    /// The program starts without the agent's help.
     Alone,
 }
 
@@ -42,7 +42,7 @@ impl StartMode {
         Self::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
     }
 
-    /// Logs that the program starts on files that no source has confirmed.
+    /// Logs that the program starts on files that no source confirmed.
     pub fn announce_local_files(spec: &LoadSpec) {
         let folder = spec.folder().display();
         Self::Present
@@ -64,10 +64,11 @@ impl StartMode {
         } else {
             ""
         };
+
         self.announce(format_args!("downloading {size} of {url} into {folder} {when}{advice}"));
     }
 
-    /// The same for a model in anonymous files.
+    /// Like [`Self::announce_load`], for a model in anonymous files.
     pub fn announce_memory_load(spec: &LoadSpec, bytes: u64, load: &Load) {
         let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
         let copy = match load.no_copy {

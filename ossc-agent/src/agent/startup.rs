@@ -1,7 +1,7 @@
 //! Starts an agent's load, from a checked config to visible, gated files.
 //!
-//! `ossc_load` plans the load and lays out its files. This module then chooses the kind of gate, marks the files, and publishes them.
-//! Called once by [`super::run`]. If a step fails, each part undoes its changes.
+//! `ossc_load` plans the load and lays out its files. This module then chooses the kind of gate, marks the files, and
+//! publishes them. Called once by [`super::run`]. If a step fails, each part undoes its changes.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -29,7 +29,7 @@ use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers};
 use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
 use ossc_sys::signals::Signals;
 
-/// Returns `None` if the launcher takes the plan.
+/// Plans the load, lays out its files and makes them visible. Returns `None` if the launcher takes the plan.
 pub(super) async fn prepare(
     config: &Config,
     launcher: Launcher<'_>,
@@ -39,7 +39,8 @@ pub(super) async fn prepare(
 ) -> Result<Option<(Load, LoadParts)>, Error> {
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
-    // The default action would leave root's state in the cache of a user.
+
+    // The default action of a signal would leave root's state in the cache of a user.
     let is_in_cache = destination.moves_files() && inherited.is_none();
     let mut early_signals = is_in_cache.then(Signals::listen).transpose().unwrap_or_default();
     let mut wait = NetworkWait::default();
@@ -57,6 +58,7 @@ pub(super) async fn prepare(
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
     let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
+
     let (mut load, order, probes) = loop {
         let plan = trace.step("list", ossc_load::plan(config, Purpose::Agent(agent), observers.clone()));
         let started = match unless_stopped(&mut early_signals, plan).await? {
@@ -71,6 +73,7 @@ pub(super) async fn prepare(
             }
             Err(error) => Err(error.into()),
         };
+
         match started {
             Err(Error::Load(LoadError::Origin(error))) if agent.is_service && error.is_retryable() => {
                 monitor.unpacking.stop();
@@ -79,22 +82,26 @@ pub(super) async fn prepare(
             started => break started?,
         }
     };
+
     let report = load.model.report();
     let source = load.source.clone().filter(|_| report.new.files + report.resumed.files > 0);
     let show = || {
-        // From here on, a signal must not end the process before it has dealt with its readers.
+        // From here on, a signal must not kill the process before it handles its readers.
         let signals = early_signals.map_or_else(Signals::listen, Ok);
         let signals = signals.map_err(ossc_sys::Error::context("receive signals"))?;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
+
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
         load.placement.show_gated()?;
         let downloaded = load.placement.open_other_files();
+
         if let Some(peers) = &load.peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
         let comparison =
             Comparison::start(&load.model, &load.fetcher, protection.as_ref(), load.event_sender.clone())?;
+
         load.model.create_link();
         load.trace.record_step("show", publish_started);
         Ok(LoadParts {
@@ -109,6 +116,7 @@ pub(super) async fn prepare(
             unpacking: monitor.unpacking,
         })
     };
+
     match show() {
         Ok(parts) => Ok(Some((load, parts))),
         Err(error) => load.undo(is_takeover).map_err(Error::from).and(Err(error)),
@@ -129,10 +137,11 @@ async fn start(
     let mut both = Box::pin(async {
         tokio::join!(trace.step("lay out", start), shared_order::download(&client, &excluded))
     });
+
     match unless_stopped(signals, &mut both).await {
         Ok((load, order)) => Ok((load?, order)),
         Err(stopped) => {
-            // The thread that lays out the files has their lock until it is done.
+            // The thread that lays out the files holds their lock until it is done.
             if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
                 load.undo(false)?;
             }
@@ -141,7 +150,7 @@ async fn start(
     }
 }
 
-/// Does `work`, unless one of these signals ends the start. SIGHUP only reopens the log.
+/// Awaits `work`, unless one of these signals interrupts the start. SIGHUP only reopens the log.
 async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Output = T>) -> Result<T, Error> {
     let Some(signals) = signals else { return Ok(work.await) };
     let mut work = std::pin::pin!(work);
@@ -174,18 +183,20 @@ impl Readers for Gated<'_> {
         if let Some(inherited) = self.inherited {
             release_other_files(plan.destination.model_dir(), &plan.listing.objects, inherited);
         }
+
         let files = self.inherited.iter().flat_map(|inherited| &inherited.files);
         let inherited = files
             .map(|(_, fd)| fd.try_clone())
             .collect::<Result<_, _>>()
             .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
+
         let may_compare_later = !plan.listing.is_recorded && !is_gate_disabled(self.config);
         Ok(ControlFlow::Continue(StartOptions { inherited, may_compare_later, ..StartOptions::default() }))
     }
 }
 
-/// Removes the marks of an earlier agent from files that its keeper does not hold, because it was comparing them. Opening
-/// such a file would wait for a gate that does not run yet.
+/// Removes the marks of an earlier agent from the files that it was comparing, which its keeper does not hold. Opening
+/// such a file would wait for a gate that is not running yet.
 fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherited) {
     let held: HashSet<Inode> = inherited.files.iter().map(|(inode, _)| *inode).collect();
     for object in objects {
@@ -216,6 +227,7 @@ fn publish(
             "cannot record the model directory; after a power loss, its incomplete files are visible until an agent starts"
         );
     }
+
     let protection = ReaderProtection::start_if_needed(config, model, fetcher, learner, inherited)?;
     match model.publish_all() {
         Ok(()) => Ok(protection),

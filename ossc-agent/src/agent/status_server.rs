@@ -1,6 +1,7 @@
-//! Starts the status server of a load. Passes it the parts whose state it shows, the host names that it answers to,
-//! and the port that it listens on. An agent and a download have the same server, and so has a load that unpacks
-//! layers.
+//! Starts the status server of a load.
+//!
+//! This module passes the server the parts whose state it shows, the host names that it answers to, and its port. An
+//! agent, a download and a load that unpacks layers all use the same server.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     Ok(Some(listener))
 }
 
-/// Starts the server of an agent. `evict` gets the requests of operators to evict files.
+/// Starts the server of an agent. Eviction requests of operators are sent to `evict`.
 pub(super) fn serve(
     config: &Config,
     load: &Load,
@@ -53,9 +54,11 @@ pub(super) fn serve(
     if let Some(protection) = &parts.protection {
         protection.show(&view);
     }
+
     let cancel = config.command.is_empty().then(|| load.cancel_sender.clone());
     let state = ServerState { view: Arc::clone(&view), cancel, evict: Some(evict), hosts: hosts(config) };
     let server = start(state, &load.model, parts.status_listener.take());
+
     parts.unpacking.stop();
     if parts.unpacking.is_cancelled() {
         load.cancel();
@@ -77,8 +80,8 @@ pub(super) fn serve_download(
     (view, start(state, &load.model, port))
 }
 
-/// The server of a load while it unpacks layers. It runs until that of the laid out files does, so that the load never
-/// seems to have ended.
+/// The server of a load while it unpacks layers. It runs until the server for the laid out files starts, so that the
+/// load never appears to have ended.
 pub(super) struct UnpackingServer {
     kind: LoaderKind,
     started: Instant,
@@ -88,7 +91,7 @@ pub(super) struct UnpackingServer {
 }
 
 impl UnpackingServer {
-    /// Runs nothing yet.
+    /// Does not start the server yet.
     pub(super) fn new(kind: LoaderKind) -> Self {
         let (cancel, cancellations) = unbounded_channel();
         Self { kind, started: Instant::now(), server: None, cancel, cancellations }
@@ -100,12 +103,13 @@ impl UnpackingServer {
         let components = LoadComponents::new(model, fetcher, requests);
         let view =
             Arc::new(StatusCollector::new(info(config, model, self.kind), components, 0, self.started));
+
         let cancel =
             (self.kind == LoaderKind::Agent && config.command.is_empty()).then(|| self.cancel.clone());
         self.server = start(ServerState { view, cancel, evict: None, hosts: hosts(config) }, model, port);
     }
 
-    /// Whether an operator has cancelled the agent since the last call. A download gets a signal instead.
+    /// Whether an operator cancelled the agent since the last call. A download receives a signal instead.
     pub(super) fn is_cancelled(&mut self) -> bool {
         self.cancellations.try_recv().is_ok()
     }
@@ -120,7 +124,7 @@ fn info(config: &Config, model: &ModelFiles, kind: LoaderKind) -> LoadInfo {
     LoadInfo { kind, source: config.urls(), model_dir, expire: None, budget: None }
 }
 
-/// The parts that every load has.
+/// The components that all kinds of load share.
 fn components(load: &Load) -> LoadComponents {
     LoadComponents {
         peers: load.peers.clone(),
@@ -128,13 +132,13 @@ fn components(load: &Load) -> LoadComponents {
     }
 }
 
-/// The names under which clients of the port may ask.
+/// The host names that clients of the port may use.
 fn hosts(config: &Config) -> Vec<String> {
     let own = config.status_address.map(|_| own_host_names());
     config.status_hosts.iter().cloned().chain(own.into_iter().flatten()).collect()
 }
 
-/// The load continues if this fails.
+/// Starts the server. A failure is only logged, and the load continues.
 fn start(state: ServerState, model: &ModelFiles, port: Option<TcpListener>) -> Option<Server> {
     let failed = |error: &std::io::Error| {
         tracing::error!(

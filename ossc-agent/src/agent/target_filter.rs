@@ -1,7 +1,8 @@
-//! Selects the processes from which the agent learns the read order. These are the processes that the user named, their
-//! descendants, and the processes in cgroups that the user named. The probes filter in the kernel, but the gate sees
-//! every reader, and the reads of another program would spoil the order. The filter runs on the gate's thread and reads
-//! /proc once for each process.
+//! Selects the processes from which the agent learns the read order.
+//!
+//! These are the processes that the user named, their descendants, and the processes in cgroups that the user named.
+//! The probes filter in the kernel, but the gate sees every reader, and the reads of another program would spoil the
+//! order. The filter runs on the gate's thread and reads /proc once for each process.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -11,9 +12,9 @@ use ossc_base::lock;
 use ossc_config::Targets;
 use ossc_sys::procfs;
 
-/// Most ancestors looked up. A deeper process tree is a loop of reused pids.
+/// Maximum number of ancestors that are looked up. A deeper process tree is a loop of reused pids.
 const MAX_DEPTH: usize = 64;
-/// Most processes in the cache. On a node that starts more during a load, some are looked up again.
+/// Maximum number of cached processes. On a node that starts more during a load, some are looked up again.
 const MAX_CACHED: usize = 4096;
 
 /// Warns about each target that does not exist. The load does not depend on its targets, and a cgroup may appear later.
@@ -76,8 +77,8 @@ fn canonicalize_existing_part(path: &Path) -> Option<PathBuf> {
     Some(existing.canonicalize().ok()?.join(missing))
 }
 
-/// The path by which /proc/PID/cgroup names this directory, which need not exist yet. `None` if it is outside the cgroup v2
-/// tree.
+/// The path by which /proc/PID/cgroup names this directory, which need not exist yet. `None` if it is outside the
+/// cgroup v2 tree.
 fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
     let directory = canonicalize_existing_part(directory)?;
     cgroup_mounts(mounts)
@@ -128,6 +129,7 @@ impl TargetFilter {
                 _ => break false,
             }
         };
+
         // Matches stay in the cache, because the named processes are recorded only there.
         if cache.len() > MAX_CACHED {
             cache.retain(|_, is_match| *is_match);

@@ -1,7 +1,7 @@
 //! Opens, rotates and flushes the audit log and the trace of a process.
 //!
-//! An agent reopens its log files on SIGHUP. It handles the signal as soon as it starts, because the default action would end the
-//! process. The loop of `load` also forwards the signal to a PROGRAM.
+//! An agent reopens its log files on SIGHUP. It handles the signal as soon as it starts, because the default action
+//! would kill the process. The loop of `load` also forwards the signal to a PROGRAM.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use ossc_sys::log_file::LogFile;
 /// be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The log files and the trace. Dropping it waits a short time until the last lines and spans have left.
+/// The log files and the trace. Dropping it flushes the last lines and spans, with a short timeout.
 #[derive(Debug, Default)]
 pub(crate) struct Telemetry {
     files: Vec<Arc<LogFile>>,
@@ -37,6 +37,7 @@ impl Telemetry {
         let file =
             Arc::new(LogFile::open(path).map_err(|source| Error::Audit { path: path.clone(), source })?);
         self.files.push(Arc::clone(&file));
+
         let audit = ossc_origin::AuditLog::start(file);
         self.observers.audit = Some(audit.map_err(ossc_sys::Error::context("start the audit log's thread"))?);
         Ok(())
@@ -50,7 +51,7 @@ impl Telemetry {
         Ok(())
     }
 
-    /// Reopens the files at each SIGHUP from now on, on another thread. To be called in the runtime.
+    /// Reopens the files on every later SIGHUP, on another thread. Needs a tokio runtime.
     pub(super) fn reopen_on_hangup(&self) -> Result<(), Error> {
         let mut hangups = signal(SignalKind::hangup()).map_err(ossc_sys::Error::context("receive SIGHUP"))?;
         let files = self.files.clone();

@@ -1,6 +1,8 @@
-//! `ossc-agent verify`: compares the model directory with the bucket. It lists the objects, and `modeldir` inspects the files.
-//! With `--deep`, it also reads every byte again and asks the store for the checksum of each object. It changes no file of the
-//! model, but has the next start fetch those again that are wrong. It works with or without a running agent. `cli` prints the report.
+//! `ossc-agent verify`: compares the model directory with the bucket.
+//!
+//! This module lists the objects, `modeldir` inspects the files, and `cli` prints the report. With `--deep`, the
+//! command also reads every byte again and asks the store for the checksum of each object. It changes no file of the
+//! model, but marks wrong files so that the next start fetches them again. It works with or without a running agent.
 
 use std::collections::HashSet;
 use std::io;
@@ -76,7 +78,7 @@ pub struct Report {
     pub files: Vec<FileReport>,
     /// Names of files in the directory that do not belong to the model and that no agent made, the first hundred.
     pub others: Vec<String>,
-    /// Names of the files of a hub's repository that the cache lacks because its loads have left them out.
+    /// Names of the files of a hub's repository that the cache lacks because its loads left them out.
     pub left_out: Vec<String>,
 }
 
@@ -92,8 +94,8 @@ const ADVICE_TAKE_OVER: &str =
     "run ossc-agent: it takes the file over if the bytes match the object; otherwise move the file away";
 const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no longer belongs to the model";
 
-/// Compares the model directory with the bucket. Called by `cli` with checked settings; `deep` is the flag `--deep`. Calls
-/// `on_read` before it reads a whole file.
+/// Compares the model directory with the bucket. Called by `cli` with validated settings; `deep` is the flag `--deep`.
+/// Calls `on_read` before it reads a whole file.
 pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
     let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(spec)?;
     let has_patterns =
@@ -103,22 +105,25 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let model_dir = &spec.files.model_dir;
     let has_layers = objects.iter().any(Object::is_layer);
     let mut inspection = match &hub {
-        // A client alone has filled the cache.
+        // The hub client filled the cache without an agent.
         Some(_) if objects.is_empty() && !model_dir.exists() => Inspection::default(),
         _ => ossc_modeldir::inspect(model_dir, spec.key_prefix(), objects)?,
     };
-    // What patterns leave out is in the bucket, and an earlier load may have made its file.
+
+    // Objects that patterns exclude are still in the bucket, and an earlier load may have created their files.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
-    // A layer that is not unpacked may have any file.
+    // A layer that is not unpacked may contain any file.
     let is_gone = |name: &str| !has_layers && !excluded.contains(name);
     inspection.unlisted.retain(|found| is_gone(&found.object.name));
     inspection.foreign_files.retain(|name| is_gone(name));
+
     let mut files = Vec::with_capacity(inspection.files.len());
     let mut scrubbed = Vec::new();
     let present =
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
     let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
     let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
+
     // A start may use a copy where it is, without new ready files.
     let has_other_inode = |(_, found): &(_, Result<_, _>)| {
         matches!(found, Err(InvalidReason::ForeignFile { .. } | InvalidReason::InodeChanged))
@@ -134,6 +139,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
                 "it is whole in memory, where programs of `run` read it, and not on the disk".to_owned();
             file.findings = vec![Finding { what, advice: ADVICE_COPY }];
         }
+
         if let Ok(found) = found
             && let Some(current) = heads.next()
         {
@@ -145,9 +151,11 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         }
         files.push(file);
     }
+
     for one in &scrubbed {
         check_content(&mut files[one.index], one, &scrubbed, model_dir);
     }
+
     if let Some(hub) = &hub {
         let contents = Contents::read(&hub.cache, &hub.commit);
         for object in &hub.downloaded {
@@ -158,6 +166,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         }
     }
     files.extend(inspection.unlisted.iter().map(report_unlisted));
+
     Ok(Report {
         status: files.iter().map(|file| file.status).max().unwrap_or(Status::Ok),
         oss_path: spec.url(),
@@ -181,7 +190,7 @@ pub fn is_loaded(model_dir: &Path) -> bool {
     has_records && recorded::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
-/// Whether a running load has the whole model of this directory, and some of its files only in memory.
+/// Whether a running load holds the whole model of this directory, with some of its files only in memory.
 pub async fn is_whole_in_memory(model_dir: &Path) -> bool {
     ossc_status::Client::of_any_load(model_dir).status().await.is_ok_and(|status| status.is_whole_in_memory())
 }
@@ -237,6 +246,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
             return file;
         }
     };
+
     let loaded = &found.object;
     if (loaded.size, &loaded.etag) != (object.size, &object.etag) {
         let what = format!(
@@ -245,6 +255,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
         );
         file.add_finding(Status::Different, what, ADVICE_RELOAD);
     }
+
     match found.state {
         Completeness::Complete { verified, .. } => {
             let is_equal = loaded.crc64().is_none_or(|crc64| found.recorded_crc64() == Some(crc64));
@@ -262,7 +273,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     file
 }
 
-/// Whether a file with the right bytes has this fault in a copy of its directory, as in an image.
+/// Whether copying the directory, as into an image, can cause this fault in a file with the right bytes.
 fn may_be_copy(reason: &InvalidReason) -> bool {
     use InvalidReason::{ForeignFile, InodeChanged, Modified, Unsynced};
     matches!(reason, ForeignFile { .. } | InodeChanged | Modified | Unsynced)
@@ -277,7 +288,7 @@ fn check_copy(model_dir: &Path, object: &Object, on_read: impl Fn(&Object)) -> O
 
 /// A file whose loaded bytes were all read again.
 struct Scrubbed<'a> {
-    /// Of its report.
+    /// Index of the file's report.
     index: usize,
     found: &'a InspectedFile,
     /// The object as the store describes it.
@@ -291,8 +302,8 @@ impl Scrubbed<'_> {
         self.current.digest.as_ref().zip(self.scrub.digest.as_ref())
     }
 
-    /// Whether the file is wrong if it has another digest than `expected`. An ETag that a load has taken for no MD5 is one if
-    /// another file has such an ETag as its MD5.
+    /// Whether a digest other than `expected` proves the file wrong. An ETag that the load did not treat as an MD5
+    /// counts as one if the MD5 of another file equals an ETag of the same kind.
     fn must_have(&self, expected: &Digest, all: &[Self]) -> bool {
         let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
         let proves_md5 = |other: &Self| {
@@ -319,6 +330,7 @@ fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>]
     let mismatch = one.digests().and_then(|(expected, found)| {
         compare(file, expected, found).filter(|_| one.must_have(expected, all))
     });
+
     let problems: Vec<String> = changed.chain(mismatch).collect();
     let is_marked = !problems.is_empty() && one.found.mark_wrong(model_dir).is_ok();
     for what in problems {
@@ -326,11 +338,12 @@ fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>]
     }
 }
 
-/// Checks a file that the cache of a hub's clients has. Marks it if it is wrong and as it was loaded.
+/// Checks a file in the hub cache. Marks it as wrong if it differs and was not edited since it was loaded.
 fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, deep: bool) -> FileReport {
     let (mut file, record) = (FileReport::new(object, object.size), contents.record_of(object));
     let condition = record.map(|(_, condition)| condition);
     file.checksum_agrees = matches!(condition, Some(Condition::Complete { verified: true, .. }));
+
     let path = ossc_hub_cache::path(&hub.cache, &hub.commit, object);
     let mut find_difference = || -> io::Result<Option<String>> {
         let opened = ossc_sys::user_path::open(&path)?;
@@ -341,6 +354,7 @@ fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, de
             None => (condition == Some(Condition::Edited)).then(|| InvalidReason::Modified.to_string()),
         })
     };
+
     match (find_difference(), record) {
         (Ok(None), _) => {}
         (Ok(Some(what)), Some((record, condition)))

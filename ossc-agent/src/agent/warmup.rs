@@ -38,6 +38,7 @@ impl Warmup {
         view: &StatusCollector,
     ) -> Self {
         let none = Self { warmer: None, has_warned: false };
+
         let complete = model.files().iter().filter(|file| file.is_complete());
         let mut sources: Vec<_> = complete
             .map(|file| WarmupFile {
@@ -47,6 +48,7 @@ impl Warmup {
                 file: Box::new(WarmedFile(Arc::clone(file))),
             })
             .collect();
+
         let ids = (0..).skip(model.files().len()).map(FileId);
         let others = others.into_iter().zip(ids);
         sources.extend(others.map(|((name, size, file), id)| WarmupFile {
@@ -55,14 +57,17 @@ impl Warmup {
             name,
             file: Box::new(file),
         }));
+
         if !config.agent.warm_page_cache || sources.iter().all(|source| source.size == 0) {
             return none;
         }
+
         let default = ossc_order::default_plan(sources.iter().map(|source| (source.id, source.size)));
         let plan = ossc_order::initial_plan(&default, learner.plan());
         let positions = learner.positions();
         let readers = Box::new(move || positions.recent());
         let memory = MemoryUse { max_bytes: config.agent.eviction.memory_budget, may_reclaim: false };
+
         match Warmer::start(sources, &plan, readers, memory, IoPriority::Idle) {
             Ok(warmer) => {
                 view.set_warmup(warmer.progress_handle());
@@ -75,7 +80,7 @@ impl Warmup {
         }
     }
 
-    /// Logs the completion and stops the threads, or warns once about a lack of memory. To be called every few seconds.
+    /// Logs the completion and stops the threads, or warns once about a lack of memory. Call this every few seconds.
     pub(super) fn tick(&mut self) {
         let Some(warmer) = &self.warmer else { return };
         let progress = warmer.progress();

@@ -2,7 +2,8 @@
 
 use ossc_config::{Flags, OnChange};
 
-/// Those on this command line. Variables and the configuration file may be meant for the node's agent.
+/// Returns those of the options that are on this command line. Environment variables and the configuration file are
+/// not checked, because they may be meant for the node's agent.
 pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str> + use<> {
     let options = [
         (flags.copy_dir.is_some(), "--copy-dir"),

@@ -54,6 +54,7 @@ impl Cache {
             Err(exit) => return exit,
         };
         let mut entries = cache_entries::list(&roots);
+
         match self {
             Self::Dir => print_result(roots[0].display()),
             Self::Ls { json: false } => print_table(&entries),
@@ -94,7 +95,7 @@ fn roots() -> Result<Vec<PathBuf>, Exit> {
     UrlCache::roots(&Environment::from_process()).map_err(|error| exit::with_message(error, Exit::USAGE))
 }
 
-/// Goes on after an entry that cannot be removed.
+/// Removes the entries, and continues after one that cannot be removed.
 fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     let mut exit = Exit::SUCCESS;
     let verb = if is_dry_run { "would remove" } else { "removed" };
@@ -108,7 +109,7 @@ fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     exit
 }
 
-/// Whether the programs of an entry have its whole model, although the disk has not.
+/// Whether the entry's programs can read the whole model from memory, although it is incomplete on the disk.
 fn is_in_memory(entry: &Entry) -> bool {
     let ask =
         || ossc_load::runtime().is_ok_and(|runtime| runtime.block_on(is_whole_in_memory(&entry.model_dir)));
@@ -132,6 +133,7 @@ fn print_table(entries: &[Entry]) {
     let print_row = |[url, size, used, state, folder]: [&str; 5]| {
         print_result(format!("{url:width$}  {size:>10}  {used:20}  {state:18}  {folder}"));
     };
+
     print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
     for entry in entries {
         let state = match entry.is_complete {

@@ -40,9 +40,11 @@ impl Csi {
             Ok(settings) => settings,
             Err(error) => return fail(&error, Exit::USAGE),
         };
+
         let is_json = settings.config.get("logFormat").is_some_and(|format| format == "json");
         let format = if is_json { LogFormat::Json } else { LogFormat::Human };
         logging::start_on_stderr(LogLevel::Info, format);
+
         exit::block_on(async {
             let result = match self.task {
                 Task::Node => ossc_driver::run(settings).await,

@@ -1,5 +1,6 @@
-//! `ossc-agent doctor`: parses the arguments, prints the report and sets the exit status. The checks are in
-//! `ossc_doctor`.
+//! `ossc-agent doctor`: parses the arguments, prints the report and sets the exit status.
+//!
+//! The checks are in `ossc_doctor`.
 
 use std::io::{Write as _, stdout};
 use std::time::Duration;
@@ -34,6 +35,7 @@ impl Doctor {
         if let Some(unit) = &self.unit {
             return self.run_as(unit);
         }
+
         // The report contains all problems, so only errors are logged.
         logging::start_on_stderr(LogLevel::Error, LogFormat::Human);
         let environment = Environment::from_process();
@@ -46,6 +48,7 @@ impl Doctor {
                     run_checks(known, Duration::from_secs(self.measure.into())).await
                 }
             };
+
             let text = if self.json { report.json().unwrap_or_default() + "\n" } else { report.to_string() };
             print(&text, report.verdict() != Verdict::Fail)
         })

@@ -22,7 +22,7 @@ use ossc_load::{Purpose, unverified_note};
 use ossc_origin::Observers;
 use ossc_sys::privileges;
 
-/// Flags of a load that have a use here, besides those of peers and for access to the store.
+/// The flags of a load that apply to a download, besides those for peers and for access to the store.
 const SHOWN: [&str; 14] = [
     "fsync",
     "keep_edited",
@@ -83,7 +83,7 @@ pub(super) struct Download {
     access: AccessFlags,
 }
 
-/// Shows the flags that have a use.
+/// Shows the flags that apply to a download.
 fn select(flag: clap::Arg) -> clap::Arg {
     let id = flag.get_id().as_str();
     match id {
@@ -126,6 +126,7 @@ impl Download {
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
+
         let config = match verify::resolve_config(&flags) {
             Ok(config) => config,
             Err(exit) => return exit,
@@ -134,7 +135,7 @@ impl Download {
             tracing::warn!(event = "option_ignored", "{option} has no effect on a download; {advice}");
         }
 
-        // The settings have the secrets now.
+        // The config holds the secrets from here on.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
             let preview = agent::download::block_on(async {
@@ -151,6 +152,7 @@ impl Download {
             Some(cache) => cached_model::download(&config, cache, show),
             None => agent::download::download(&config, &config, target, show),
         };
+
         match result {
             Ok((Outcome::Complete, downloaded)) if self.json => {
                 print_json(&downloaded.progress, Some(&downloaded.model_dir.to_string_lossy()));
@@ -167,9 +169,9 @@ impl Download {
 
 /// Takes out the options whose effect a download cannot have, and returns each with what to do instead.
 ///
-/// A script may pass the same options to the agent and to `download`, so none of them is an error. Variables and the
-/// configuration file get no warning, because they may be meant for the node's agent. Options about readers, such as
-/// deadlines, hold because a download has none.
+/// A script may pass the same options to the agent and to `download`, so none of them is an error. Environment
+/// variables and the configuration file cause no warning, because they may be meant for the node's agent. Options about
+/// readers, such as deadlines, are trivially met, because a download has no readers.
 fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> {
     let options = [
         (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),
@@ -211,6 +213,7 @@ fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
 /// Only the last line of a complete download names the directory.
 fn print_json(progress: &LoadProgress, model_dir: Option<&str>) {
     let line = json!({"ready": progress.present(), "total": progress.total, "model_dir": model_dir});
+    // The reader may have closed the pipe.
     print_all(format!("{line}\n")).ok();
 }
 

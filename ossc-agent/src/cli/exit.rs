@@ -34,7 +34,8 @@ Exit status:
   N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started;
      run: 126 if it exists but cannot be executed";
 
-/// Ends the process when tokio gets no thread. It reports that by a panic of one task, for which a load would wait forever.
+/// Exits the process when tokio cannot spawn a thread. Tokio reports that by a panic in one task, for which a load
+/// would wait forever.
 #[expect(clippy::exit, reason = "a panic hook cannot return an error; the stored state survives any exit")]
 pub(super) fn exit_at_thread_limit() {
     let default = std::panic::take_hook();
@@ -49,7 +50,7 @@ pub(super) fn exit_at_thread_limit() {
     }));
 }
 
-/// How the process ends.
+/// The exit status of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit(u8);
 
@@ -73,12 +74,12 @@ impl Exit {
     /// The program of `run` exists but cannot be executed, as in a shell.
     pub(super) const NOT_EXECUTABLE: Self = Self(126);
 
-    /// Whether the store has refused a request, cannot be reached, or has no whole model.
+    /// Whether the status means that the store refused a request, is unreachable, or lacks part of the model.
     pub(super) fn is_source_error(status: u8) -> bool {
         matches!(status, 3 | 6 | 10)
     }
 
-    /// The status of a program that this process has run.
+    /// The status of a program that this process ran.
     pub(super) fn of_program(status: u8) -> Self {
         Self(status)
     }

@@ -96,11 +96,13 @@ pub(super) fn grouped(command: Command) -> Command {
     if !loads(&command) {
         return command;
     }
+
     let main = MAIN_OPTIONS.iter().map(|(id, _)| (*id, None));
     let others = GROUPS.iter().flat_map(|group| {
         let ids = group.shown.split_whitespace().chain(group.hidden.split_whitespace());
         ids.map(|id| (id, Some(group.heading)))
     });
+
     // `mut_arg` moves an option to the end, which puts the headings in order.
     for (place, (id, heading)) in main.chain(others).enumerate() {
         if has(&command, id) {
@@ -114,6 +116,7 @@ pub(super) fn grouped(command: Command) -> Command {
 pub(super) fn abridged(command: Command) -> Command {
     let main = listing(&command, "Commands", &MAIN_COMMANDS);
     let more = listing(&command, "More commands", &MORE_COMMANDS);
+
     // Clap has one list of commands for both texts, so they are hidden there and listed before the options.
     let command = command.mut_subcommands(|below| abridged_options(below).hide(true));
     abridged_options(command)
@@ -144,7 +147,8 @@ fn abridged_options(command: Command) -> Command {
     if command.get_after_long_help().is_none() {
         command = command.after_long_help(REFERENCE);
     }
-    // Its first source is an argument, and `--from` names further ones.
+
+    // The first source of `download` is a positional argument, and `--from` names further ones.
     let is_download = has(&command, "source");
     command.mut_args(|arg| {
         if is_download && arg.get_id() == "from" { arg.hide_short_help(true) } else { abridged_option(arg) }

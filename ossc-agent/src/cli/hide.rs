@@ -43,6 +43,7 @@ impl Hide {
         if !self.model_dirs.is_empty() {
             return self.model_dirs.iter().map(|model_dir| hide(model_dir)).fold(Exit::SUCCESS, last_failure);
         }
+
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let state_dir = match ossc_config::state_dir(&flags, &Environment::from_process()) {
             Ok(state_dir) => state_dir,
@@ -65,7 +66,7 @@ impl Hide {
     }
 }
 
-/// A failure leaves the exit status alone.
+/// Removes the kernel locks that protect nothing. A failure does not change the exit status.
 fn remove_leftover_locks() {
     match Leftovers::remove_unneeded(STATE_DIR) {
         Ok(leftovers) => {

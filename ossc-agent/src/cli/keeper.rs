@@ -53,6 +53,7 @@ impl Keeper {
         if let Err(error) = logging::start_auto_reopen(&log) {
             return exit::report(&error, false);
         }
+
         let result = if self.accepted || self.model_dir.is_some() {
             ossc_keeper::run(&ossc_keeper::Config {
                 model_dir: self.model_dir,

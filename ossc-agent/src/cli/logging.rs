@@ -1,10 +1,12 @@
-//! Sets up logging with `tracing`, from the checked settings. Lines are plain text or JSON, and go to standard error or
-//! are appended to `logPath`. Called once, before anything is logged.
+//! Sets up logging with `tracing`, from the validated settings.
+//!
+//! Lines are plain text or JSON, and go to standard error or are appended to `logPath`. Called once, before anything is
+//! logged.
 //!
 //! Lines for the journal of systemd begin with their priority, so that `journalctl -p warning` finds them.
 //!
-//! Each line has a field `event`, the stable name of what happened, for programs that read the log. Plain text leaves it
-//! out, because the message says the same.
+//! Each line has a field `event`, the stable name of what happened, for programs that read the log. Plain text omits
+//! it, because the message says the same.
 
 use std::error::Error;
 use std::fmt::{self, Debug};
@@ -38,19 +40,22 @@ pub(super) fn start(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
     Ok(file)
 }
 
-/// Like [`start`], for `run`, whose lines stand among those of the program: only the chosen way, progress and problems, each behind
-/// the name of this program. Any log setting selects the usual log.
+/// Like [`start`], for `run`, whose lines are mixed with those of the program. Logs only the start mode, progress and
+/// problems, each prefixed with the name of this program. Any log setting selects the usual log.
 pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<LogFile>>, agent::Error> {
     if is_level_given || *log != (Log { level: LogLevel::Info, format: LogFormat::Human, path: None }) {
         return start(log);
     }
+
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
-    // The load works without the probes and the kernel lock. `doctor` names what they lack. The first node may get its name last.
+    // The load works without the probes and the kernel lock, and `doctor` reports what they lack. The name of the first
+    // node may be the last one to resolve.
     let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
-    // The line of the way names the cause if the retries of a listing fail.
+    // If the retries of a listing fail, the line about the start mode names the cause.
     let is_retry = |about: &Metadata<'_>| {
         about.target() == "ossc_origin::session" && about.fields().field("error").is_some()
     };
+
     let builder =
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
     let subscriber = builder.fmt_fields(TextFields).event_format(Lines::Brief).finish();
@@ -61,7 +66,7 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     Ok(None)
 }
 
-/// Like [`start`], for the keeper, which gets no signal after a log rotation.
+/// Like [`start`], for the keeper, which receives no signal after a log rotation.
 pub(super) fn start_auto_reopen(log: &Log) -> Result<(), agent::Error> {
     start_with(log, open_log_file(log, LogFile::open_auto_reopen)?);
     Ok(())
@@ -84,12 +89,14 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Error => LevelFilter::ERROR,
     };
+
     let colour = file.is_none() && stderr().is_terminal();
     let writer = match file {
         None if is_journal() => BoxMakeWriter::new(Journal(Level::INFO)),
         None => BoxMakeWriter::new(|| Terminal),
         Some(file) => BoxMakeWriter::new(file),
     };
+
     let builder = tracing_subscriber::fmt()
         .with_max_level(level)
         // Otherwise a line that cannot be written is reported with `eprintln!`, which panics if that fails, too.
@@ -102,7 +109,7 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
     }
 }
 
-/// Standard error that is the journal.
+/// Standard error when it is connected to the journal.
 struct Journal(Level);
 
 impl<'w> MakeWriter<'w> for Journal {
@@ -117,7 +124,7 @@ impl<'w> MakeWriter<'w> for Journal {
     }
 }
 
-/// Writes each line behind its priority (sd-daemon(3)).
+/// Prefixes each line with its priority (sd-daemon(3)).
 impl io::Write for Journal {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         Terminal.write_all(&with_priority(self.0, text))?;
@@ -129,7 +136,7 @@ impl io::Write for Journal {
     }
 }
 
-/// The lines of `text`, each behind the priority that the journal knows for `level`.
+/// Prefixes each line of `text` with the journal priority for `level`.
 fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
     let priority = match level {
         Level::ERROR => 3,
@@ -144,8 +151,8 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
 enum Lines {
     /// Without time and level.
     Brief,
-    /// The field `target` begins with `ossc_agent::` for every part of the agent, because programs that read the log select
-    /// lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
+    /// The field `target` begins with `ossc_agent::` for every part of the agent, because programs that read the log
+    /// select lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
     Json(Format<Json>),
 }
 
@@ -165,6 +172,7 @@ where
             context.format_fields(writer.by_ref(), event)?;
             return writeln!(writer);
         };
+
         let mut line = String::new();
         json.format_event(context, Writer::new(&mut line), event)?;
         writer.write_str(&with_common_target(line))
@@ -197,6 +205,7 @@ fn with_common_target(mut line: String) -> String {
         }
         line.insert_str(name, "agent::");
     }
+
     for (module, released) in PARTS_OF_AGENT {
         line =
             line.replacen(&format!("{CRATE}agent::{module}"), &format!("{CRATE}agent::agent::{released}"), 1);
@@ -204,8 +213,8 @@ fn with_common_target(mut line: String) -> String {
     line
 }
 
-/// Fields of a line in plain text, without `event` and `way`, which repeat the message, and `held`, which repeats `waiting`. Control characters are escaped, so that no name starts a line or controls a
-/// terminal.
+/// Formats the fields of a plain-text line. Omits `event` and `way`, which repeat the message, and `held`, which
+/// repeats `waiting`. Control characters are escaped, so that no name starts a line or controls a terminal.
 struct TextFields;
 
 impl<'w> FormatFields<'w> for TextFields {

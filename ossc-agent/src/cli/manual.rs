@@ -1,5 +1,6 @@
-//! `ossc-agent manual`: generates the manual pages and the shell completions. Packages ship them beside the program,
-//! and only the program knows its own options. `cargo xtask dist` runs it.
+//! `ossc-agent manual`: generates the manual pages and the shell completions.
+//!
+//! Packages ship them beside the program, and only the program knows its own options. `cargo xtask dist` runs it.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -31,11 +32,11 @@ fn write(directory: &Path, command: clap::Command) -> io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         fs::write(directory.join(shell.file_name(PROGRAM)), completions(&mut command.clone(), shell)?)?;
     }
-    // The completions have added the subcommand `help` to the other copy, which needs no pages.
+    // The completions added the subcommand `help` only to the clones, so no pages are generated for it.
     clap_mangen::generate_to(command, directory)
 }
 
-/// The completions for a shell, without two mistakes of `clap_complete` 4.6 that hide those of all subcommands.
+/// The completions for a shell. Works around two bugs of `clap_complete` 4.6 that hide those of all subcommands.
 fn completions(command: &mut clap::Command, shell: Shell) -> io::Result<String> {
     let mut script = Vec::new();
     generate(shell, command, PROGRAM, &mut script);

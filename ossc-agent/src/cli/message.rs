@@ -1,7 +1,8 @@
 //! Prints messages and results of subcommands.
 //!
-//! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line must
-//! not end a load. Each text takes one line, because names in it come from stores and from other users.
+//! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line
+//! must not end a load, so write errors on standard error are ignored. Each text takes one line, because names in it
+//! come from stores and from other users.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};
@@ -17,7 +18,7 @@ pub(super) fn print_message(message: impl Display) {
 
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
-    // Its priority, as for the lines of the log.
+    // The journal priority, as in the lines of the log.
     let priority = if is_journal() { "<3>" } else { "" };
     writeln!(stderr(), "{priority}ossc-agent: {}", one_line(message)).unwrap_or_default();
 }
@@ -39,7 +40,7 @@ pub(super) fn print_result(result: impl Display) {
     }
 }
 
-/// Writes to standard output. It is no error that the reader has closed the pipe, as `head` does.
+/// Writes to standard output. A pipe that the reader closed, as `head` does, is not an error.
 pub(super) fn print_all(text: impl AsRef<[u8]>) -> std::io::Result<()> {
     let written = stdout().write_all(text.as_ref()).and_then(|()| stdout().flush());
     written.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })

@@ -1,5 +1,7 @@
-//! `ossc-agent plan`: shows, exports, imports and forgets learned orders of reads. It only uses the state directory,
-//! whether an agent is running or not. Results go to standard output, errors to standard error.
+//! `ossc-agent plan`: shows, exports, imports and forgets learned read orders.
+//!
+//! It uses only the state directory, whether an agent is running or not. Results go to standard output, errors to
+//! standard error.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -17,7 +19,7 @@ use ossc_base::{BlockSize, ByteSize, Layout};
 use ossc_config::{Environment, Flags};
 use ossc_order::{AccessStep, ModelId, PlanFileError, PlanStore, RecordedRuns, Run, StartRecord};
 
-/// Longest file that can be imported, in bytes; `PlanStore` loads no longer one.
+/// Maximum size of an imported file, in bytes. `PlanStore` does not load larger ones.
 const MAX_IMPORT: u64 = 64 << 20;
 /// Stands for standard input or output.
 const STANDARD: &str = "-";
@@ -116,6 +118,7 @@ impl Plan {
         if self.starts {
             return perform_on_starts(self.task);
         }
+
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let store = PlanStore::new(&ossc_config::state_dir(&flags, env)?);
         match self.task {
@@ -163,6 +166,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     } else {
         Box::new(File::open(path).map_err(failed)?)
     };
+
     let mut text = Vec::new();
     source.take(MAX_IMPORT).read_to_end(&mut text).map_err(failed)?;
     Ok(text)
@@ -183,6 +187,7 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
             !text.is_empty() && id.as_str().starts_with(text)
         }
     };
+
     let mut matches = store.list()?.into_iter().filter(is_match);
     match (matches.next(), matches.next()) {
         (Some(id), None) => Ok(id),
@@ -191,17 +196,20 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
     }
 }
 
+/// Runs a subcommand on the start records (`--starts`).
 fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
     let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
     let command =
         |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
-    // By the id or the end of the command.
+
+    // Selects records by their id or by the end of their command, or all records without a text.
     let select = |text: Option<&String>| {
         let mut ids = store.list()?;
         let is_match = |id: &ModelId, text: &str| id.as_str() == text || command(id).ends_with(text);
         ids.retain(|id| text.is_none_or(|text| !text.is_empty() && is_match(id, text)));
         text.filter(|_| ids.is_empty()).map_or(Ok(ids), |text| Err(Error::Unknown(text.clone())))
     };
+
     match task {
         PlanCommand::Show { model, json } => select(model.as_ref())?.iter().try_for_each(|id| {
             let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
@@ -249,6 +257,7 @@ fn text(known: &[RecordedRuns], with_order: bool, as_json: bool) -> String {
         let models: Vec<Value> = known.iter().map(|orders| model_json(orders, with_order)).collect();
         return format!("{:#}\n", json!({ "version": JSON_VERSION, "models": models }));
     }
+
     let mut text = String::new();
     if known.is_empty() {
         text.push_str("no order has been learned yet\n");
@@ -271,6 +280,7 @@ fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std
         orders.files.len(),
         ByteSize(size)
     )?;
+
     let width = orders.commands.keys().map(|name| name.chars().count()).max().unwrap_or(0).max(7);
     writeln!(out, "  {:width$}  RUNS  LAST              TOUCHED", "COMMAND")?;
     for (name, runs) in &orders.commands {
@@ -279,6 +289,7 @@ fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std
         let (when, touched) = (time(last), ByteSize(last.bytes()));
         writeln!(out, "  {name:width$}  {:4}  {when}  {touched} ({percent} %)", runs.len())?;
     }
+
     if with_order {
         for (name, runs) in &orders.commands {
             writeln!(out, "\n  order of {name}")?;

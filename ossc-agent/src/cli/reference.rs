@@ -1,5 +1,6 @@
-//! Generates docs/reference/cli.md from the help texts of all commands. The example of the same name writes the file, and a test
-//! here fails if it is out of date.
+//! Generates docs/reference/cli.md from the help texts of all commands.
+//!
+//! The example of the same name writes the file, and a test here fails if it is out of date.
 
 use std::fmt::Write as _;
 
@@ -39,6 +40,7 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
     if name != root.get_name() {
         shown = without_repetitions(shown);
     }
+
     let help = shown.term_width(WIDTH).render_long_help().to_string();
     // Writing to a String cannot fail.
     write!(text, "\n## {name}\n\n```text\n").unwrap_or_default();
@@ -51,7 +53,7 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
     }
 }
 
-/// Hides the texts that the first section has: `--help`, the command `help`, and the levels of the log.
+/// Hides the texts that the first section already shows: `--help`, the command `help`, and the log levels.
 fn without_repetitions(command: clap::Command) -> clap::Command {
     command
         .mut_args(|arg| match arg.get_long() {

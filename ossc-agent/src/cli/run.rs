@@ -73,22 +73,26 @@ impl Run {
         let model_index = if let Some(Role::Downloader(_, model)) = role { model } else { 0 };
         let (process, on_disk) = (role.map(Role::process).unwrap_or_default(), self.on_disk);
         let flags = Flags { subcommand: Subcommand::Run, process, on_disk, model_index, ..self.access.0 };
+
         if let Some(Role::Readahead(_)) = role {
             ossc_sys::process::lower_priority();
         }
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
+
         if let Some(Role::OomWatcher { program, files, earlier_kills }) = role {
             let _log = logging::start_brief(&ossc_config::log(&flags), flags.log_level.is_some());
             oom_watcher::watch(program, files, earlier_kills);
             return Exit::SUCCESS;
         }
+
         let is_first_start = role.is_none() && environment.get(ChosenVersion::VARIABLE).is_none();
         let sidecar_lock = environment.get(sidecar::LOCK_VARIABLE);
         if is_first_start && self.sidecar {
             return run_sidecar(&flags, sidecar_lock);
         }
+
         let warmup = ossc_config::warmup(&flags, &environment);
         if let Some(Role::Readahead(program)) = role {
             return read_ahead(&flags, warmup, program);
@@ -103,9 +107,10 @@ impl Run {
                 "cannot take over from the sidecar by {path}: {error}; the program may have to wait for its download"
             ));
         }
+
         let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
-            // A file of the settings may have changed since the launcher has read it. Only the launcher starts the program.
+            // A settings file may have changed since the launcher read it. Only the launcher starts the program.
             Err(error) if role.is_some() || !error.is_no_model() && names_a_source(&flags, &environment) => {
                 return exit::report(&error.into(), false);
             }
@@ -114,14 +119,16 @@ impl Run {
                 return report(&launch::execute(&flags.command, Vec::new()), false);
             }
         };
+
         if !is_launcher(role) {
-            // Only the launcher passes them on to the program.
+            // Only the launcher passes the secrets on to the program.
             privileges::wipe_env_vars(&ossc_config::secret_variables());
         }
         let log = match start_log(&config, &flags, role) {
             Ok(log) => log,
             Err(error) => return exit::report(&error, false),
         };
+
         Terminal::set_shared(true);
         let launch = Launch {
             config: &config,
@@ -174,6 +181,7 @@ fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit
             launch.start(privileges, sudo::advice(config))
         }
     };
+
     match result {
         Ok(outcome) => end_like(outcome),
         Err(Error::Interrupted(signal)) => {
@@ -204,7 +212,7 @@ fn read_ahead(flags: &Flags, log: Option<Log>, program: u32) -> Exit {
     Exit::SUCCESS
 }
 
-/// The work of `run --sidecar`. Only its loader resolves the settings, so that no mistake in them ends this process.
+/// Runs `run --sidecar`. Only its loader resolves the settings, so that a mistake in them does not end this process.
 fn run_sidecar(flags: &Flags, lock_path: Option<&str>) -> Exit {
     let Some(lock_path) = lock_path else {
         print_message(format_args!(
@@ -222,7 +230,8 @@ fn is_launcher(role: Option<Role>) -> bool {
     matches!(role, None | Some(Role::Attached(_) | Role::SidecarLoader(_)))
 }
 
-/// The log file of a configuration may be that of root's service, so only the one of a flag has to be writable.
+/// Starts the log, and falls back to standard error unless a flag named the log file. The log file of a configuration
+/// may belong to root's service.
 fn start_log(config: &Config, flags: &Flags, role: Option<Role>) -> Result<Option<Arc<LogFile>>, Error> {
     match logging::start_brief(&config.log, flags.log_level.is_some()) {
         Err(error @ Error::Log { .. }) if flags.log_path.is_none() => {
@@ -243,13 +252,13 @@ pub(super) fn elevate() -> Exit {
     sudo::elevate().map_or_else(failed, |()| Exit::SUCCESS)
 }
 
-/// Whether the caller has named the model by a setting, so that a mistake in the settings is the caller's to correct.
+/// Whether the caller named the model in a setting, so that a mistake in the settings is the caller's to correct.
 fn names_a_source(flags: &Flags, environment: &Environment) -> bool {
     let is_set = |name: &&str| environment.get(name).is_some();
     !flags.from.is_empty() || flags.config.is_some() || ["OSSC_FROM", "OSS_PATH"].iter().any(is_set)
 }
 
-/// An engine looks for a model that it is given by name in the cache only.
+/// Warns if `--model-dir` is ignored. An engine that is given a model's name looks for it only in the cache.
 fn warn_of_ignored_model_dir(flags: &Flags, config: &Config) {
     if let Some(dir) =
         flags.model_dir.as_ref().filter(|dir| config.hub_cache.is_some() && **dir != config.files.model_dir)
@@ -273,7 +282,8 @@ fn report(error: &Error, log_on_stderr: bool) -> Exit {
     }
 }
 
-/// Ends this process as the program has ended. A shell ends its script only if SIGINT has killed the process that it waits for.
+/// Exits this process in the same way as the program did. A shell aborts its script only if SIGINT killed the process
+/// that it waits for.
 fn end_like(outcome: Outcome) -> Exit {
     if let Outcome::CommandExited(status) = outcome
         && let Some(signal) = status.signal()

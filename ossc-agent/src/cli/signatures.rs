@@ -1,6 +1,7 @@
-//! Takes signed URLs out of the process list, where each user could read them.
+//! Removes signed URLs from the process list, where every user could read them.
 //!
-//! The program executes itself again, with the URLs in a variable. The processes that it starts of itself inherit both forms.
+//! The program re-executes itself with the URLs in an environment variable. The copies of itself that it spawns inherit
+//! both forms.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -8,17 +9,17 @@ use std::process::Command;
 
 use ossc_sys::start_state;
 
-/// A JSON list of the whole arguments. It is one of the secret variables of Azure.
+/// The environment variable with a JSON list of the unredacted arguments. It is one of Azure's secret variables.
 const VARIABLE: &str = "OSSC_SIGNED_URLS";
 
-/// The argument without its query, if that has a SAS.
+/// The argument without its query, if the query contains a shared access signature (SAS).
 fn hidden(word: &str) -> Option<OsString> {
     word.split_once('?')
         .filter(|(_, query)| query.contains("sig="))
         .map(|(url, _)| format!("{url}?***").into())
 }
 
-/// Returns if no argument has a SAS, or if the program cannot be executed.
+/// Re-executes the program with redacted arguments. Returns only if no argument contains a SAS, or if that fails.
 pub(super) fn hide() {
     let (mut arguments, mut signed) = (Vec::new(), Vec::new());
     for word in std::env::args_os() {
@@ -35,7 +36,7 @@ pub(super) fn hide() {
     }
 }
 
-/// The arguments with the URLs that [`hide`] has taken out.
+/// The arguments with the URLs that [`hide`] removed.
 pub(super) fn restore(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let signed: Vec<String> =
         serde_json::from_str(&std::env::var(VARIABLE).unwrap_or_default()).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running load. It is found by its
-//! model directory or its URL. Answers go to standard output, errors to standard error.
+//! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running load.
+//!
+//! The load is found by its model directory or its URL. Answers go to standard output, errors to standard error.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two messages about what is waited for.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 const INCOMPLETE: &str = "the download has ended, and the model is incomplete";
-/// Most files in such a message.
+/// Maximum number of refused files that a message names.
 const MAX_REFUSED: usize = 10;
 /// Moves the cursor to the top left corner, and clears everything below (ECMA-48 CUP and ED).
 const REDRAW: &str = "\x1b[H\x1b[J";
@@ -124,8 +125,9 @@ impl Status {
         let (mut was_there, mut has_broken_off) = (false, false);
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
-        // A download that ends before it has unpacked a layer leaves no state.
+        // A download that ends before it unpacks a layer leaves no state.
         let was_unpacking = first.is_some_and(|snapshot| snapshot.unpacking);
+
         loop {
             match self.describe(client).await {
                 Ok(text) => {
@@ -134,7 +136,7 @@ impl Status {
                     }
                     was_there = true;
                 }
-                // The load ended before it had answered; the next query shows how.
+                // The load ended before it answered; the next query shows how.
                 Err(ossc_status::Error::NoResponse { .. }) if was_there => {
                     (was_there, has_broken_off) = (false, true)
                 }
@@ -145,7 +147,7 @@ impl Status {
                         exit::with_message("the download has ended", Exit::SUCCESS)
                     };
                 }
-                // An agent removes its socket only if it ends in order.
+                // An agent removes its socket only if it exits cleanly.
                 Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
                     return exit::with_message("the agent has ended", Exit::SUCCESS);
                 }
@@ -163,6 +165,7 @@ impl Status {
             for (client, _) in Client::of_this_user().await {
                 texts.extend(self.describe(&client).await);
             }
+
             if texts.is_empty() && is_first {
                 let text = "this user has no running load; --model-dir names another one, and `ossc-agent cache ls` lists loaded models";
                 return exit::with_message(text, Exit::NOT_YET);
@@ -171,6 +174,7 @@ impl Status {
             } else if let Some(exit) = self.print(&texts.join(if self.json { "" } else { "\n" }), is_first) {
                 return exit;
             }
+
             is_first = false;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -192,13 +196,14 @@ impl Status {
         })
     }
 
-    /// Returns the exit status, unless another status follows.
+    /// Prints one status. Returns the exit status, unless another status follows.
     fn print(&self, text: &str, is_first: bool) -> Option<Exit> {
         let begin = match (self.is_screen(), is_first) {
             (false, _) => "",
             (true, true) => CLEAR,
             (true, false) => REDRAW,
         };
+
         match io::stdout().write_all(format!("{begin}{text}").as_bytes()).and_then(|()| io::stdout().flush())
         {
             Ok(()) => (!self.watch).then_some(Exit::SUCCESS),
@@ -219,6 +224,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
     let (mut seen, mut last_message) = (None, None::<Instant>);
     let mut model_dir = which.model_dir().await;
+
     loop {
         let why = match &model_dir {
             Err((why, Exit::NOT_YET)) => why.clone(),
@@ -253,6 +259,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                 Err(error) => return report_unanswered(&error),
             },
         };
+
         if !wait {
             return exit::with_message(why, Exit::NOT_YET);
         }
@@ -267,7 +274,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
     }
 }
 
-/// Reports why a query got no answer. A load that has ended with a complete model needs no advice to start one.
+/// Reports why a query was not answered. A load that ended with a complete model needs no advice to start one.
 fn report_unanswered(error: &ossc_status::Error) -> Exit {
     match error {
         ossc_status::Error::NoAgent(dir) if agent::is_loaded(dir) => {
@@ -300,6 +307,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
             "no file is visible yet: {fetched} of {total} of layers are fetched and being unpacked"
         ));
     }
+
     // A download may still have to give the files their names.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
     let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
@@ -307,6 +315,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     if is_ready || snapshot.is_whole_in_memory() {
         return None;
     }
+
     let mut why = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));
     for file in refused.iter().take(MAX_REFUSED) {
         why.push_str(&format!("; {} cannot be fetched: {}", file.name, file.why));
@@ -317,7 +326,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     Some(why)
 }
 
-/// Whether all files that are missing cannot be fetched.
+/// Whether every missing file is one that cannot be fetched.
 fn is_rest_refused(snapshot: &Snapshot) -> bool {
     let missing = snapshot.files_total - snapshot.files_complete - snapshot.files_evicted;
     missing > 0 && snapshot.refused.len() as u64 == missing
@@ -340,7 +349,8 @@ impl AgentSelector {
         Some((url, ossc_origin::parse_url(url)?.0.hub.is_some()))
     }
 
-    /// A URL stands for the directory into which this user loads it, or else for its place in a cache. The error has its message.
+    /// Resolves the model directory. A URL stands for the directory into which this user loads it, or else for its
+    /// place in a cache. The error is a message and an exit status.
     async fn model_dir(&self) -> Result<PathBuf, (String, Exit)> {
         if let Some((url, is_of_hub)) = self.url() {
             let is_same = |source: &str| source.trim_end_matches('/') == url.trim_end_matches('/');
@@ -363,6 +373,7 @@ impl Cancel {
         with_client(self.which.or_url(self.url), async |_, client| {
             let pid = client.status().await?.agent.pid;
             client.cancel().await?;
+
             let mut polls = 0;
             while client.status().await.is_ok_and(|snapshot| snapshot.agent.pid == pid) {
                 polls += 1;
@@ -395,7 +406,7 @@ impl FileSelector {
         )
     }
 
-    /// Sends a request for each path, also after the agent has rejected one. Prints the sums of the files and of the bytes.
+    /// Sends a request for each path, even after the agent rejected one. Prints the totals of files and bytes.
     fn send_requests(
         self,
         ask: impl AsyncFn(&Client, &str) -> Result<(u64, u64), ossc_status::Error>,
@@ -418,6 +429,7 @@ impl FileSelector {
                     result => done.push(result?),
                 }
             }
+
             let sums = done.into_iter().reduce(|sums, one| (sums.0 + one.0, sums.1 + one.1));
             let text = sums.map(|(files, bytes)| summary(files, ByteSize(bytes))).unwrap_or_default();
             Ok(io::stdout().write_all(text.as_bytes()).map_or_else(|error| output_error(&error), |()| exit))
@@ -425,8 +437,8 @@ impl FileSelector {
     }
 }
 
-/// Converts a path to a name below the model directory. An existing path is resolved; any other relative path is such a
-/// name already.
+/// Converts a path to a name below the model directory. An existing path is resolved; any other relative path is
+/// already such a name.
 fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let name = match (real(path).strip_prefix(real(model_dir)), path.is_absolute()) {

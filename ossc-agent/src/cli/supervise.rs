@@ -21,10 +21,12 @@ impl Supervise {
             let start = std::env::current_exe().map(|path| Command::new(path).args(&self.arguments).exec());
             return exit::of_system("start the subcommand", start.unwrap_or_else(|error| error), false);
         }
+
         // clap removes a leading `--`. A first argument without a dash is then a PROGRAM, because all options have one.
         if self.arguments.first().is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-")) {
             self.arguments.insert(0, "--".into());
         }
+
         match ossc_keeper::supervise(&self.arguments) {
             Ok(status) => Exit::of_program(status),
             Err(source) => exit::of_system("supervise the agent", source, false),

@@ -75,7 +75,7 @@ pub(super) struct Trace {
 impl Trace {
     /// Runs the trace.
     pub(super) fn run(self) -> Exit {
-        // Users wait for lines, not for news of the probes. Only what the probes lack is logged.
+        // Users wait for trace lines, so only problems of the probes are logged.
         logging::start_on_stderr(LogLevel::Warn, LogFormat::Human);
         if self.start {
             let program =
@@ -83,6 +83,7 @@ impl Trace {
             let failed = |source| exit::report(&crate::agent::Error::Command { program, source }, true);
             return trace_start(&self.command).map(shell_status).map_or_else(failed, Exit::of_program);
         }
+
         if self.output.is_none()
             && matches!(self.format, Format::Perfetto | Format::Html)
             && stdout().is_terminal()
@@ -90,6 +91,7 @@ impl Trace {
             print_message("this format cannot be shown in a terminal; add --output FILE");
             return Exit::USAGE;
         }
+
         let is_table = self.format == Format::Text && self.output.is_none() && stdout().is_terminal();
         let config = Config {
             top: self.top && is_table,
@@ -111,7 +113,7 @@ impl Trace {
     }
 }
 
-/// `--start`. The table follows when the start is over.
+/// Runs `trace --start`. The table is printed when the start is over.
 fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
     let (program, arguments) = words.split_first().ok_or(std::io::ErrorKind::NotFound)?;
     if crate::run::readahead::start_records().is_none() {
@@ -119,6 +121,7 @@ fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
             "nothing is read ahead or recorded: set HOME or XDG_STATE_HOME to a folder of this user",
         );
     }
+
     let mut child = ossc_sys::start_state::restore(Command::new(program).args(arguments)).spawn()?;
     let observed = crate::run::readahead::read_ahead(words, child.id(), |report| {
         for (path, [ahead, used]) in report.files {

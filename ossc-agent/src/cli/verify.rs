@@ -1,5 +1,6 @@
-//! `ossc-agent verify`: checks whether the files of a model match its bucket. The result goes to standard output, as a table
-//! or as JSON, and errors go to standard error.
+//! `ossc-agent verify`: checks whether the files of a model match its bucket.
+//!
+//! The result goes to standard output, as a table or as JSON, and errors go to standard error.
 
 use std::io::{self, IsTerminal as _};
 
@@ -42,12 +43,14 @@ impl Verify {
             Ok(config) => config,
             Err(exit) => return exit,
         };
+
         // At the speed of a disk, a large model takes many minutes.
         let on_read = |object: &Object| {
             if io::stderr().is_terminal() {
                 print_message(format_args!("reading {} ({})", object.name, ByteSize(object.size)));
             }
         };
+
         let volume = ossc_driver::subfolder_of(&config.files.model_dir)
             .map(|folder| VolumeLayout { folder: Some(folder.to_owned()) });
         let verify = |spec| agent::verify(&LoadSpec { volume, ..spec }, self.deep, on_read);
@@ -58,8 +61,8 @@ impl Verify {
     }
 }
 
-/// [`resolve_config`] for a command that compares files with their source. It takes the command line of the load as it is, and names
-/// the options that it cannot follow. Its log has only errors, unless the flags say otherwise.
+/// [`resolve_config`] for a command that compares files with their source. It accepts the command line of the load
+/// unchanged, and names the options that it ignores. It logs only errors, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
     let others = [
         (flags.offline, "--offline"),
@@ -107,6 +110,7 @@ fn as_table(report: &Report) -> String {
     let width = report.files.iter().map(|file| file.name.len()).max().unwrap_or(0).max(4);
     let mut text = String::new();
     let mut line = |line: String| text += &(one_line(line) + "\n");
+
     line(format!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));
     for file in &report.files {
         let checksum = if file.checksum_agrees { "agrees" } else { "-" };
@@ -117,6 +121,7 @@ fn as_table(report: &Report) -> String {
             line(format!("    {}; {}", finding.what, finding.advice));
         }
     }
+
     for name in &report.others {
         line(format!("{name:?} is not part of the model, but programs may take it for one"));
     }
@@ -126,6 +131,7 @@ fn as_table(report: &Report) -> String {
             report.left_out.len()
         ));
     }
+
     let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();
     let is_unverified =
         |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;

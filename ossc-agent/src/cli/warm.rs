@@ -15,7 +15,7 @@ use ossc_sys::file_tree::FileTree;
 use ossc_sys::io_priority::IoPriority;
 use ossc_warm::{MemoryUse, Warmer, WarmupFile, WarmupProgress};
 
-/// Interval between two checks of the progress.
+/// Interval at which the progress is polled.
 const TICK: Duration = Duration::from_millis(20);
 /// If memory is short for this long, it is not expected to become free.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,6 +57,7 @@ impl Warm {
             ByteSize(progress.speed()),
             ByteSize(progress.cached),
         ));
+
         if progress.left() > 0 {
             let advice = if self.reclaim { "" } else { "; --reclaim evicts other files from the page cache" };
             let left = ByteSize(progress.left());
@@ -92,6 +93,7 @@ fn warm(sources: Vec<WarmupFile>, may_reclaim: bool) -> io::Result<WarmupProgres
     let plan = default_plan(sources.iter().map(|source| (source.id, source.size)));
     let memory = MemoryUse { may_reclaim, max_bytes: None };
     let warmer = Warmer::start(sources, &plan, Box::new(Vec::new), memory, IoPriority::Normal)?;
+
     let mut short_since = None;
     loop {
         let progress = warmer.progress();

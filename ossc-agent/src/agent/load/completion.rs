@@ -11,7 +11,7 @@ use ossc_base::{ByteSize, millis};
 use ossc_load::{count_unverified, unverified_note, update};
 
 impl AgentLoop<'_> {
-    /// Whether every file was complete once. Some may be evicted since.
+    /// Whether every file was complete at some time. Some may have been evicted since.
     pub(super) fn is_complete(&self) -> bool {
         self.load.pending.count() == 0
     }
@@ -66,7 +66,7 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Does what follows the last file, once.
+    /// Runs the steps that follow the completion of the last file, once.
     pub(super) async fn check_completion(&mut self) {
         if !self.is_complete() || self.complete_at.is_some() {
             return;
@@ -79,10 +79,12 @@ impl AgentLoop<'_> {
         self.load.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
         self.complete_at = Some(Instant::now());
         self.confirm_if_stored();
+
         self.missing_shards = self.load.shards.run(Some(&self.load.model)).err().map(Into::into);
         if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
             tracing::warn!(event = "shards_missing", "{error}");
         }
+
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();
@@ -97,13 +99,16 @@ impl AgentLoop<'_> {
             "all files complete{}",
             unverified_note(unverified)
         );
+
         self.load.trace.record_completion();
         self.load.end_trace();
         if let Some(peers) = &self.load.peers {
             peers.report().log();
         }
+
         // Saved now, in case this process is killed later.
         self.save_access_order();
+
         if self.exits_when_complete() && !self.is_finished() {
             let copy_dir = self.config.copy_dir.as_ref().filter(|_| !self.is_copied());
             tracing::info!(

@@ -1,5 +1,6 @@
-//! Shuts a load down. Either incomplete files are hidden and their readers fail, or the keeper holds the readers for
-//! the next agent.
+//! Shuts a load down.
+//!
+//! Either incomplete files are hidden and their readers fail, or the keeper holds the readers for the next agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use ossc_load::End;
 use ossc_modeldir::File;
 use ossc_sys::signals::Signals;
 
-/// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
-/// in all, and in these, the keeper must have ended as well.
+/// How long blocks in flight may still arrive when the container or the machine shuts down. An evicted pod may be given
+/// only 2 s in total, and the keeper must exit within that time as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<'a> AgentLoop<'a> {
@@ -26,20 +27,23 @@ impl<'a> AgentLoop<'a> {
         self.evictor.finish().await;
         self.reporter.finish();
         self.load.drain_peers();
+
         self.load.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
         report_order(self.save_access_order()).await;
+
         if let Some(peers) = &self.load.peers {
             peers.shutdown();
         }
+
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
         if let Some(protection) = self.parts.protection.take() {
             protection.announce_restart(self.config.agent.takeover_deadline);
         }
     }
 
-    /// Ends the load. `has_fallback`: the client of the running program fetches the rest. Also returns the parts that outlive a load.
+    /// Ends the load. `has_fallback` means that the hub client of the running program fetches the rest.
     pub(super) async fn shut_down(
         mut self,
         has_fallback: bool,
@@ -50,6 +54,7 @@ impl<'a> AgentLoop<'a> {
         let model_dir = self.load.placement.destination.model_dir().display().to_string();
         let result = stopped.and_then(|end| Ok(end.map_or(Ok(()), |end| self.load.finish(end, &readers))?));
         report_order(order).await;
+
         if incomplete > 0 {
             tracing::info!(
                 event = "load_interrupted",
@@ -61,10 +66,13 @@ impl<'a> AgentLoop<'a> {
         (self.refusal.map_or(result, |refusal| Err(refusal.into())), self.command, self.parts.signals)
     }
 
-    /// Stops all parts, and returns how the load ends unless the next agent continues it. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
-    /// error, before anything else. With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files
-    /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
-    /// keeper that outlives the agent: the last holder fails its readers in either mode.
+    /// Stops all parts, and returns how the load ends, or `None` if the next agent continues it.
+    ///
+    /// With [`ShutdownMode::FailReaders`], the first step hides incomplete files and fails the waiting readers.
+    ///
+    /// With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files stay visible, and the keeper
+    /// holds the readers until the next agent takes them over. That needs a keeper that outlives the agent: the last
+    /// holder fails its readers in either mode.
     async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
         let is_incomplete = self.load.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
@@ -72,11 +80,13 @@ impl<'a> AgentLoop<'a> {
         if !is_handed_over {
             self.fail_readers();
         }
+
         let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
         is_handed_over = is_handed_over && !self.fail_readers_if_last(shutdown);
         if is_handed_over && let Some(protection) = &self.parts.protection {
             protection.gate().keep_on_failure();
         }
+
         if !self.config.sync_at_exit {
             self.load.model.cancel_sync();
         }
@@ -85,6 +95,7 @@ impl<'a> AgentLoop<'a> {
         self.evictor.finish().await;
         self.reporter.finish();
         self.load.drain_peers();
+
         let fetcher = self.load.fetcher.clone();
         // The caller of a program waits for its status.
         let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
@@ -96,9 +107,11 @@ impl<'a> AgentLoop<'a> {
                 "task that drains the fetch threads failed; blocks in flight are fetched again"
             );
         }
+
         if is_handed_over && self.hand_over_readers().await {
             return Ok(None);
         }
+
         // A program may end before the event of the last file is handled.
         self.check_source().await;
         let protection = self.parts.protection.take();
@@ -120,7 +133,7 @@ impl<'a> AgentLoop<'a> {
         }))
     }
 
-    /// Ends the load, and waits for the program, whose client fetches the rest. No error of the load ends that program.
+    /// Ends the load, and waits for the program, whose client fetches the rest. No load error stops that program.
     pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
         let is_running = !self.command.has_ended();
         let (result, command, signals) = self.shut_down(is_running).await;
@@ -131,13 +144,14 @@ impl<'a> AgentLoop<'a> {
                 "cannot give the incomplete files to the hub's client, which fetches them again"
             );
         }
+
         StartMode::Alone
             .announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
         let (outcome, need) = command.wait_for_end(signals).await;
         LoadEnd::Finished { outcome, is_model_unneeded: need.is_none() }
     }
 
-    /// Tells the destination of new readers, because a kill leaves no time for that.
+    /// Records new readers in the destination at once, because a killed agent cannot do so later.
     pub(super) fn record_readers(&mut self) {
         let readers = self.parts.learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
@@ -146,7 +160,8 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
+    /// Whether this is an update without readers to hand over. A keeper cannot roll it back, because it does not see
+    /// the readers of complete files.
     fn is_unread_update(&self) -> bool {
         self.load.model.has_previous_version()
             && self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0)
@@ -158,14 +173,16 @@ impl<'a> AgentLoop<'a> {
                 .is_none()
     }
 
-    /// Hands the readers over to the keeper. Returns false if the agent has become the last holder while it drained.
+    /// Hands the readers over to the keeper. Returns false if the agent became the last holder while it drained.
     async fn hand_over_readers(&mut self) -> bool {
         self.finish_peers().await;
         self.save_progress();
+
         let shutdown = Shutdown::detect();
         if self.fail_readers_if_last(shutdown) {
             return false;
         }
+
         let AgentSettings { restart_deadline, takeover_deadline, .. } = self.config.agent;
         // A container is replaced later than a process.
         let is_later = shutdown == Shutdown::Container;
@@ -176,8 +193,9 @@ impl<'a> AgentLoop<'a> {
         true
     }
 
-    /// Fails readers if the PROGRAM was asked to end together with the container or the machine, and no keeper outlives
-    /// that: the program may need longer to end than is left. To be called after a signal, and for each new keeper.
+    /// Fails the readers if the PROGRAM was asked to exit together with the container or the machine, and no keeper
+    /// outlives that shutdown. The program may otherwise take longer to exit than the time that is left. Call this
+    /// after a signal, and for each new keeper.
     pub(super) fn fail_readers_before_command_ends(&mut self) {
         if self.command.is_stopped() {
             self.fail_readers_if_last(Shutdown::detect());
@@ -192,7 +210,7 @@ impl<'a> AgentLoop<'a> {
             .is_some_and(|protection| protection.is_last_holder(&self.load.model, shutdown))
     }
 
-    /// Returns whether the agent is the last holder.
+    /// Fails the readers if the agent is the last holder, and returns whether it is.
     fn fail_readers_if_last(&mut self, shutdown: Shutdown) -> bool {
         let is_last = self.is_last_holder(shutdown);
         if is_last {
@@ -201,7 +219,7 @@ impl<'a> AgentLoop<'a> {
         is_last
     }
 
-    /// Hides incomplete files, then fails their readers, those that wait and all later ones.
+    /// Hides incomplete files, then fails their readers, both waiting and future ones.
     fn fail_readers(&self) {
         if let Err(error) = self.load.model.hide_incomplete() {
             tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; trying again");
@@ -211,14 +229,15 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Ends gate and keeper. Files that became complete since `fail_readers` become visible again. If incomplete files
+    /// Stops gate and keeper. Files that completed since `fail_readers` become visible again. If incomplete files
     /// cannot be hidden, the keeper keeps failing their readers.
     fn release_readers(&self, protection: Option<ReaderProtection>) -> Result<(), Error> {
         let model = &self.load.model;
-        // Some were evicted since.
+        // Some files may have been evicted since `fail_readers`.
         model.hide_incomplete()?;
         let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
         let completed: Vec<_> = model.files().iter().filter(is_completed).collect();
+
         if let Some(protection) = protection {
             protection.shut_down(model);
         }
@@ -234,7 +253,7 @@ impl<'a> AgentLoop<'a> {
         self.checkpointer.wait().await;
     }
 
-    /// Unsaved progress is fetched again, so readers need not fail.
+    /// Saves the progress. A failure is only logged: unsaved blocks are fetched again, so readers need not fail.
     fn save_progress(&self) {
         if let Err(error) = self.load.model.persist() {
             tracing::warn!(

@@ -44,6 +44,7 @@ impl AgentLoop<'_> {
         self.check_comparison();
         self.record_readers();
         self.parts.probes.poll_cgroups();
+
         let progress = self.progress();
         self.reporter.update(&progress);
         self.service.tick(&progress);
@@ -55,14 +56,17 @@ impl AgentLoop<'_> {
         self.evictor.start_scan();
         self.warmup.tick();
         self.command.reap_orphans();
+
         let progress = self.progress();
         if let Some(bottleneck) = self.disk.check(&progress) {
             self.view.set_disk_bottleneck(bottleneck);
         }
+
         let all_complete = progress.files.complete == progress.files.total;
         if let Some(protection) = &mut self.parts.protection {
             protection.maintain(all_complete);
         }
+
         let (touched, all) = self.parts.learner.touched_blocks();
         if self.is_complete() && self.parts.probes.is_finished(touched, all, Instant::now()) {
             self.parts.probes.detach();
@@ -87,6 +91,7 @@ impl AgentLoop<'_> {
         let pending = self.load.pending.count();
         let completed = self.load.pending.on_event(event);
         self.view.set_refused_files(self.load.pending.refused());
+
         let Some(file) = completed else { return };
         self.evictor.on_file_complete(file.id());
         if let Some(protection) = &self.parts.protection {
@@ -96,10 +101,11 @@ impl AgentLoop<'_> {
             // It was evicted, and is complete again.
             return self.place_files(&[file]);
         }
+
         self.unlock(&file);
         self.load.trace.record_file(&file);
         if self.is_complete() {
-            // Not earlier, because a disk that a load keeps busy may take seconds for a link.
+            // Files are placed only at the end, because a link may take seconds on a disk that the load keeps busy.
             self.place_files(Arc::clone(&self.load.model).files());
         }
     }
@@ -114,6 +120,7 @@ impl AgentLoop<'_> {
                 self.on_fetch(Event::Refused(id, error));
             }
         }
+
         if self.parts.comparison.needs_restart() {
             self.restart_soon();
         }
@@ -156,7 +163,7 @@ impl AgentLoop<'_> {
         Some(Exit::Restart)
     }
 
-    /// Saves the access order on another thread, because this waits for the disk.
+    /// Saves the access order on another thread, because the save blocks on the disk.
     pub(super) fn save_access_order(&self) -> JoinHandle<()> {
         let learner = Arc::clone(&self.parts.learner);
         tokio::task::spawn_blocking(move || learner.save())

@@ -8,12 +8,12 @@ use ossc_base::error_chain;
 use ossc_load::{Error, IdleTimeouts, Placement};
 use ossc_modeldir::File;
 
-/// How long a file keeps its name in the model directory after it has replaced the link to that name. A reader may have resolved
-/// the link, and not have opened the file yet.
+/// How long a file keeps its name in the model directory after it replaced the link to that name. A reader may have
+/// resolved the link without having opened the file yet.
 const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 
 impl AgentLoop<'_> {
-    /// Gives files their places.
+    /// Moves files to their destination.
     pub(super) fn place_files(&mut self, files: &[Arc<File>]) {
         self.move_files(files, Placement::place);
         if !files.is_empty() {
@@ -26,25 +26,25 @@ impl AgentLoop<'_> {
             self.load.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
     }
 
-    /// Removes the names in the model directory of the files that have their places.
+    /// Unlinks from the model directory the files that are at their destination.
     pub(super) fn unstage(&mut self) {
         self.unstage_at = None;
         self.move_files(self.load.model.files(), Placement::unstage);
     }
 
-    /// Does a step for those files that are complete and not being evicted.
+    /// Applies `step` to the files that are complete and not being evicted.
     fn move_files(&self, files: &[Arc<File>], step: impl Fn(&Placement, &File) -> Result<(), Error>) {
         for file in files.iter().filter(|file| file.is_complete() && !self.evictor.is_evicting(file.id())) {
             warn_if_failed(file, step(&self.load.placement, file));
         }
     }
 
-    /// Gives a complete file to a client that waits at its lock.
+    /// Hands a complete file to a hub client that waits on its lock.
     pub(super) fn unlock(&mut self, file: &File) {
         warn_if_failed(file, self.load.placement.unlock(file));
     }
 
-    /// Fetches first what such a client waits for. Returns why the client should fetch the rest itself.
+    /// Prioritizes the files that a hub client waits for. Returns an error if the client should fetch the rest itself.
     pub(super) fn serve_client(&mut self) -> Option<Error> {
         if !self.load.placement.holds_locks() {
             return None;

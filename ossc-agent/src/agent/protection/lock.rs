@@ -1,10 +1,12 @@
-//! Locks the incomplete files of a load in the kernel. When no process holds their readers any more, these get an error
-//! instead of zeros. The lock exists while there are incomplete files.
+//! Locks the incomplete files of a load in the kernel.
 //!
-//! Where the gate holds opens, the lock also lets some pass (`read_only`): the gate holds the reads of these programs one by
-//! one, and the lock refuses their mappings.
+//! When no process holds their readers, the readers get an error instead of zeros. The lock exists while there are
+//! incomplete files.
 //!
-//! A load works without it. Then one log line says why there is none.
+//! Where the gate holds opens, the lock also lets some opens pass (`read_only`). The gate then holds each read of these
+//! programs, and the lock refuses their mappings.
+//!
+//! A load works without the lock. One log line then says why there is none.
 
 use std::collections::HashSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,7 +24,7 @@ use ossc_sys::privileges::{self, Capability};
 
 /// How long an agent searches the machine for the model directories of locks that other agents left.
 const SEARCH_LIMIT: Duration = Duration::from_secs(60);
-/// The thread of that search reads all directories, and mounts and descriptors of all processes.
+/// Capabilities of the search thread, which reads all directories, and the mounts and descriptors of all processes.
 const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
 
 /// Locks the incomplete files of a load.
@@ -33,7 +35,7 @@ pub(super) struct FileLock {
     held: HeldCalls,
     programs: ReadOnlyPrograms,
     state: Mutex<LockedFiles>,
-    /// For users.
+    /// The state that the status shows to users.
     status: LockState,
 }
 
@@ -43,16 +45,16 @@ struct LockedFiles {
     lock: Option<KernelLock>,
     /// The incomplete files.
     files: HashSet<Inode>,
-    /// Those of them whose reads the gate can hold.
+    /// The incomplete files whose reads the gate can hold.
     readable: HashSet<Inode>,
-    /// Files that a program has opened before they were complete, and the program's name.
+    /// Files that a program opened before they were complete, each with the program's name.
     opened: Vec<(Arc<File>, String)>,
     /// The kernel refuses the lock, and is not asked again.
     is_refused: bool,
 }
 
 impl FileLock {
-    /// A lock that fails the readers of its files when `group` ends.
+    /// Creates a lock that fails the readers of its files when `group` is closed.
     pub(super) fn new(model_dir: &Path, group: OwnedFd, mode: Mode, programs: ReadOnlyPrograms) -> Arc<Self> {
         let held = if mode == Mode::Open { HeldCalls::OpensAndReads } else { HeldCalls::Accesses };
         Arc::new(Self {
@@ -70,7 +72,7 @@ impl FileLock {
         self.status.clone()
     }
 
-    /// The file as the gate needs it.
+    /// Wraps a file for the gate.
     pub(super) fn wrap(self: &Arc<Self>, file: &Arc<File>) -> Arc<dyn GatedFile> {
         Arc::new(LockedFile { file: Arc::clone(file), lock: Arc::clone(self) })
     }
@@ -96,13 +98,14 @@ impl FileLock {
         self.add(file, |lock, fd| lock.add_readable(fd).map(|()| false));
     }
 
-    /// Returns what `add` returns; `false` without a lock.
+    /// Attaches the lock if necessary, and returns the result of `add`. Returns `false` without a lock or on an error.
     fn add(&self, file: &File, add: fn(&KernelLock, BorrowedFd<'_>) -> Result<bool, LockError>) -> bool {
         let mut state = lock(&self.state);
         if state.lock.is_none() && !state.is_refused {
             state.lock = self.attach();
             state.is_refused = state.lock.is_none();
         }
+
         state.files.insert(file.inode());
         let result = state.lock.as_ref().map_or(Ok(false), |lock| add(lock, file.fd()));
         result.inspect_err(|error| log_failure(error, file)).unwrap_or(false)
@@ -122,6 +125,7 @@ impl FileLock {
             }),
             held => KernelLock::new(&self.model_dir, self.group.as_fd(), held),
         };
+
         let error = lock.as_ref().err().map(|error| error_chain(error));
         match &error {
             None => tracing::info!(
@@ -137,6 +141,7 @@ impl FileLock {
                 "no kernel lock; readers of incomplete files can see zeros if agent and keeper are both killed"
             ),
         }
+
         self.status.set(Some(error.map_or(Ok(()), Err)));
         lock.ok()
     }
@@ -156,6 +161,7 @@ impl FileLock {
     fn lets_open(&self, file: &Arc<File>, pid: u32) -> bool {
         self.check_mappings();
         let Some(name) = self.programs.name_of_reader(pid, file.path()) else { return false };
+
         let mut state = lock(&self.state);
         let is_readable = state.readable.contains(&file.inode());
         if is_readable && !state.opened.iter().any(|(other, by)| Arc::ptr_eq(other, file) && *by == name) {
@@ -164,13 +170,14 @@ impl FileLock {
         is_readable
     }
 
-    /// Logs and records programs that have tried to map a file which they were expected to read.
+    /// Logs and records programs that tried to map a file which they were expected to read.
     pub(super) fn check_mappings(&self) {
         let mapped: Vec<_> = {
             let LockedFiles { lock, opened, .. } = &mut *lock(&self.state);
             let Some(lock) = lock else { return };
             opened.extract_if(.., |(file, _)| lock.was_mapped(file.fd())).collect()
         };
+
         for (file, program) in mapped {
             tracing::warn!(
                 event = "mapping_refused",
@@ -204,6 +211,7 @@ impl FileLock {
         if !state.files.remove(&file.inode()) {
             return;
         }
+
         if let Some(lock) = &state.lock
             && let Err(error) = lock.release(file.fd())
         {
@@ -214,7 +222,7 @@ impl FileLock {
         }
     }
 
-    /// Removes the lock: no incomplete file is visible.
+    /// Removes the lock. No incomplete file may be visible.
     pub(super) fn remove(&self) {
         self.remove_from(&mut lock(&self.state));
     }
@@ -240,7 +248,7 @@ pub(super) fn remove_all(model_dir: &Path) {
     remove_others(model_dir, None);
 }
 
-/// Also removes the locks of other model directories that protect nothing.
+/// Removes all locks of this model directory except `own`, and the locks of other directories that protect nothing.
 fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
     KernelLock::remove_others(model_dir, own).unwrap_or_else(|error| log_leftover(&error));
     let Ok(mut leftovers) = Leftovers::remove_empty().inspect_err(log_leftover) else { return };
@@ -271,8 +279,8 @@ fn log_failure(error: &LockError, file: &File) {
     tracing::warn!(event = "kernel_lock_failed", %file, error, "kernel lock not changed for a file");
 }
 
-/// A file as the gate needs it. If the gate holds its opens, the lock refuses reads or mappings until the file has all
-/// bytes.
+/// A file, wrapped for the gate. If the gate holds its opens, the lock refuses reads or mappings until all its bytes
+/// are fetched.
 struct LockedFile {
     file: Arc<File>,
     lock: Arc<FileLock>,
@@ -301,7 +309,7 @@ impl GatedFile for LockedFile {
 
     fn covers(&self, range: ByteRange) -> bool {
         let covers = self.file.ready().covers(range);
-        // The range of a reader whose file an earlier agent did not record has no end.
+        // A reader whose file an earlier agent did not record waits for an unbounded range.
         let is_whole = range.start() == 0 && range.end() >= self.file.size();
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);

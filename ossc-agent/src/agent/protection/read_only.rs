@@ -1,7 +1,8 @@
-//! Knows which programs only read a file, so that their open(2) need not wait.
+//! Recognizes programs that only read a file, so that their open(2) need not wait.
 //!
-//! Where the gate holds opens, it cannot hold mappings, and the kernel lock refuses them instead (`lock`). So a wrong guess
-//! fails a program. It is logged and recorded in the state directory, and the opens of that program wait from then on.
+//! Where the gate holds opens, it cannot hold mappings, and the kernel lock refuses them instead (`lock`). A wrong
+//! guess therefore fails a program. The guess is logged and recorded in the state directory, and later opens of that
+//! program wait.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,11 +13,11 @@ use std::sync::Mutex;
 use crate::agent::learn::command_line;
 use ossc_base::lock;
 
-/// File in the state directory with the names of programs that mapped a file, one in a line.
+/// File in the state directory with the names of programs that mapped a file, one per line.
 const MAPPING_PROGRAMS: &str = "mapping-programs";
 /// The server process of vLLM reads the headers of all safetensors files, to find data types and layers, before it
 /// starts the processes that map the weights (`parse_safetensors_file_metadata`, vllm/transformers_utils/utils.py).
-/// These have other titles: `VLLM::EngineCore`, `VLLM::Worker`.
+/// Those processes use other titles: `VLLM::EngineCore`, `VLLM::Worker`.
 const VLLM_MODULE: &str = "vllm.entrypoints.openai.api_server";
 const VLLM_TITLE: &str = "VLLM::APIServer";
 const VLLM_FILES: &str = "safetensors";
@@ -48,7 +49,7 @@ impl ReadOnlyPrograms {
         (!lock(&self.mapping).contains(&name)).then_some(name)
     }
 
-    /// Records that a program has mapped a file.
+    /// Records that a program mapped a file.
     pub(super) fn on_mapped(&self, name: &str) {
         let mut mapping = lock(&self.mapping);
         if !mapping.insert(name.to_owned()) {

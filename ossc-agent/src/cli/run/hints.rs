@@ -19,6 +19,7 @@ pub(in crate::cli) fn suggest_for(
     let own = arguments.get(1..).unwrap_or_default();
     let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
     let Some(ContextValue::String(typed)) = typed else { return exit::of_clap(error) };
+
     let is_subcommand = |word: &OsString| command.find_subcommand(word).is_some();
     if typed.starts_with('-')
         || own.first().is_none_or(is_subcommand)
@@ -26,6 +27,7 @@ pub(in crate::cli) fn suggest_for(
     {
         return exit::of_clap(error);
     }
+
     print_message(format_args!(
         "'{}' is not a command of ossc-agent; to start it as a program: ossc-agent run {}",
         without_secret(typed),
@@ -34,11 +36,12 @@ pub(in crate::cli) fn suggest_for(
     Exit::USAGE
 }
 
-/// After a load has failed for lack of privileges, names the commands that need none, or get them.
+/// After a load failed for lack of privileges, suggests the commands that need none, or that acquire them.
 pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsString]) {
     if !matches!(error, Error::Gate(ossc_gate::Error::NotPrivileged)) {
         return;
     }
+
     let own = arguments.get(1..).unwrap_or_default();
     let words = shell_words(own);
     if own.iter().any(|word| word == "--") {
@@ -50,12 +53,13 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     }
 }
 
-/// Names the command that works if the program of `run` is a script, an assignment, a URL, a model or a whole command line, or is not in the
-/// `PATH` that sudo has set.
+/// Suggests the command that works if the program of `run` is a script, an assignment, a URL, a model or a whole
+/// command line, or is not in the `PATH` that sudo set.
 pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
     let Error::Command { program, source } = error else { return };
     let mut words = arguments.get(1..).unwrap_or_default().to_vec();
     let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
+
     if Path::new(program).is_file() {
         if Path::new(program).extension().is_some_and(|extension| extension == "py") {
             words.insert(at, "python3".into());
@@ -66,9 +70,11 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
         }
         return print_message(format_args!("to start this file: ossc-agent {}", shell_words(&words)));
     }
+
     if source.kind() != std::io::ErrorKind::NotFound {
         return;
     }
+
     let is_model = program.split_once('/').is_some_and(|(owner, _)| !Path::new(owner).exists())
         && ossc_config::is_repository(program);
     if is_model || program.contains("://") && !program.contains(' ') {
