@@ -80,11 +80,22 @@ impl std::fmt::Debug for Launcher<'_> {
     }
 }
 
-/// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete. If an
-/// object changed in the object store and the config asks for a restart, executes the program again and does not return.
-/// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
-/// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the PROGRAM
-/// may have run. Returns `None` if the launcher has taken the plan.
+/// The result of a load that ran to its end.
+#[derive(Clone, Copy)]
+struct FinishedLoad {
+    outcome: Outcome,
+    /// Whether neither another agent nor later readers need the model.
+    is_model_unneeded: bool,
+}
+
+/// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete.
+///
+/// If an object changed in the object store and the config asks for a restart, this function re-executes the agent and
+/// does not return. It returns `None` if the launcher took over the plan.
+///
+/// - `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
+/// - `log` is the log file, which is reopened on SIGHUP.
+/// - `has_started` is set if the files were visible at any time, so that the PROGRAM may have run.
 pub fn run(
     config: &Config,
     launcher: Launcher<'_>,
@@ -111,15 +122,18 @@ pub fn run(
     if !config.in_memory {
         in_memory::warn_of_old_mount(model_dir);
     }
-    let numa_nodes = config.program_memory.numa_nodes.as_deref();
-    let mount = || TmpfsModelDir::mount_if_needed(model_dir, destination.open()?, numa_nodes);
-    let in_memory = match config.in_memory.then(mount).transpose() {
-        Ok(in_memory) => in_memory,
-        Err(error) => {
-            // Files of an earlier load on the disk may be visible and incomplete.
-            take_over(model_dir, listen_fds)?;
-            return Err(error);
+
+    let in_memory = if config.in_memory {
+        match mount_tmpfs(config, &destination) {
+            Ok(in_memory) => Some(in_memory),
+            Err(error) => {
+                // Files of an earlier load on the disk may be visible and incomplete.
+                take_over(model_dir, listen_fds)?;
+                return Err(error);
+            }
         }
+    } else {
+        None
     };
     let destination = match &in_memory {
         // A relative path may still lead to the directory under the tmpfs.
@@ -128,15 +142,19 @@ pub fn run(
     };
 
     // The tmpfs of an earlier agent holds the files of the version that is already there.
-    let earlier = in_memory.as_ref().filter(|it| it.is_new_mount).and_then(|_| destination.version());
+    let earlier_version = match &in_memory {
+        Some(in_memory) if in_memory.is_new_mount => destination.version(),
+        _ => None,
+    };
+
     let mut is_visible = false;
     let result = load(config, launcher, &destination, listen_fds, log, &mut is_visible);
 
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
-        (Ok(Some((_, true))), Some(in_memory)) => in_memory.unmount(),
-        (Ok(Some((Outcome::CommandExited(_), false))), Some(_)) => tracing::info!(
+        (Ok(Some(finished)), Some(in_memory)) if finished.is_model_unneeded => in_memory.unmount(),
+        (Ok(Some(FinishedLoad { outcome: Outcome::CommandExited(_), .. })), Some(_)) => tracing::info!(
             target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
@@ -145,7 +163,8 @@ pub fn run(
         ),
         _ => {}
     }
-    destination.close(config, earlier.as_deref());
+    destination.close(config, earlier_version.as_deref());
+
     if let Err(Error::Interrupted(signal)) = result {
         ossc_sys::process::end_by_signal(signal as i32);
         return Ok(Some(Outcome::Interrupted(signal)));
@@ -157,7 +176,14 @@ pub fn run(
         let interrupted = Outcome::Interrupted(nix::sys::signal::Signal::SIGINT);
         return Ok(Some(if config.agent.exit_when_complete { interrupted } else { Outcome::Stopped }));
     }
-    Ok(result?.map(|(outcome, _)| outcome))
+
+    Ok(result?.map(|finished| finished.outcome))
+}
+
+/// Mounts a tmpfs at the model directory, unless the directory is already on one.
+fn mount_tmpfs(config: &Config, destination: &Destination) -> Result<TmpfsModelDir, Error> {
+    let numa_nodes = config.program_memory.numa_nodes.as_deref();
+    TmpfsModelDir::mount_if_needed(destination.model_dir(), destination.open()?, numa_nodes)
 }
 
 /// Takes over the readers and files that the keeper of this model directory holds. Without a keeper, hides incomplete
@@ -197,7 +223,7 @@ fn load(
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     is_visible: &mut bool,
-) -> Result<Option<(Outcome, bool)>, Error> {
+) -> Result<Option<FinishedLoad>, Error> {
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
@@ -209,8 +235,13 @@ fn load(
     }
 
     // The open descriptor keeps an exiting agent from unmounting the tmpfs that this one is about to fill.
-    let _in_use = config.in_memory.then(|| File::open(destination.model_dir())).transpose();
-    let _in_use = _in_use.map_err(ossc_sys::Error::context("open the model directory"))?;
+    let _in_use = if config.in_memory {
+        let directory = File::open(destination.model_dir());
+        Some(directory.map_err(ossc_sys::Error::context("open the model directory"))?)
+    } else {
+        None
+    };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Blocking tasks write ready files, and hide files whose data the disk lost.
@@ -239,7 +270,7 @@ fn load(
     match end? {
         None => Ok(None),
         Some(load::LoadEnd::Finished { outcome, is_model_unneeded }) => {
-            Ok(Some((outcome, is_model_unneeded)))
+            Ok(Some(FinishedLoad { outcome, is_model_unneeded }))
         }
         Some(load::LoadEnd::ObjectChanged { command }) => Err(reexec::execute(config, command)),
     }

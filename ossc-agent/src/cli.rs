@@ -160,12 +160,12 @@ pub fn run() -> Exit {
 
     // Messages quote `arguments`, whose signatures stay hidden.
     let arguments = crate::run::role::arguments();
-    let mut whole = signatures::restore(arguments.clone());
-    // No `--` tells where the arguments of its program begin, which must stay as they are.
+    let mut full_arguments = signatures::restore(arguments.clone());
+    // `run` is exempt: its program's arguments must stay unchanged, and no `--` marks where they begin.
     if arguments.get(1).is_none_or(|first| first != "run") {
-        whole = ossc_config::unquote_values(whole);
+        full_arguments = ossc_config::unquote_values(full_arguments);
     }
-    let matches = help::abridged(command()).try_get_matches_from(whole);
+    let matches = help::abridged(command()).try_get_matches_from(full_arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
@@ -190,9 +190,7 @@ pub fn run() -> Exit {
     let report = |error: &agent::Error, log_on_stderr| {
         if let Some(path) = environment.get_raw(Volume::ERROR_FILE_VARIABLE) {
             // If the file cannot be written, the driver reports the exit status instead.
-            File::create_new(path)
-                .and_then(|mut file| write!(file, "{}", error_chain(error)))
-                .unwrap_or_default();
+            File::create_new(path).and_then(|mut file| write!(file, "{}", error_chain(error))).ok();
         }
         exit::report(error, log_on_stderr)
     };

@@ -14,16 +14,20 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
 
 /// Redacts a command-line word for a message: hides the value of a secret `NAME=VALUE` or `--option VALUE`.
 pub(crate) fn without_secret(word: &str) -> String {
-    let mut is_value = false;
-    let mut hide = |part: &str| {
-        let is_hidden = std::mem::replace(&mut is_value, part.starts_with('-') && is_secret_name(part));
+    let mut follows_secret_option = false;
+    let redact = |part: &str| {
+        let is_secret_value = follows_secret_option;
+        follows_secret_option = part.starts_with('-') && is_secret_name(part);
+
+        if is_secret_value {
+            return "...".to_owned();
+        }
         match part.split_once('=') {
-            _ if is_hidden => "...".to_owned(),
             Some((name, _)) if is_secret_name(name) => format!("{name}=..."),
             _ => part.to_owned(),
         }
     };
-    word.split(' ').map(&mut hide).collect::<Vec<_>>().join(" ")
+    word.split(' ').map(redact).collect::<Vec<_>>().join(" ")
 }
 
 /// Why a run failed.

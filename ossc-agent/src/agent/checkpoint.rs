@@ -40,10 +40,12 @@ impl Checkpointer {
         let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
             // The last file may complete meanwhile, and the source must be listed before the old version is removed.
-            let saved = match (is_complete, with_sync) {
-                (true, _) => model.persist(),
-                (false, true) => model.sync(),
-                (false, false) => model.flush_records(),
+            let saved = if is_complete {
+                model.persist()
+            } else if with_sync {
+                model.sync()
+            } else {
+                model.flush_records()
             };
             if let Err(error) = saved {
                 tracing::warn!(

@@ -41,8 +41,14 @@ pub(super) struct LoadCommand<'a> {
     child: Option<ChildProcess>,
     /// Whether a signal asked the program to exit.
     is_stopped: bool,
-    /// Its exit status, and the programs that it left behind.
-    ended: Option<(ExitStatus, RemainingPrograms)>,
+    exit: Option<ProgramExit>,
+}
+
+/// The state after the program exited.
+struct ProgramExit {
+    status: ExitStatus,
+    /// The programs that it left behind.
+    remaining: RemainingPrograms,
 }
 
 impl<'a> LoadCommand<'a> {
@@ -62,7 +68,7 @@ impl<'a> LoadCommand<'a> {
             inherited,
             child: None,
             is_stopped: false,
-            ended: None,
+            exit: None,
         }
     }
 
@@ -80,20 +86,26 @@ impl<'a> LoadCommand<'a> {
         Ok(())
     }
 
+    /// Tells the user how the program waits for the model, and how much is left to download.
+    fn announce_start(&self) {
+        let (mode, wait) = if self.waits_at_locks {
+            (StartMode::Locks, "it waits for each file that it needs")
+        } else {
+            (StartMode::Gate, "reads of missing bytes wait in the kernel")
+        };
+
+        match self.missing {
+            0 => mode.announce(format_args!("no download is needed for {}", self.config.urls())),
+            bytes => mode.announce_load(self.config, bytes, format_args!("while the program starts; {wait}")),
+        }
+    }
+
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
         if is_of_run(self.config) && self.inherited.is_none() {
-            let (mode, wait) = match self.waits_at_locks {
-                true => (StartMode::Locks, "it waits for each file that it needs"),
-                false => (StartMode::Gate, "reads of missing bytes wait in the kernel"),
-            };
-            match self.missing {
-                0 => mode.announce(format_args!("no download is needed for {}", self.config.urls())),
-                bytes => {
-                    mode.announce_load(self.config, bytes, format_args!("while the program starts; {wait}"))
-                }
-            }
+            self.announce_start();
         }
-        let own = std::process::id();
+
+        let own_pid = std::process::id();
         let on_death = if is_of_run(self.config) { OnParentDeath::Kill } else { OnParentDeath::Continue };
         match (self.launcher, self.inherited) {
             (Some(launcher), inherited) => {
@@ -104,7 +116,7 @@ impl<'a> LoadCommand<'a> {
                 ChildProcess::with_waiter(launcher, |_| Ok(status_from_launcher())).map(Some)
             }
             (None, Some(pid)) => {
-                watch(own);
+                watch(own_pid);
                 ChildProcess::from_pid(pid, on_death).map(Some)
             }
             (None, None) => {
@@ -114,7 +126,7 @@ impl<'a> LoadCommand<'a> {
                     &self.config.run.variables,
                     &agent_only_variables(self.config),
                     on_death,
-                    |_| watch(own),
+                    |_| watch(own_pid),
                 )
             }
         }
@@ -131,16 +143,17 @@ impl<'a> LoadCommand<'a> {
             self.is_stopped |= caught.is_shutdown();
             return None;
         }
-        let outcome = if let Some((status, _)) =
-            self.ended.as_ref().filter(|_| !(self.has_promised_model() && self.has_succeeded()))
+
+        let outcome = if let Some(exit) = &self.exit
+            && !(self.has_promised_model() && self.has_succeeded())
         {
-            Outcome::CommandExited(*status)
+            Outcome::CommandExited(exit.status)
         } else if self.is_waiting || self.has_ended() {
             Outcome::CommandExited(ExitStatus::from_raw(caught.0 as i32))
         } else {
             Outcome::Stopped
         };
-        caught.is_shutdown().then_some(outcome)
+        if caught.is_shutdown() { Some(outcome) } else { None }
     }
 
     /// Waits until the program exits, or forever if none runs. Cancel safe.
@@ -159,8 +172,11 @@ impl<'a> LoadCommand<'a> {
                 status = self.exited() => self.on_exit(status),
             }
         }
-        self.ended(&[], true, false)
-            .map_or((Outcome::Stopped, None), |(status, need)| (Outcome::CommandExited(status), need))
+
+        match self.ended(&[], true, false) {
+            Some((status, need)) => (Outcome::CommandExited(status), need),
+            None => (Outcome::Stopped, None),
+        }
     }
 
     /// Records the exit of the program.
@@ -170,7 +186,8 @@ impl<'a> LoadCommand<'a> {
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
-        self.ended = Some((status, RemainingPrograms::new()));
+
+        self.exit = Some(ProgramExit { status, remaining: RemainingPrograms::new() });
     }
 
     /// Whether the program exited by itself, and a hub client may have returned paths that must stay readable. Every
@@ -179,13 +196,14 @@ impl<'a> LoadCommand<'a> {
         let has_links =
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
         let has_exited =
-            !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.code().is_some());
-        has_links && has_exited || self.config.hub_client().is_online() && self.has_succeeded()
+            !self.is_stopped && self.exit.as_ref().is_some_and(|exit| exit.status.code().is_some());
+
+        (has_links && has_exited) || (self.config.hub_client().is_online() && self.has_succeeded())
     }
 
     /// Whether the program exited by itself with status 0.
     pub(super) fn has_succeeded(&self) -> bool {
-        !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.success())
+        !self.is_stopped && self.exit.as_ref().is_some_and(|exit| exit.status.success())
     }
 
     /// Returns the exit status and what still needs the model, or `None` if the program did not exit yet. `is_awaited`
@@ -196,7 +214,8 @@ impl<'a> LoadCommand<'a> {
         is_complete: bool,
         is_awaited: bool,
     ) -> Option<(ExitStatus, Option<Need>)> {
-        self.ended.as_ref()?;
+        self.exit.as_ref()?;
+
         let config = self.config;
         let may_be_joined = (is_awaited || config.in_memory) && is_of_run(config);
         let known = Evidence {
@@ -206,13 +225,14 @@ impl<'a> LoadCommand<'a> {
             expects_reader: self.has_succeeded() && !config.hub_client().is_online(),
             has_programs: false,
         };
-        let (status, programs) = self.ended.as_mut()?;
-        Some((*status, programs.need(known, readers, is_awaited)))
+
+        let exit = self.exit.as_mut()?;
+        Some((exit.status, exit.remaining.need(known, readers, is_awaited)))
     }
 
     /// Whether the program exited so recently that its remaining processes may be about to exit, too.
     pub(super) fn may_be_ending(&self) -> bool {
-        self.ended.as_ref().is_some_and(|(_, programs)| programs.may_be_ending())
+        self.exit.as_ref().is_some_and(|exit| exit.remaining.may_be_ending())
     }
 
     /// Whether a signal asked the program to exit.
@@ -222,7 +242,7 @@ impl<'a> LoadCommand<'a> {
 
     /// Whether the program exited.
     pub(super) fn has_ended(&self) -> bool {
-        self.ended.is_some()
+        self.exit.is_some()
     }
 
     /// Reaps the exited processes that the program left behind. Call this every few seconds.
@@ -246,9 +266,10 @@ fn is_of_run(config: &Config) -> bool {
 /// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
 fn status_from_launcher() -> ExitStatus {
     let mut code = [0];
-    io::stdin()
-        .read_exact(&mut code)
-        .map_or(ExitStatus::from_raw(Signal::SIGKILL as i32), |()| exit_status(code[0]))
+    match io::stdin().read_exact(&mut code) {
+        Ok(()) => exit_status(code[0]),
+        Err(_) => ExitStatus::from_raw(Signal::SIGKILL as i32),
+    }
 }
 
 /// Sends SIGINT to the agent when the launcher closes the pipe. Call this only after the event loop received the exit

@@ -40,9 +40,15 @@ impl Comparison {
     ) -> Result<Arc<Self>, ossc_sys::Error> {
         let comparison = Arc::new(Self::default());
         let files: Vec<_> = model.files().iter().filter(|file| file.is_unproven()).cloned().collect();
-        let Some(protection) = protection.filter(|_| !files.is_empty()) else { return Ok(comparison) };
+        let Some(protection) = protection else { return Ok(comparison) };
+        if files.is_empty() {
+            return Ok(comparison);
+        }
+
         comparison.left.store(files.len(), Relaxed);
-        let (state, fetcher, gate) = (Arc::clone(&comparison), fetcher.clone(), protection.gate().metrics());
+        let state = Arc::clone(&comparison);
+        let fetcher = fetcher.clone();
+        let gate = protection.gate().metrics();
         let compare = move || state.compare_all(files, &fetcher, &gate, &events);
         let started = privileges::spawn("ossc-compare", privileges::AGENT, compare);
         started.map_err(ossc_sys::Error::context("start the thread that compares files"))?;
@@ -83,7 +89,9 @@ impl Comparison {
             let waiting = gate.waiting(MAX_READERS);
             let is_awaited = |file: &Arc<File>| waiting.iter().any(|reader| reader.file == file.id());
             let file = files.remove(files.iter().position(is_awaited).unwrap_or(0));
-            let (id, name) = (file.id(), file.name());
+
+            let id = file.id();
+            let name = file.name();
             match file.compare() {
                 Ok(true) => {
                     fetcher.resume_file(id);

@@ -57,11 +57,13 @@ impl DiskCopy {
         }
 
         let state = Arc::new(CopyState::default());
-        let (thread_state, model, filled) = (Arc::clone(&state), Arc::clone(model), fetcher.clone());
+        let thread_state = Arc::clone(&state);
+        let model = Arc::clone(model);
+        let thread_fetcher = fetcher.clone();
         let locations = ossc_load::listing::locations(config);
         let copy = move || {
-            if let Err(error) = run_copy(&thread_state, &directory, locations, &model, &filled) {
-                filled.resume();
+            if let Err(error) = run_copy(&thread_state, &directory, locations, &model, &thread_fetcher) {
+                thread_fetcher.resume();
                 tracing::error!(
                     event = "disk_copy_failed",
                     copy_dir = %directory.display(),
@@ -211,7 +213,10 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
 
     let next = AtomicUsize::new(0);
     let write = || -> Result<u64, BoxError> {
-        let (mut buffer, mut written, mut unflushed) = (AlignedBuffer::default(), 0, 0);
+        let mut buffer = AlignedBuffer::default();
+        let mut written = 0;
+        let mut unflushed = 0;
+
         while let Some((id, block)) = missing.get(next.fetch_add(1, Relaxed)).copied() {
             if state.is_cancelled.load(Relaxed) {
                 break;
@@ -225,7 +230,8 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
             }
 
             let bytes = target.layout().range_of(block).len();
-            (written, unflushed) = (written + bytes, unflushed + bytes);
+            written += bytes;
+            unflushed += bytes;
             if unflushed >= FLUSH_BYTES {
                 target.sync_and_drop_page_cache()?;
                 unflushed = 0;
@@ -239,10 +245,12 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
         let results = threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(0)));
         results.sum::<Result<u64, BoxError>>()
     })?;
-    copy.files()
-        .iter()
-        .filter(|file| !file.is_complete() && file.ready().is_full())
-        .try_for_each(finalize)?;
+
+    for file in copy.files() {
+        if !file.is_complete() && file.ready().is_full() {
+            finalize(file)?;
+        }
+    }
     Ok(written)
 }
 
@@ -252,7 +260,8 @@ fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
 
     if let FinalizeOutcome::Mismatch { expected, found } = file.finalize()? {
         file.invalidate();
-        let (name, algorithm) = (file.name(), found.algorithm());
+        let name = file.name();
+        let algorithm = found.algorithm();
         let why =
             format!("{name}: the {algorithm} of the copy is {found}, but that of the object is {expected}");
         return Err(why.into());

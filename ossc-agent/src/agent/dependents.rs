@@ -60,32 +60,46 @@ pub(crate) enum Need {
 impl Evidence {
     /// Returns why the load is still needed, or `None` if it may end.
     pub(crate) fn need(self) -> Option<Need> {
-        match self {
-            Self { has_returned_paths: true, is_stopped: false, .. } => Some(Need::ReturnedPaths),
-            Self { has_joined_program: true, .. } => Some(Need::OtherRun),
-            Self { is_stopped: true, .. } => None,
-            Self { has_programs: true, .. } => Some(Need::Programs),
-            Self { expects_reader, .. } => expects_reader.then_some(Need::FirstReader),
+        if self.has_returned_paths && !self.is_stopped {
+            Some(Need::ReturnedPaths)
+        } else if self.has_joined_program {
+            Some(Need::OtherRun)
+        } else if self.is_stopped {
+            None
+        } else if self.has_programs {
+            Some(Need::Programs)
+        } else if self.expects_reader {
+            Some(Need::FirstReader)
+        } else {
+            None
         }
     }
 }
 
 /// Joins the load that another process runs in this directory, if any. The descriptor stays open across execve(2).
 pub(crate) fn join_load(model_dir: &Path) -> Option<File> {
-    let directory = File::open(model_dir).ok().filter(|_| UsageLock::is_held(model_dir))?;
-    let is_joined = |_| {
-        let result = directory.try_lock_shared();
-        if matches!(result, Err(TryLockError::WouldBlock)) {
-            std::thread::sleep(JOIN_INTERVAL);
-        }
-        result.is_ok()
-    };
-    (0..JOIN_TRIES).any(is_joined).then_some(())?;
+    let directory = File::open(model_dir).ok()?;
+    if !UsageLock::is_held(model_dir) || !lock_shared_with_retry(&directory) {
+        return None;
+    }
+
     fcntl(&directory, FcntlArg::F_SETFD(FdFlag::empty())).ok()?;
     Some(directory)
 }
 
-/// Whether a program has joined the load in this directory, and is alive.
+/// Takes a shared flock(2) on the directory. Returns whether that succeeded within [`JOIN_TRIES`] attempts.
+fn lock_shared_with_retry(directory: &File) -> bool {
+    for _ in 0..JOIN_TRIES {
+        match directory.try_lock_shared() {
+            Ok(()) => return true,
+            Err(TryLockError::WouldBlock) => std::thread::sleep(JOIN_INTERVAL),
+            Err(TryLockError::Error(_)) => {}
+        }
+    }
+    false
+}
+
+/// Whether a program that joined the load in this directory is alive.
 pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
     File::open(model_dir).is_ok_and(|directory| matches!(directory.try_lock(), Err(TryLockError::WouldBlock)))
 }
@@ -95,9 +109,19 @@ pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
 pub(super) struct RemainingPrograms {
     /// When the PROGRAM exited.
     since: Instant,
-    /// When /proc was scanned, for how many readers, and the names of the programs.
-    scanned: Option<(Instant, usize, String)>,
+    scanned: Option<ProcessScan>,
+    /// The need and the program names that were logged last.
     logged: Option<(Need, String)>,
+}
+
+/// The cached result of a scan of /proc.
+#[derive(Debug)]
+struct ProcessScan {
+    at: Instant,
+    /// Number of readers that were known at the time.
+    reader_count: usize,
+    /// Names of the living programs.
+    programs: String,
 }
 
 impl RemainingPrograms {
@@ -113,9 +137,18 @@ impl RemainingPrograms {
     /// Adds the living programs to the `known` evidence, and returns the need. `readers` are the processes that read
     /// the model. If the load `is_awaited`, logs why it continues. Cheap enough for several calls a second.
     pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
-        self.scanned.take_if(|(at, known, _)| at.elapsed() >= SCAN_INTERVAL || *known != readers.len());
-        let (.., programs) =
-            self.scanned.get_or_insert_with(|| (Instant::now(), readers.len(), living_programs(readers)));
+        let is_stale =
+            |scan: &ProcessScan| scan.at.elapsed() >= SCAN_INTERVAL || scan.reader_count != readers.len();
+        if self.scanned.as_ref().is_some_and(is_stale) {
+            self.scanned = None;
+        }
+        let scan = self.scanned.get_or_insert_with(|| ProcessScan {
+            at: Instant::now(),
+            reader_count: readers.len(),
+            programs: living_programs(readers),
+        });
+        let programs = &scan.programs;
+
         let expects_reader =
             known.expects_reader && readers.is_empty() && self.since.elapsed() < FIRST_READ_TIMEOUT;
         let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
@@ -165,9 +198,10 @@ pub(super) fn has_children() -> bool {
 /// Names the processes that the PROGRAM left behind, and those of `readers` that are alive.
 fn living_programs(readers: &[u32]) -> String {
     reap_orphans(None);
-    let own = std::process::id();
+
+    let own_pid = std::process::id();
     let is_left = |pid: &u32| {
-        let is_child = || procfs::parent_pid(*pid).is_ok_and(|parent| parent == own) && !is_keeper(*pid);
+        let is_child = || procfs::parent_pid(*pid).is_ok_and(|parent| parent == own_pid) && !is_keeper(*pid);
         readers.contains(pid) || is_child()
     };
     let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_left);

@@ -76,8 +76,9 @@ impl DiskBottleneckDetector {
         let left = progress.total.saturating_sub(progress.ready);
         let bottleneck = detect_bottleneck(last, sample, &mut self.peak_network_rate, left, progress.total);
         if let Some(disk) = &bottleneck
-            && !std::mem::replace(&mut self.is_logged, true)
+            && !self.is_logged
         {
+            self.is_logged = true;
             let fits = memory::free_memory().is_some_and(|free| free.reclaimable > progress.total);
             let advice = if fits { self.advice } else { "" };
             tracing::warn!(
@@ -96,8 +97,9 @@ impl DiskBottleneckDetector {
 /// Parses the counters of a disk as sysfs shows them.
 fn parse_stat(counts: &str, at: Duration, fetched: u64) -> Option<Sample> {
     let mut numbers = counts.split_whitespace().map(|number| number.parse::<u64>().ok());
-    let (written, busy) = (numbers.nth(6)??, numbers.nth(2)??);
-    Some(Sample { at, fetched, written: written.saturating_mul(SECTOR_BYTES), busy_ms: busy })
+    let sectors_written = numbers.nth(6)??;
+    let busy_ms = numbers.nth(2)??;
+    Some(Sample { at, fetched, written: sectors_written.saturating_mul(SECTOR_BYTES), busy_ms })
 }
 
 /// The bottleneck, if the disk limited the load between two samples. Updates `peak_network_rate`.
@@ -119,7 +121,11 @@ fn detect_bottleneck(
     // Until the page cache reaches its limit of dirty pages, the network sets the rate.
     let is_slow = fetched < *peak_network_rate - *peak_network_rate / 4 && written > 0;
     let left_seconds = left.checked_div(written).unwrap_or(0);
-    (is_busy && is_slow && left_seconds >= MIN_SECONDS_LEFT).then(|| DiskBottleneck {
+
+    if !is_busy || !is_slow || left_seconds < MIN_SECONDS_LEFT {
+        return None;
+    }
+    Some(DiskBottleneck {
         bytes_per_second: written,
         left_seconds,
         in_memory_seconds: total.checked_div(*peak_network_rate).unwrap_or(0),

@@ -68,7 +68,8 @@ pub(crate) struct StopSignals {
 impl StopSignals {
     pub(crate) fn listen() -> Result<Self, ossc_sys::Error> {
         let listen = |kind| signal(kind).map_err(ossc_sys::Error::context("receive signals"));
-        let (interrupt, terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let interrupt = listen(SignalKind::interrupt())?;
+        let terminate = listen(SignalKind::terminate())?;
         Ok(Self { interrupt, terminate, received: None })
     }
 

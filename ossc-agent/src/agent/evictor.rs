@@ -126,10 +126,16 @@ impl Evictor {
         if !self.limits.is_limited() || self.job.is_some() || !self.queue.is_empty() {
             return;
         }
-        for index in self.open_watch.as_ref().map_or_else(Vec::new, OpenWatch::drain) {
-            self.mark_used(index);
+
+        if let Some(open_watch) = &self.open_watch {
+            for index in open_watch.drain() {
+                self.mark_used(index);
+            }
         }
-        let (model, file_uses, limits) = (Arc::clone(&self.model), self.file_uses.clone(), self.limits);
+
+        let model = Arc::clone(&self.model);
+        let file_uses = self.file_uses.clone();
+        let limits = self.limits;
         self.job = Some(tokio::task::spawn_blocking(move || scan(&model, &file_uses, limits)));
     }
 
@@ -154,19 +160,25 @@ impl Evictor {
         match result {
             JobResult::Scanned { memory_bytes, in_use, selected } => {
                 self.metrics.set_memory(memory_bytes);
-                in_use.into_iter().for_each(|index| self.mark_used(index));
+                for index in in_use {
+                    self.mark_used(index);
+                }
                 for (index, cause) in selected {
-                    let file = self.model.files().get(index).cloned();
-                    self.queue.extend(file.map(|file| EvictionTask { file, cause, request: None }));
+                    if let Some(file) = self.model.files().get(index).cloned() {
+                        self.queue.push_back(EvictionTask { file, cause, request: None });
+                    }
                 }
                 None
             }
             JobResult::Evicted(outcome) => {
                 let task = self.current.take()?;
-                let kept =
-                    (task.is_data_removed() && task.file.is_complete()).then(|| Arc::clone(&task.file));
+                let is_kept = task.is_data_removed() && task.file.is_complete();
+                let kept = is_kept.then(|| Arc::clone(&task.file));
+
                 if task.is_data_removed() {
-                    if let Some(protection) = protection.filter(|_| task.file.is_complete()) {
+                    if let Some(protection) = protection
+                        && task.file.is_complete()
+                    {
                         protection.release(&task.file);
                     }
                     fetcher.resume_file(task.file.id());
@@ -231,7 +243,9 @@ impl Evictor {
 
     fn report(&mut self, task: EvictionTask, outcome: Result<EvictOutcome, Error>) {
         let EvictionTask { file, cause, request } = task;
-        let (name, index) = (file.name(), file.id().index());
+        let name = file.name();
+        let index = file.id().index();
+
         match &outcome {
             Ok(EvictOutcome::Freed(freed)) => {
                 tracing::info!(
@@ -285,25 +299,34 @@ fn log_failed_job(error: &JoinError) {
 }
 
 fn watch_opens(model: &ModelFiles) -> Option<OpenWatch> {
-    let watch = || {
+    let watch = || -> std::io::Result<OpenWatch> {
         let mut open_watch = OpenWatch::new()?;
-        model.files().iter().try_for_each(|file| open_watch.add(file.fd(), file.id().index()))?;
+        for file in model.files() {
+            open_watch.add(file.fd(), file.id().index())?;
+        }
         Ok(open_watch)
     };
-    let failed = |error: &std::io::Error| {
-        tracing::warn!(
-            event = "open_watch_failed",
-            %error,
-            "cannot watch which files are opened, so short uses do not count against eviction; raise \
-             fs.inotify.max_user_watches"
-        );
-    };
-    watch().inspect_err(failed).ok()
+
+    match watch() {
+        Ok(open_watch) => Some(open_watch),
+        Err(error) => {
+            tracing::warn!(
+                event = "open_watch_failed",
+                %error,
+                "cannot watch which files are opened, so short uses do not count against eviction; raise \
+                 fs.inotify.max_user_watches"
+            );
+            None
+        }
+    }
 }
 
 fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> JobResult {
     let now = Instant::now();
-    let (mut memory_bytes, mut in_use, mut idle) = (0, Vec::new(), Vec::new());
+    let mut memory_bytes = 0;
+    let mut in_use = Vec::new();
+    let mut idle = Vec::new();
+
     for (index, (file, file_use)) in model.files().iter().zip(file_uses).enumerate() {
         // If the kernel does not report the resident bytes, the whole file counts until it is evicted.
         let estimate = if file_use.is_evicted { 0 } else { file.size() };

@@ -50,11 +50,13 @@ impl HeaderPrefetch {
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
 
         // The files of a volume share one top-level folder.
-        let top = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
-        let top = top.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
+        let top_folder = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
+        let common_folder =
+            top_folder.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
         let named = model.files().iter().map(|file| {
             let name = file.name().as_str();
-            (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.size())
+            let relative_name = common_folder.and_then(|folder| name.strip_prefix(folder)).unwrap_or(name);
+            (file.id(), relative_name, file.size())
         });
         let weights = ossc_order::weights_before_copies(named);
 
@@ -66,10 +68,10 @@ impl HeaderPrefetch {
         let has_rest = |file, range: &ByteRange| {
             model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.size())
         };
-        for (file, range) in
-            default.into_iter().filter(|(file, range)| range.start() == 0 && has_rest(*file, range))
-        {
-            prefetch.plan_and_notify(fetcher, file, range);
+        for (file, range) in default {
+            if range.start() == 0 && has_rest(file, &range) {
+                prefetch.plan_and_notify(fetcher, file, range);
+            }
         }
         prefetch
     }
@@ -88,12 +90,17 @@ impl HeaderPrefetch {
         let Some(file) = model.file(ready.file) else { return };
         let name = file.name();
         let rest_after = |end| ossc_order::rest_of_header(name, file.size(), &read_prefix(file, end)?);
-        if let Some(rest) = rest_after(ready.end.min(SHORT_HEADER)).and_then(|_| rest_after(ready.end)) {
-            tracing::debug!(event = "header_planned", file = %name, %rest, "rest of the file header planned");
-            self.rests.push((ready.file, rest));
-            fetcher.plan_readahead(&self.rests);
-            self.plan_and_notify(fetcher, ready.file, rest);
+
+        // A short read rules out most files before the whole prefix is read.
+        if rest_after(ready.end.min(SHORT_HEADER)).is_none() {
+            return;
         }
+        let Some(rest) = rest_after(ready.end) else { return };
+
+        tracing::debug!(event = "header_planned", file = %name, %rest, "rest of the file header planned");
+        self.rests.push((ready.file, rest));
+        fetcher.plan_readahead(&self.rests);
+        self.plan_and_notify(fetcher, ready.file, rest);
     }
 
     fn plan_and_notify(&self, fetcher: &Fetcher, file: FileId, range: ByteRange) {

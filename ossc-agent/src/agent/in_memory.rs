@@ -47,8 +47,14 @@ impl TmpfsModelDir {
     ) -> Result<Self, Error> {
         let failed = |action| move |source| Error::InMemory { action, path: model_dir.to_owned(), source };
         let is_new_directory = !model_dir.exists();
-        let create = || create_public_dirs(model_dir, |_| ()).and_then(|()| File::open(model_dir));
-        let directory = directory.map_or_else(create, Ok).map_err(failed("create"))?;
+        let directory = match directory {
+            Some(directory) => directory,
+            None => {
+                create_public_dirs(model_dir, |_| ()).map_err(failed("create"))?;
+                File::open(model_dir).map_err(failed("create"))?
+            }
+        };
+
         let place = fd_path(&directory);
         let model_dir = fs::read_link(&place).map_err(failed("find"))?;
         let failed = |action| {
@@ -86,7 +92,9 @@ impl TmpfsModelDir {
             if fs::read_dir(&place).map_err(failed("list"))?.next().is_some() {
                 return Err(Error::DirectoryNotEmpty { path: model_dir });
             }
-            let (size, nodes) = (tmpfs_size(0), ossc_sys::numa::Nodes::for_model(numa_nodes));
+
+            let size = tmpfs_size(0);
+            let nodes = ossc_sys::numa::Nodes::for_model(numa_nodes);
             let options = tmpfs::mount(&place, size, nodes.as_ref()).map_err(failed("mount a tmpfs at"))?;
             tracing::info!(
                 event = "tmpfs_mounted",
@@ -121,8 +129,10 @@ impl TmpfsModelDir {
         {
             let new_directory = self.is_new_directory.then(|| self.model_dir.clone());
             self.unmount_with_retry();
-            // Fails if the directory is not empty.
-            new_directory.map(fs::remove_dir);
+            if let Some(directory) = new_directory {
+                // A directory that is not empty stays.
+                fs::remove_dir(directory).ok();
+            }
         }
     }
 
@@ -134,7 +144,13 @@ impl TmpfsModelDir {
     }
 
     fn unmount_with_retry(self) {
-        let (started, model_dir) = (Instant::now(), self.model_dir.display());
+        let started = Instant::now();
+        let model_dir = self.model_dir.display();
+        let may_retry = || {
+            started.elapsed() < UNMOUNT_TIMEOUT
+                || (started.elapsed() < END_TIMEOUT && dependents::has_children())
+        };
+
         loop {
             match tmpfs::unmount(&self.model_dir) {
                 Ok(()) => {
@@ -145,11 +161,7 @@ impl TmpfsModelDir {
                         "tmpfs unmounted, and the memory of the model freed"
                     );
                 }
-                Err(error)
-                    if error.kind() == io::ErrorKind::ResourceBusy
-                        && (started.elapsed() < UNMOUNT_TIMEOUT
-                            || started.elapsed() < END_TIMEOUT && dependents::has_children()) =>
-                {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy && may_retry() => {
                     thread::sleep(UNMOUNT_RETRY_INTERVAL);
                 }
                 Err(error) => {
@@ -183,7 +195,8 @@ pub(super) fn warn_of_old_mount(model_dir: &Path) {
 fn used_and_size(model_dir: &Path) -> io::Result<(u64, u64)> {
     let stat = nix::sys::statvfs::statvfs(model_dir)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
-    Ok((bytes(stat.blocks().saturating_sub(stat.blocks_free())), bytes(stat.blocks())))
+    let used = bytes(stat.blocks().saturating_sub(stat.blocks_free()));
+    Ok((used, bytes(stat.blocks())))
 }
 
 /// Largest size for a tmpfs that holds `used` bytes.

@@ -163,7 +163,9 @@ impl AccessLearner {
         };
         let ahead = lock(&self.readahead).on_access(access.file, access.range, is_ready);
         // A reader that waits in open(2) needs the whole file before it reads anything.
-        if let Some(ahead) = ahead.filter(|_| access.kind != AccessKind::Open) {
+        if let Some(ahead) = ahead
+            && access.kind != AccessKind::Open
+        {
             self.fetcher.plan_readahead(&ahead);
         }
     }
@@ -188,7 +190,9 @@ impl AccessLearner {
             None
         });
         let mut recorded = known.unwrap_or_else(|| RecordedRuns::new(&self.model));
-        let (touched, total) = (run.bytes(), recorded.size());
+
+        let touched = run.bytes();
+        let total = recorded.size();
         if touched.saturating_mul(100) < total.saturating_mul(MIN_PERCENT) {
             tracing::debug!(
                 event = "order_not_learned",
@@ -261,16 +265,19 @@ fn load_learned_plan(plan_store: &PlanStore, model: &Model, command: &str, layou
 
 /// The command that these runs belong to. It may differ from the command of this load.
 fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> {
-    let has_first = |all: &Vec<Run>| all.iter().any(|run| runs.first().is_some_and(|first| run == *first));
-    recorded.commands.iter().find(|(_, all)| has_first(all)).map(|(name, _)| name.as_str())
+    let first_run = *runs.first()?;
+    let (name, _) = recorded.commands.iter().find(|(_, all)| all.contains(first_run))?;
+    Some(name.as_str())
 }
 
 /// The name under which the order is stored: that of the PROGRAM, of the first observed process, or [`ALL_READERS`].
 fn command_key(config: &Config) -> String {
-    let words = match config.agent.targets.pids.first() {
-        _ if !config.command.is_empty() => config.command.clone(),
-        Some(pid) => command_line(*pid),
-        None => Vec::new(),
+    let words = if !config.command.is_empty() {
+        config.command.clone()
+    } else if let Some(pid) = config.agent.targets.pids.first() {
+        command_line(*pid)
+    } else {
+        Vec::new()
     };
     ossc_order::command_name(&words).unwrap_or_else(|| ALL_READERS.to_owned())
 }
@@ -290,18 +297,17 @@ fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, no
         // Logged when the order is loaded.
         Err(_) => return false,
     };
-    let added = match recorded.add_shared(text, model, now_ms) {
-        Ok(is_new) => {
-            is_new.then(|| plan_store.save(&recorded)).transpose().map_err(|error| error_chain(&error))
-        }
+
+    let saved = match recorded.add_shared(text, model, now_ms) {
+        Ok(false) => return false,
+        Ok(true) => plan_store.save(&recorded).map_err(|error| error_chain(&error)),
         Err(error) => Err(error_chain(&error)),
     };
-    match added {
-        Ok(added) => {
-            if added.is_some() {
-                tracing::info!(event = "shared_order_added", from, "learned order of another node found");
-            }
-            added.is_some()
+
+    match saved {
+        Ok(()) => {
+            tracing::info!(event = "shared_order_added", from, "learned order of another node found");
+            true
         }
         Err(error) => {
             tracing::warn!(

@@ -139,11 +139,11 @@ pub(super) async fn run(
             // Detaching takes the kernel some time, so it overlaps with the shutdown.
             agent.parts.probes.detach();
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
-            agent.shut_down(false).await.0?;
+            agent.shut_down(false).await.result?;
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
-            agent.shut_down(false).await.0?;
+            agent.shut_down(false).await.result?;
             Err(error)
         }
         Exit::Fallback(cause) => Ok(agent.fall_back_to_client(&cause).await),
@@ -198,7 +198,9 @@ impl<'a> AgentLoop<'a> {
             ms = millis(load.started.elapsed()),
             "files visible"
         );
-        let (model, learner) = (&load.model, &parts.learner);
+
+        let model = &load.model;
+        let learner = &parts.learner;
         if config.agent.observe {
             let protection = parts.protection.as_ref();
             parts.probes.watch(model, learner, protection.is_some() && !opens_wait(protection));
@@ -287,7 +289,7 @@ impl<'a> AgentLoop<'a> {
             self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
             // If only the worker processes of an engine remain, the memory of the model can be freed in a moment.
             let is_freeing = self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
-            if need.is_none() || !is_awaited && !is_freeing {
+            if need.is_none() || (!is_awaited && !is_freeing) {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
             }
         }
@@ -296,7 +298,10 @@ impl<'a> AgentLoop<'a> {
             return None;
         }
         if self.is_finished() {
-            return Some(self.missing_shards.take().map_or(Exit::Ended(Outcome::Complete), Exit::Failed));
+            return match self.missing_shards.take() {
+                Some(error) => Some(Exit::Failed(error)),
+                None => Some(Exit::Ended(Outcome::Complete)),
+            };
         }
         self.load.pending.completion_error().map(|error| Exit::Failed(error.into()))
     }
@@ -322,7 +327,11 @@ impl<'a> AgentLoop<'a> {
 
     /// Waits for the next event, and handles it. Returns why the load ends, if it does.
     async fn handle_next_event(&mut self) -> Option<Exit> {
-        let restart_at = self.restart_at.filter(|_| self.may_restart());
+        let restart_at = match self.restart_at {
+            Some(at) if self.may_restart() => Some(at),
+            _ => None,
+        };
+
         tokio::select! {
             biased;
             caught = self.parts.signals.next() => return self.on_signal(caught),

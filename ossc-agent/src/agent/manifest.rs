@@ -39,7 +39,10 @@ pub struct ManifestSummary {
 /// If a request to the store fails, a file is unreadable or differs from its object, or the manifest cannot be written.
 pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary, Error> {
     let (runtime, client, Listing { mut objects, hub, .. }) = list_objects(config)?;
-    objects.extend(hub.into_iter().flat_map(|hub| hub.downloaded));
+    if let Some(hub) = hub {
+        objects.extend(hub.downloaded);
+    }
+
     let total = objects.iter().map(|object| object.size).sum();
     // The same default as in a load.
     let block_size = config.files.block_size.unwrap_or_else(|| BlockSize::for_model(total));
@@ -50,7 +53,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
 
     for object in objects {
         let current = runtime.block_on(client.head(&object))?;
-        if (current.size, &current.etag) != (object.size, &object.etag) {
+        if current.size != object.size || current.etag != object.etag {
             let why = "the object was replaced in the source meanwhile; load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
@@ -159,23 +162,29 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
     report
 }
 
-/// Reads a whole file of the model, and returns the hashes of its blocks. The gate of a running agent may hold this until the bytes are there.
+/// Opens a file of the model, in the hub cache's snapshot if there is one, and otherwise beneath the model directory.
+fn open_model_file(model_dir: &Path, name: &Path) -> io::Result<File> {
+    let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
+    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir)
+        && is_plain
+    {
+        return ossc_sys::user_path::open(&ossc_hub_cache::snapshot_dir(&cache, &cache.revision).join(name));
+    }
+
+    let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW;
+    file::open_beneath(File::open(model_dir)?.as_fd(), name, flags, Mode::empty())
+}
+
+/// Reads a whole file of the model, and returns the hashes of its blocks. The gate of a running agent may block the
+/// reads until the bytes are fetched.
 fn checksum_file(
     model_dir: &Path,
     name: &Path,
     layout: Layout,
     mut use_bytes: impl FnMut(&[u8]),
 ) -> io::Result<Vec<Hash>> {
-    let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
-    let mut file = match ossc_hub_cache::of_model_dir(model_dir).filter(|_| is_plain) {
-        Some(cache) => {
-            ossc_sys::user_path::open(&ossc_hub_cache::snapshot_dir(&cache, &cache.revision).join(name))?
-        }
-        None => {
-            let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW;
-            file::open_beneath(File::open(model_dir)?.as_fd(), name, flags, Mode::empty())?
-        }
-    };
+    let mut file = open_model_file(model_dir, name)?;
+
     let mut blocks = Vec::new();
     let mut buffer = Vec::new();
     for block in layout.blocks() {

@@ -67,13 +67,19 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
 
 /// Records a model directory for [`hide_incomplete`]. The record is on the disk when this returns.
 pub(super) fn record(state_dir: &Path, model_dir: &Path) -> io::Result<()> {
-    let (model_dir, records) = (std::path::absolute(model_dir)?, state_dir.join(RECORDS));
+    let model_dir = std::path::absolute(model_dir)?;
+    let records = state_dir.join(RECORDS);
     fs::create_dir_all(&records)?;
-    match symlink(&model_dir, records.join(ossc_sys::crc64::hex_id(model_dir.as_os_str().as_bytes()))) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
+
+    let link = records.join(ossc_sys::crc64::hex_id(model_dir.as_os_str().as_bytes()));
+    if let Err(error) = symlink(&model_dir, link)
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(error);
     }
-    [&records, state_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all())
+
+    File::open(&records)?.sync_all()?;
+    File::open(state_dir)?.sync_all()
 }
 
 /// The records of a state directory, each a symbolic link to a model directory.

@@ -100,10 +100,11 @@ pub(super) fn start(config: &Config) -> ProbeSession {
 /// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if
 /// the load ended.
 fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option<Probes> {
-    let (observed, mut hole_searches) = (Arc::new(OnceLock::<Observed>::new()), HoleSearchLog::default());
-    let of_sink = Arc::clone(&observed);
+    let observed = Arc::new(OnceLock::<Observed>::new());
+    let mut hole_searches = HoleSearchLog::default();
+    let sink_observed = Arc::clone(&observed);
     let sink = move |event| {
-        let Some(Observed { model, learner, .. }) = of_sink.get() else { return };
+        let Some(Observed { model, learner, .. }) = sink_observed.get() else { return };
         match event {
             ProbeEvent::Access(access) if let Some(learner) = learner.upgrade() => {
                 learner.on_probe_access(access)
@@ -169,9 +170,12 @@ impl ProbeSession {
     /// Tells the probes to observe the files of a load. `shows_holes` means that programs that search incomplete files
     /// for holes can see them.
     pub(super) fn watch(&mut self, model: &Arc<ModelFiles>, learner: &Arc<AccessLearner>, shows_holes: bool) {
-        let (model, learner) = (Arc::downgrade(model), Arc::downgrade(learner));
-        // Fails only after a panic of the thread, which `attached` reports.
-        self.observed.take().and_then(|thread| thread.send(Observed { model, learner, shows_holes }).ok());
+        let model = Arc::downgrade(model);
+        let learner = Arc::downgrade(learner);
+        if let Some(sender) = self.observed.take() {
+            // The send fails only after a panic of the thread, which `attached` reports.
+            sender.send(Observed { model, learner, shows_holes }).ok();
+        }
     }
 
     /// Waits until the probes are attached or fail to attach. Later calls wait forever. Cancel safe.
@@ -227,7 +231,8 @@ impl ProbeSession {
     /// Call this every few seconds.
     pub(super) fn is_finished(&mut self, touched: u64, all: u64, now: Instant) -> bool {
         if touched != self.touched_blocks {
-            (self.touched_blocks, self.last_new_touch) = (touched, now);
+            self.touched_blocks = touched;
+            self.last_new_touch = now;
         }
         self.probes.is_some() && (touched == all || now.duration_since(self.last_new_touch) >= IDLE_TIMEOUT)
     }

@@ -78,7 +78,8 @@ impl ReaderProtection {
         learner: &Arc<AccessLearner>,
         inherited: Option<Inherited>,
     ) -> Result<Self, Error> {
-        let (mode, capacity) = (ossc_gate::probe(model.model_dir())?, Capacity::of_process()?);
+        let mode = ossc_gate::probe(model.model_dir())?;
+        let capacity = Capacity::of_process()?;
         let is_takeover = inherited.is_some();
 
         // The readers of an agent in a container mounted the directory, and a restarted reader keeps that mount. A hub
@@ -115,8 +116,8 @@ impl ReaderProtection {
 
         let stale = stale_files(model, inherited_files);
         let stale_inodes: Vec<Inode> = stale.iter().map(|(inode, _)| *inode).collect();
-        let (settings, gate_fds) =
-            (keeper_settings(config, model.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
+        let settings = keeper_settings(config, model.model_dir());
+        let gate_fds = ossc_keeper::GateFds::new(&group, &record)?;
         let keeper = Keeper::adopt_or_start(settings, socket, gate_fds, &files, stale)?;
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
 
@@ -140,8 +141,13 @@ impl ReaderProtection {
             lock.remove_earlier();
 
             // An agent that died may have left its mark on a file that it completed.
-            complete.into_iter().for_each(|file| gate.release(&**file));
-            stale_inodes.into_iter().for_each(|inode| gate.reject_file(inode));
+            for file in complete {
+                gate.release(&**file);
+            }
+            for inode in stale_inodes {
+                gate.reject_file(inode);
+            }
+
             gate.start_listening(pending);
             Ok((gate, watch_keeper(&keeper)?))
         };
@@ -177,8 +183,15 @@ impl ReaderProtection {
     pub(super) fn hold(&self, file: &Arc<File>) -> Result<(), Error> {
         self.lock.add_complete(file);
         // After a failure the file is still complete, so its readers need not wait.
-        self.gate.gate_file(self.lock.wrap(file)).inspect_err(|_| self.release(file))?;
-        self.keeper.hold(file.fd()).inspect_err(|_| self.release(file))?;
+        if let Err(error) = self.gate.gate_file(self.lock.wrap(file)) {
+            self.release(file);
+            return Err(error.into());
+        }
+        if let Err(error) = self.keeper.hold(file.fd()) {
+            self.release(file);
+            return Err(error.into());
+        }
+
         self.fd_store.hold(file);
         Ok(())
     }
@@ -195,7 +208,11 @@ impl ReaderProtection {
 
     /// Releases all complete files. The loop may not have seen the last ones become complete.
     fn release_complete(&self, model: &ModelFiles) {
-        model.files().iter().filter(|file| file.is_complete()).for_each(|file| self.release(file));
+        for file in model.files() {
+            if file.is_complete() {
+                self.release(file);
+            }
+        }
     }
 
     /// Waits until the keeper exits or resigns. Cancel safe. Returns at once until the keeper is replaced.
@@ -273,14 +290,17 @@ impl ReaderProtection {
         if !files.is_empty() || self.keeper.has_stale_files() {
             self.confirm_keeper(model, Shutdown::detect());
         }
-        drop((self.gate, self.lock));
+
+        drop(self.gate);
+        drop(self.lock);
         self.keeper.shutdown(&files);
     }
 
     /// Stops the gate and a new keeper after a failed start, and removes the keeper's socket.
     pub(super) fn abort(self) {
         self.lock.remove();
-        drop((self.gate, self.lock));
+        drop(self.gate);
+        drop(self.lock);
         self.keeper.shutdown(&[]);
     }
 }
@@ -288,9 +308,9 @@ impl ReaderProtection {
 /// Makes the descriptors of incomplete files silent, so that the gate can hold reads of these files without holding
 /// those of this process. Call this before the keeper receives copies. If it fails, the gate holds only opens.
 fn silence(model: &ModelFiles) {
-    let files = model.files().iter().filter(|file| !file.is_complete());
-    let result = Silencer::new()
-        .and_then(|mut silencer| files.into_iter().try_for_each(|file| silencer.silence(file.fd())));
+    let mut files = model.files().iter().filter(|file| !file.is_complete());
+    let result =
+        Silencer::new().and_then(|mut silencer| files.try_for_each(|file| silencer.silence(file.fd())));
     if let Err(error) = result {
         tracing::debug!(event = "descriptors_not_silenced", %error, "cannot make descriptors of model files silent");
     }
@@ -314,14 +334,20 @@ fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
         ("--log-level", config.log.level.to_possible_value()),
         ("--log-format", config.log.format.to_possible_value()),
     ] {
-        arguments.extend(value.iter().flat_map(|value| [flag.into(), value.get_name().into()]));
+        if let Some(value) = value {
+            arguments.extend([flag.into(), value.get_name().into()]);
+        }
     }
 
     if let Some(path) = &config.log.path {
         arguments.extend(["--log-path".into(), absolute(path).into()]);
     }
-    let (model_dir, deadline) = (model_dir.to_owned(), config.agent.takeover_deadline);
-    ossc_keeper::Settings { model_dir, deadline, arguments }
+
+    ossc_keeper::Settings {
+        model_dir: model_dir.to_owned(),
+        deadline: config.agent.takeover_deadline,
+        arguments,
+    }
 }
 
 /// Makes a path absolute, because the keeper runs in another working directory.

@@ -95,7 +95,10 @@ impl ListenFds {
 
 fn take_listen_fds() -> io::Result<Option<(String, RestoredFds)>> {
     let (numbers, names): (Vec<_>, Vec<_>) = systemd::listen_fds()?.into_iter().unzip();
-    let (mut group, mut record, mut files) = (None, None, Vec::new());
+    let mut group = None;
+    let mut record = None;
+    let mut files = Vec::new();
+
     for (fd, name) in process::take_inherited_fds(&numbers)?.into_iter().zip(names) {
         match name.as_str() {
             RECORD => record = Some(fd),
@@ -138,13 +141,19 @@ pub(super) fn store_fds(
     let fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: Cell::new(false) };
 
     fd_store.hold_group();
-    model.files().iter().filter(|file| file.lacks_bytes()).for_each(|file| fd_store.hold(file));
+    for file in model.files() {
+        if file.lacks_bytes() {
+            fd_store.hold(file);
+        }
+    }
     fd_store
 }
 
 impl FdStore {
     fn hold_group(&self) {
-        if let (Some((name, group, record)), false) = (&self.group, self.is_group_held.get()) {
+        if let Some((name, group, record)) = &self.group
+            && !self.is_group_held.get()
+        {
             systemd::store_fd(name, group.as_fd());
             systemd::store_fd(RECORD, record.as_fd());
             self.is_group_held.set(true);
@@ -166,7 +175,9 @@ impl FdStore {
 
     /// Removes group and record when there are no files left whose readers must be held.
     pub(super) fn release_group(&self) {
-        if let (Some((name, ..)), true) = (&self.group, self.is_group_held.get()) {
+        if let Some((name, ..)) = &self.group
+            && self.is_group_held.get()
+        {
             systemd::remove_fd(name);
             systemd::remove_fd(RECORD);
             self.is_group_held.set(false);
@@ -218,8 +229,9 @@ impl ServiceNotifier {
     pub(super) fn ready(progress: &LoadProgress) -> Self {
         let status = status_text(progress);
         systemd::ready(&status);
-        let (now, watchdog_interval) =
-            (Instant::now(), systemd::watchdog_timeout().map(|timeout| timeout / WATCHDOG_PINGS));
+
+        let now = Instant::now();
+        let watchdog_interval = systemd::watchdog_timeout().map(|timeout| timeout / WATCHDOG_PINGS);
         Self { watchdog_interval, last_watchdog_ping: now, last_status: now, status }
     }
 
@@ -256,7 +268,8 @@ fn status_text(progress: &LoadProgress) -> String {
     }
 
     let percent = ready.saturating_mul(100).checked_div(total).unwrap_or(100);
-    let (ready, total) = (ByteSize(ready), ByteSize(total));
+    let ready = ByteSize(ready);
+    let total = ByteSize(total);
     format!(
         "loading: {ready} of {total} ({percent} %), {} of {} files, {held} readers waiting",
         files.complete, files.total

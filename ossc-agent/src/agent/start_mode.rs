@@ -51,7 +51,10 @@ impl StartMode {
 
     /// Logs how many bytes of the model go where, and `when`.
     pub fn announce_load(self, spec: &LoadSpec, bytes: u64, when: impl Display) {
-        let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
+        let size = ByteSize(bytes);
+        let url = spec.urls();
+        let folder = spec.folder().display();
+
         let has_memory_option = match spec.hub_cache {
             Some(_) => matches!(self, Self::Locks | Self::DownloadFirst),
             None => matches!(self, Self::Gate | Self::Preload),
@@ -70,7 +73,10 @@ impl StartMode {
 
     /// Like [`Self::announce_load`], for a model in anonymous files.
     pub fn announce_memory_load(spec: &LoadSpec, bytes: u64, load: &Load) {
-        let (size, url, folder) = (ByteSize(bytes), spec.urls(), spec.folder().display());
+        let size = ByteSize(bytes);
+        let url = spec.urls();
+        let folder = spec.folder().display();
+
         let copy = match load.no_copy {
             Some(reason) => reason.to_string(),
             None if load.is_stored() => "has a copy".to_owned(),

@@ -42,7 +42,8 @@ pub(super) async fn prepare(
 
     // The default action of a signal would leave root's state in the cache of a user.
     let is_in_cache = destination.moves_files() && inherited.is_none();
-    let mut early_signals = is_in_cache.then(Signals::listen).transpose().unwrap_or_default();
+    let mut early_signals = if is_in_cache { Signals::listen().ok() } else { None };
+
     let mut wait = NetworkWait::default();
     let status_listener = loop {
         match super::status_server::listen(config) {
@@ -54,7 +55,9 @@ pub(super) async fn prepare(
             result => break result?,
         }
     };
-    let (trace, is_takeover) = (LoadTrace::start(&observers), inherited.is_some());
+
+    let trace = LoadTrace::start(&observers);
+    let is_takeover = inherited.is_some();
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
     let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
@@ -119,7 +122,10 @@ pub(super) async fn prepare(
 
     match show() {
         Ok(parts) => Ok(Some((load, parts))),
-        Err(error) => load.undo(is_takeover).map_err(Error::from).and(Err(error)),
+        Err(error) => {
+            load.undo(is_takeover)?;
+            Err(error)
+        }
     }
 }
 
@@ -131,7 +137,8 @@ async fn start(
     monitor: &mut Monitor<'_>,
     signals: &mut Option<Signals>,
 ) -> Result<(Load, Option<Vec<u8>>), Error> {
-    let (client, excluded) = (plan.client().clone(), plan.listing.excluded.clone());
+    let client = plan.client().clone();
+    let excluded = plan.listing.excluded.clone();
     let start =
         async { ossc_load::start(plan, gated, monitor).await.map(|ControlFlow::Continue(load)| load) };
     let mut both = Box::pin(async {

@@ -134,18 +134,21 @@ fn components(load: &Load) -> LoadComponents {
 
 /// The host names that clients of the port may use.
 fn hosts(config: &Config) -> Vec<String> {
-    let own = config.status_address.map(|_| own_host_names());
-    config.status_hosts.iter().cloned().chain(own.into_iter().flatten()).collect()
+    let own_names = config.status_address.map(|_| own_host_names());
+    config.status_hosts.iter().cloned().chain(own_names.into_iter().flatten()).collect()
 }
 
 /// Starts the server. A failure is only logged, and the load continues.
 fn start(state: ServerState, model: &ModelFiles, port: Option<TcpListener>) -> Option<Server> {
-    let failed = |error: &std::io::Error| {
-        tracing::error!(
-            event = "status_server_failed",
-            %error,
-            "cannot start the status server; the load continues without it"
-        );
-    };
-    Server::start(state, model.model_dir(), port).inspect_err(failed).ok()
+    match Server::start(state, model.model_dir(), port) {
+        Ok(server) => Some(server),
+        Err(error) => {
+            tracing::error!(
+                event = "status_server_failed",
+                %error,
+                "cannot start the status server; the load continues without it"
+            );
+            None
+        }
+    }
 }

@@ -123,8 +123,12 @@ impl TargetFilter {
                 break *is_match;
             }
             visited.push(ancestor);
-            match procfs::parent_pid(ancestor) {
-                _ if self.is_in_cgroup(ancestor) => break true,
+
+            let parent = procfs::parent_pid(ancestor);
+            if self.is_in_cgroup(ancestor) {
+                break true;
+            }
+            match parent {
                 Ok(parent) if parent != 0 && visited.len() < MAX_DEPTH => ancestor = parent,
                 _ => break false,
             }

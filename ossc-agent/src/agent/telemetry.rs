@@ -45,9 +45,13 @@ impl Telemetry {
 
     /// Starts the trace, if a collector is configured.
     pub(super) fn start_trace(&mut self, config: &Config) -> Result<(), Error> {
-        let spans = config.otlp_endpoint.as_ref().map(ossc_origin::export_spans).transpose();
-        self.observers.spans =
-            spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
+        self.observers.spans = match &config.otlp_endpoint {
+            Some(endpoint) => {
+                let spans = ossc_origin::export_spans(endpoint);
+                Some(spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?)
+            }
+            None => None,
+        };
         Ok(())
     }
 

@@ -100,8 +100,11 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(spec)?;
     let has_patterns =
         spec.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
-    let left_out =
-        hub.as_mut().filter(|_| !has_patterns).map(|hub| hub.select_loaded(&mut objects, &mut excluded));
+    let left_out = match &mut hub {
+        Some(hub) if !has_patterns => hub.select_loaded(&mut objects, &mut excluded),
+        _ => Vec::new(),
+    };
+
     let model_dir = &spec.files.model_dir;
     let has_layers = objects.iter().any(Object::is_layer);
     let mut inspection = match &hub {
@@ -129,11 +132,15 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         matches!(found, Err(InvalidReason::ForeignFile { .. } | InvalidReason::InodeChanged))
     };
     let has_records = || ossc_modeldir::recorded_objects(model_dir).is_ok_and(|objects| !objects.is_empty());
-    let is_copy = !is_writable(model_dir) || inspection.files.iter().all(has_other_inode) && has_records();
+    let is_copy = !is_writable(model_dir) || (inspection.files.iter().all(has_other_inode) && has_records());
+
     for (object, found) in &inspection.files {
-        let copy = (is_copy && found.as_ref().is_err_and(may_be_copy))
-            .then(|| check_copy(model_dir, object, &on_read));
-        let mut file = copy.flatten().unwrap_or_else(|| check_metadata(object, found));
+        let copy = if is_copy && found.as_ref().is_err_and(may_be_copy) {
+            check_copy(model_dir, object, &on_read)
+        } else {
+            None
+        };
+        let mut file = copy.unwrap_or_else(|| check_metadata(object, found));
         if is_in_memory && file.status == Status::Incomplete {
             let what =
                 "it is whole in memory, where programs of `run` read it, and not on the disk".to_owned();
@@ -175,7 +182,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         deep,
         files,
         others: inspection.foreign_files,
-        left_out: left_out.unwrap_or_default(),
+        left_out,
     })
 }
 
@@ -248,7 +255,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     };
 
     let loaded = &found.object;
-    if (loaded.size, &loaded.etag) != (object.size, &object.etag) {
+    if loaded.size != object.size || loaded.etag != object.etag {
         let what = format!(
             "the file is of version {} with {} bytes; the source has version {} with {} bytes",
             loaded.etag, loaded.size, object.etag, object.size
@@ -317,8 +324,8 @@ impl Scrubbed<'_> {
 
 /// The digest of the `current` object, if the file is of that version.
 fn expected_digest<'a>(found: &InspectedFile, current: &'a Object) -> Option<&'a Digest> {
-    let is_same_version = (current.size, &current.etag) == (found.object.size, &found.object.etag);
-    current.digest.as_ref().filter(|_| is_same_version && current.size > 0)
+    let is_same_version = current.size == found.object.size && current.etag == found.object.etag;
+    if is_same_version && current.size > 0 { current.digest.as_ref() } else { None }
 }
 
 /// Reports changed blocks, and a checksum that is not that of the object. Marks a file that is wrong.
@@ -340,19 +347,26 @@ fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>]
 
 /// Checks a file in the hub cache. Marks it as wrong if it differs and was not edited since it was loaded.
 fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, deep: bool) -> FileReport {
-    let (mut file, record) = (FileReport::new(object, object.size), contents.record_of(object));
+    let mut file = FileReport::new(object, object.size);
+    let record = contents.record_of(object);
     let condition = record.map(|(_, condition)| condition);
     file.checksum_agrees = matches!(condition, Some(Condition::Complete { verified: true, .. }));
 
     let path = ossc_hub_cache::path(&hub.cache, &hub.commit, object);
     let mut find_difference = || -> io::Result<Option<String>> {
         let opened = ossc_sys::user_path::open(&path)?;
-        let (found, expected) = (opened.metadata()?.len(), object.size);
-        Ok(match object.digest.as_ref().filter(|_| deep) {
-            _ if found != expected => Some(InvalidReason::SizeMismatch { found, expected }.to_string()),
-            Some(expected) => compare(&mut file, expected, &ossc_modeldir::digest_of(&opened, expected)?),
-            None => (condition == Some(Condition::Edited)).then(|| InvalidReason::Modified.to_string()),
-        })
+        let found = opened.metadata()?.len();
+        if found != object.size {
+            return Ok(Some(InvalidReason::SizeMismatch { found, expected: object.size }.to_string()));
+        }
+
+        if deep && let Some(expected) = &object.digest {
+            Ok(compare(&mut file, expected, &ossc_modeldir::digest_of(&opened, expected)?))
+        } else if condition == Some(Condition::Edited) {
+            Ok(Some(InvalidReason::Modified.to_string()))
+        } else {
+            Ok(None)
+        }
     };
 
     match (find_difference(), record) {

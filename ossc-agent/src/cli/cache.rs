@@ -111,9 +111,10 @@ fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
 
 /// Whether the entry's programs can read the whole model from memory, although it is incomplete on the disk.
 fn is_in_memory(entry: &Entry) -> bool {
-    let ask =
-        || ossc_load::runtime().is_ok_and(|runtime| runtime.block_on(is_whole_in_memory(&entry.model_dir)));
-    !entry.is_complete && entry.is_in_use && ask()
+    if entry.is_complete || !entry.is_in_use {
+        return false;
+    }
+    ossc_load::runtime().is_ok_and(|runtime| runtime.block_on(is_whole_in_memory(&entry.model_dir)))
 }
 
 fn as_json(entry: &Entry) -> Value {
@@ -136,10 +137,12 @@ fn print_table(entries: &[Entry]) {
 
     print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
     for entry in entries {
-        let state = match entry.is_complete {
-            true => "complete",
-            false if is_in_memory(entry) => "in memory",
-            false => "incomplete",
+        let state = if entry.is_complete {
+            "complete"
+        } else if is_in_memory(entry) {
+            "in memory"
+        } else {
+            "incomplete"
         };
         let usage = if entry.is_in_use { ", in use" } else { "" };
         print_row([

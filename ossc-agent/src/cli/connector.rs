@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
@@ -41,36 +41,52 @@ impl Connector {
     pub(super) fn run(self) -> Exit {
         let cannot_load =
             |source| exit::of_system("start the load of the Connector's variables", source, false);
-        let (path, is_install) = match self {
-            Self::Install { path } => (path, true),
-            Self::Uninstall { path } => (path, false),
-            Self::Coordinate => return coordinate(start_log).map_or_else(cannot_load, |()| Exit::SUCCESS),
+        match self {
+            Self::Install { path } => install(&path),
+            Self::Uninstall { path } => uninstall(&path),
+            Self::Coordinate => coordinate(start_log).map_or_else(cannot_load, |()| Exit::SUCCESS),
             Self::Attach { pid } => {
                 let Err(source) = connector::attach(pid, start_log);
-                return cannot_load(source);
+                cannot_load(source)
             }
-        };
-        let changed = match (is_own_library(&path), is_install) {
-            (Ok(false), true) => {
-                let path = path.display();
-                let message = format_args!(
-                    "{path} is another library; remove the OSS Connector first, or name another path"
-                );
-                return exit::with_message(message, Exit::LOCAL);
-            }
-            (Err(error), _) if error.kind() != ErrorKind::NotFound => Err(error),
-            (_, true) => write_library(&path),
-            (Ok(true), false) => fs::remove_file(&path),
-            (_, false) => Ok(()),
-        };
-        let failed = |error| {
-            exit::with_message(format_args!("cannot change {}: {error}", path.display()), Exit::LOCAL)
-        };
-        changed.map_or_else(failed, |()| Exit::SUCCESS)
+        }
     }
 }
 
-/// Falls back to standard error in silence, because `run` reports a log file that this user cannot write.
+fn install(path: &Path) -> Exit {
+    let written = match is_own_library(path) {
+        Ok(false) => {
+            let path = path.display();
+            let message = format_args!(
+                "{path} is another library; remove the OSS Connector first, or name another path"
+            );
+            return exit::with_message(message, Exit::LOCAL);
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        Ok(true) | Err(_) => write_library(path),
+    };
+    report_change(path, written)
+}
+
+fn uninstall(path: &Path) -> Exit {
+    let removed = match is_own_library(path) {
+        Ok(true) => fs::remove_file(path),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        Ok(false) | Err(_) => Ok(()),
+    };
+    report_change(path, removed)
+}
+
+fn report_change(path: &Path, changed: std::io::Result<()>) -> Exit {
+    match changed {
+        Ok(()) => Exit::SUCCESS,
+        Err(error) => {
+            exit::with_message(format_args!("cannot change {}: {error}", path.display()), Exit::LOCAL)
+        }
+    }
+}
+
+/// Starts the log. Silently falls back to standard error, because `run` reports a log file that is not writable.
 fn start_log(log: &Log) {
     if logging::start_brief(log, false).is_err() {
         // Only a file can fail.

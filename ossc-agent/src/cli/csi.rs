@@ -54,7 +54,10 @@ impl Csi {
                 Task::AwaitUnused => uninstall::await_unused(&settings).await,
                 Task::AwaitCleanUp => uninstall::await_clean_up(&settings).await.map(print_result),
             };
-            result.map_or_else(|error| fail(&error, Exit::INTERNAL), |()| Exit::SUCCESS)
+            match result {
+                Ok(()) => Exit::SUCCESS,
+                Err(error) => fail(&error, Exit::INTERNAL),
+            }
         })
     }
 }

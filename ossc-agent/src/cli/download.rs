@@ -144,7 +144,9 @@ impl Download {
             });
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
-        let show = self.json.then_some((|progress| print_json(progress, None)) as fn(&LoadProgress));
+
+        let show: Option<fn(&LoadProgress)> =
+            if self.json { Some(|progress| print_json(progress, None)) } else { None };
         let result = match &config.run.url_cache {
             Some(cache) if self.tries_all_files && !self.has_all_files => {
                 cached_model::try_all_files(&config, cache, show)
@@ -201,13 +203,23 @@ fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> 
 }
 
 fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
-    fetched.iter().for_each(|(name, size)| print_result(format_args!("fetch {name} ({})", ByteSize(*size))));
-    removed.iter().flatten().for_each(|name| print_result(format_args!("remove {name}")));
-    let removed = removed.map_or("; only unpacking tells which files would go".to_owned(), |names| {
-        format!(", {} to remove", names.len())
-    });
+    for (name, size) in &fetched {
+        print_result(format_args!("fetch {name} ({})", ByteSize(*size)));
+    }
+    for name in removed.iter().flatten() {
+        print_result(format_args!("remove {name}"));
+    }
+
+    let removed = match removed {
+        Some(names) => format!(", {} to remove", names.len()),
+        None => "; only unpacking tells which files would go".to_owned(),
+    };
     print_result(format_args!("dry run: {} to fetch{removed}", fetched.len()));
-    refusal.map_or(Exit::SUCCESS, |refusal| exit::report(&refusal.into(), true))
+
+    match refusal {
+        Some(refusal) => exit::report(&refusal.into(), true),
+        None => Exit::SUCCESS,
+    }
 }
 
 /// Only the last line of a complete download names the directory.
@@ -219,11 +231,14 @@ fn print_json(progress: &LoadProgress, model_dir: Option<&str>) {
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {
     let Downloaded { model_dir, progress, unverified, .. } = downloaded;
-    let (dir, fetched) = (model_dir.display(), ByteSize(progress.fetched));
     if outcome != Outcome::Complete {
         return print_message("interrupted; the same command continues the download");
     }
-    let (size, time) = (ByteSize(progress.total), started.elapsed().as_secs_f64());
+
+    let dir = model_dir.display();
+    let fetched = ByteSize(progress.fetched);
+    let size = ByteSize(progress.total);
+    let time = started.elapsed().as_secs_f64();
     let files = if progress.files.total == 1 {
         "1 file".to_owned()
     } else {

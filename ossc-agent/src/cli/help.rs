@@ -118,7 +118,7 @@ pub(super) fn abridged(command: Command) -> Command {
     let more = listing(&command, "More commands", &MORE_COMMANDS);
 
     // Clap has one list of commands for both texts, so they are hidden there and listed before the options.
-    let command = command.mut_subcommands(|below| abridged_options(below).hide(true));
+    let command = command.mut_subcommands(|subcommand| abridged_options(subcommand).hide(true));
     abridged_options(command)
         .mut_arg("command", |arg| arg.hide(true))
         .override_usage(USAGE)
@@ -131,10 +131,10 @@ pub(super) fn abridged(command: Command) -> Command {
 
 fn listing(command: &Command, heading: &str, names: &[&str]) -> String {
     let mut text = format!("{heading}:");
-    for below in names.iter().filter_map(|name| command.find_subcommand(name)) {
-        let about = below.get_about().map(ToString::to_string).unwrap_or_default();
+    for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
+        let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
         // Writing to a String cannot fail.
-        write!(text, "\n  {:9} {about}", below.get_name()).unwrap_or_default();
+        write!(text, "\n  {:9} {about}", subcommand.get_name()).ok();
     }
     text
 }

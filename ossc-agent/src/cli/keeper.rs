@@ -61,8 +61,8 @@ impl Keeper {
                 clean_up: ossc_load::release_abandoned,
             })
         } else {
-            let own = std::env::args_os().skip(2);
-            let arguments: Vec<OsString> = own.chain([ACCEPTED.into()]).collect();
+            let own_arguments = std::env::args_os().skip(2);
+            let arguments: Vec<OsString> = own_arguments.chain([ACCEPTED.into()]).collect();
             ossc_keeper::run_service(&self.socket, Duration::from_secs(self.linger.into()), &arguments)
         };
         match result {

@@ -52,8 +52,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     // node may be the last one to resolve.
     let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
     // If the retries of a listing fail, the line about the start mode names the cause.
-    let is_retry = |about: &Metadata<'_>| {
-        about.target() == "ossc_origin::session" && about.fields().field("error").is_some()
+    let is_retry = |metadata: &Metadata<'_>| {
+        metadata.target() == "ossc_origin::session" && metadata.fields().field("error").is_some()
     };
 
     let builder =
@@ -61,7 +61,7 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     let subscriber = builder.fmt_fields(TextFields).event_format(Lines::Brief).finish();
     subscriber
         .with(Targets::new().with_default(Level::WARN).with_targets(shown).with_targets(hidden))
-        .with(filter_fn(move |about| !is_retry(about) && about.name() != "kernel_lock_missing"))
+        .with(filter_fn(move |metadata| !is_retry(metadata) && metadata.name() != "kernel_lock_missing"))
         .init();
     Ok(None)
 }
@@ -119,8 +119,8 @@ impl<'w> MakeWriter<'w> for Journal {
         Journal(Level::INFO)
     }
 
-    fn make_writer_for(&'w self, about: &Metadata<'_>) -> Journal {
-        Journal(*about.level())
+    fn make_writer_for(&'w self, metadata: &Metadata<'_>) -> Journal {
+        Journal(*metadata.level())
     }
 }
 
@@ -194,7 +194,9 @@ const PARTS_OF_AGENT: [(&str, &str); 6] = [
 fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
     let name = line.rfind(CRATE).map(|start| start + CRATE.len());
-    if let Some(name) = name.filter(|name| !line[*name..].starts_with("agent::")) {
+    if let Some(name) = name
+        && !line[name..].starts_with("agent::")
+    {
         // The released names of these parts.
         for (part, released) in
             [("modeldir", "store"), ("http::exchange", "origin::http"), ("http", "origin")]

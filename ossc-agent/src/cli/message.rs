@@ -13,14 +13,14 @@ use ossc_sys::standard_error;
 
 /// Prints a message on standard error.
 pub(super) fn print_message(message: impl Display) {
-    writeln!(stderr(), "ossc-agent: {}", one_line(message)).unwrap_or_default();
+    writeln!(stderr(), "ossc-agent: {}", one_line(message)).ok();
 }
 
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
     // The journal priority, as in the lines of the log.
     let priority = if is_journal() { "<3>" } else { "" };
-    writeln!(stderr(), "{priority}ossc-agent: {}", one_line(message)).unwrap_or_default();
+    writeln!(stderr(), "{priority}ossc-agent: {}", one_line(message)).ok();
 }
 
 /// The text with its control characters escaped.
@@ -43,5 +43,8 @@ pub(super) fn print_result(result: impl Display) {
 /// Writes to standard output. A pipe that the reader closed, as `head` does, is not an error.
 pub(super) fn print_all(text: impl AsRef<[u8]>) -> std::io::Result<()> {
     let written = stdout().write_all(text.as_ref()).and_then(|()| stdout().flush());
-    written.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+    match written {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written,
+    }
 }

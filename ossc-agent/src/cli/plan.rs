@@ -143,7 +143,10 @@ impl Plan {
             }
             PlanCommand::Forget { model: Some(model), command, .. } => forget(&store, model, command),
             PlanCommand::Forget { model: None, .. } => {
-                Ok(store.list()?.iter().try_for_each(|id| store.remove(id))?)
+                for id in &store.list()? {
+                    store.remove(id)?;
+                }
+                Ok(())
             }
         }
     }
@@ -203,31 +206,45 @@ fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
         |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
 
     // Selects records by their id or by the end of their command, or all records without a text.
-    let select = |text: Option<&String>| {
+    let select = |text: Option<&String>| -> Result<Vec<ModelId>, Error> {
         let mut ids = store.list()?;
-        let is_match = |id: &ModelId, text: &str| id.as_str() == text || command(id).ends_with(text);
-        ids.retain(|id| text.is_none_or(|text| !text.is_empty() && is_match(id, text)));
-        text.filter(|_| ids.is_empty()).map_or(Ok(ids), |text| Err(Error::Unknown(text.clone())))
+        let Some(text) = text else { return Ok(ids) };
+
+        ids.retain(|id| !text.is_empty() && (id.as_str() == text || command(id).ends_with(text.as_str())));
+        if ids.is_empty() {
+            return Err(Error::Unknown(text.clone()));
+        }
+        Ok(ids)
     };
 
     match task {
-        PlanCommand::Show { model, json } => select(model.as_ref())?.iter().try_for_each(|id| {
-            let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
-            let line =
-                if json { format!("{object}\n") } else { format!("{id}  {}\n", printable(&command(id))) };
-            write(STANDARD.as_ref(), line.as_bytes())
-        }),
+        PlanCommand::Show { model, json } => {
+            for id in &select(model.as_ref())? {
+                let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
+                let line =
+                    if json { format!("{object}\n") } else { format!("{id}  {}\n", printable(&command(id))) };
+                write(STANDARD.as_ref(), line.as_bytes())?;
+            }
+            Ok(())
+        }
         PlanCommand::Export { model, file } => match &select(Some(&model))?[..] {
             [id] => write(&file, &store.load_start(id)?.ok_or(Error::Unknown(model))?.encode()),
             _ => Err(Error::Ambiguous(model)),
         },
         PlanCommand::Import { file } => {
             let parsed = StartRecord::parse(&read(&file)?);
-            Ok(store.save_start(&parsed.map_err(|source| Error::Import { path: file, source })?)?)
+            let record = parsed.map_err(|source| Error::Import { path: file, source })?;
+            Ok(store.save_start(&record)?)
         }
         PlanCommand::Forget { model, command: named, .. } => {
-            let (ids, of_command) = (select(model.as_ref())?, select(named.as_ref())?);
-            ids.iter().filter(|id| of_command.contains(id)).try_for_each(|id| Ok(store.remove(id)?))
+            let of_model = select(model.as_ref())?;
+            let of_command = select(named.as_ref())?;
+            for id in &of_model {
+                if of_command.contains(id) {
+                    store.remove(id)?;
+                }
+            }
+            Ok(())
         }
     }
 }
@@ -240,8 +257,16 @@ fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Err
     if let Some(model) = model {
         return Ok(store.load(&select(store, model)?)?.into_iter().collect());
     }
-    let load = |id| store.load(&id).map_err(|error| print_message(ossc_base::error_chain(&error))).ok()?;
-    Ok(store.list()?.into_iter().filter_map(load).collect())
+
+    let mut known = Vec::new();
+    for id in store.list()? {
+        match store.load(&id) {
+            Ok(Some(orders)) => known.push(orders),
+            Ok(None) => {}
+            Err(error) => print_message(ossc_base::error_chain(&error)),
+        }
+    }
+    Ok(known)
 }
 
 const JSON_VERSION: u32 = 1;
@@ -286,7 +311,8 @@ fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std
     for (name, runs) in &orders.commands {
         let Some(last) = runs.first() else { continue };
         let percent = last.bytes().saturating_mul(100).checked_div(size).unwrap_or(100);
-        let (when, touched) = (time(last), ByteSize(last.bytes()));
+        let when = time(last);
+        let touched = ByteSize(last.bytes());
         writeln!(out, "  {name:width$}  {:4}  {when}  {touched} ({percent} %)", runs.len())?;
     }
 

@@ -43,13 +43,14 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
 
     let help = shown.term_width(WIDTH).render_long_help().to_string();
     // Writing to a String cannot fail.
-    write!(text, "\n## {name}\n\n```text\n").unwrap_or_default();
+    write!(text, "\n## {name}\n\n```text\n").ok();
     for line in help.trim_end().lines() {
-        writeln!(text, "{}", line.trim_end()).unwrap_or_default();
+        writeln!(text, "{}", line.trim_end()).ok();
     }
     text.push_str("```\n");
-    for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
-        describe(root, below, &format!("{name} {}", below.get_name()), text);
+
+    for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
+        describe(root, subcommand, &format!("{name} {}", subcommand.get_name()), text);
     }
 }
 

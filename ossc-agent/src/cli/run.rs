@@ -71,7 +71,8 @@ impl Run {
         let environment = Environment::from_process().without_foreign_source();
         let role = Role::of(&environment);
         let model_index = if let Some(Role::Downloader(_, model)) = role { model } else { 0 };
-        let (process, on_disk) = (role.map(Role::process).unwrap_or_default(), self.on_disk);
+        let process = role.map(Role::process).unwrap_or_default();
+        let on_disk = self.on_disk;
         let flags = Flags { subcommand: Subcommand::Run, process, on_disk, model_index, ..self.access.0 };
 
         if let Some(Role::Readahead(_)) = role {
@@ -96,11 +97,14 @@ impl Run {
         let warmup = ossc_config::warmup(&flags, &environment);
         if let Some(Role::Readahead(program)) = role {
             return read_ahead(&flags, warmup, program);
-        } else if is_first_start && warmup.is_some() && readahead::start_records().is_some() {
-            // Without that process, the program only starts more slowly.
+        }
+        if is_first_start && warmup.is_some() && readahead::start_records().is_some() {
+            // If that process cannot be spawned, the program only starts more slowly.
             role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
         }
-        if let Some(path) = sidecar_lock.filter(|_| is_first_start)
+
+        if is_first_start
+            && let Some(path) = sidecar_lock
             && let Err(error) = sidecar::take_over(path.as_ref())
         {
             print_message(format_args!(
@@ -111,7 +115,9 @@ impl Run {
         let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
             // A settings file may have changed since the launcher read it. Only the launcher starts the program.
-            Err(error) if role.is_some() || !error.is_no_model() && names_a_source(&flags, &environment) => {
+            Err(error)
+                if role.is_some() || (!error.is_no_model() && names_a_source(&flags, &environment)) =>
+            {
                 return exit::report(&error.into(), false);
             }
             Err(error) => {
@@ -145,13 +151,19 @@ impl Run {
 
 /// Does the work of a process of `run`.
 fn dispatch(launch: &Launch<'_>, role: Option<Role>, may_use_sudo: bool) -> Exit {
-    let (config, log_on_stderr, mut has_started) = (launch.config, launch.log.is_none(), false);
+    let config = launch.config;
+    let log_on_stderr = launch.log.is_none();
+    let mut has_started = false;
+
     let result = match role {
         Some(Role::Downloader(program, _)) => launch.download(program),
         Some(Role::PreloadDownloader(program)) => {
-            let (commit, mut patience) = (Destination::of(config).version(), Duration::ZERO);
-            let result = downloader::download(config, program, &mut patience);
-            let exit = result.map_or_else(|error| report(&error, log_on_stderr), |()| Exit::SUCCESS);
+            let commit = Destination::of(config).version();
+            let mut patience = Duration::ZERO;
+            let exit = match downloader::download(config, program, &mut patience) {
+                Ok(()) => Exit::SUCCESS,
+                Err(error) => report(&error, log_on_stderr),
+            };
             Report::Failed(exit.code()).send();
             downloader::withdraw_after_program(config, program, patience, commit.as_deref());
             return exit;
@@ -222,7 +234,10 @@ fn run_sidecar(flags: &Flags, lock_path: Option<&str>) -> Exit {
         return Exit::USAGE;
     };
     let _log = logging::start_brief(&ossc_config::log(flags), flags.log_level.is_some());
-    sidecar::run(lock_path.as_ref()).map_or_else(|error| exit::report(&error, false), |()| Exit::SUCCESS)
+    match sidecar::run(lock_path.as_ref()) {
+        Ok(()) => Exit::SUCCESS,
+        Err(error) => exit::report(&error, false),
+    }
 }
 
 /// Whether the process works in the foreground, and may execute another program that needs the secrets.
@@ -260,8 +275,9 @@ fn names_a_source(flags: &Flags, environment: &Environment) -> bool {
 
 /// Warns if `--model-dir` is ignored. An engine that is given a model's name looks for it only in the cache.
 fn warn_of_ignored_model_dir(flags: &Flags, config: &Config) {
-    if let Some(dir) =
-        flags.model_dir.as_ref().filter(|dir| config.hub_cache.is_some() && **dir != config.files.model_dir)
+    if let Some(dir) = &flags.model_dir
+        && config.hub_cache.is_some()
+        && *dir != config.files.model_dir
     {
         tracing::warn!(
             event = "option_ignored",

@@ -14,21 +14,27 @@ const VARIABLE: &str = "OSSC_SIGNED_URLS";
 
 /// The argument without its query, if the query contains a shared access signature (SAS).
 fn hidden(word: &str) -> Option<OsString> {
-    word.split_once('?')
-        .filter(|(_, query)| query.contains("sig="))
-        .map(|(url, _)| format!("{url}?***").into())
+    let (url, query) = word.split_once('?')?;
+    if query.contains("sig=") { Some(format!("{url}?***").into()) } else { None }
 }
 
 /// Re-executes the program with redacted arguments. Returns only if no argument contains a SAS, or if that fails.
 pub(super) fn hide() {
-    let (mut arguments, mut signed) = (Vec::new(), Vec::new());
+    let mut arguments = Vec::new();
+    let mut signed = Vec::new();
     for word in std::env::args_os() {
-        let shown =
-            word.to_str().and_then(hidden).inspect(|_| signed.push(word.to_string_lossy().into_owned()));
-        arguments.push(shown.unwrap_or(word));
+        match word.to_str().and_then(hidden) {
+            Some(redacted) => {
+                signed.push(word.to_string_lossy().into_owned());
+                arguments.push(redacted);
+            }
+            None => arguments.push(word),
+        }
     }
-    if let (false, Ok(program), [name, rest @ ..]) =
-        (signed.is_empty(), std::env::current_exe(), &arguments[..])
+
+    if let Ok(program) = std::env::current_exe()
+        && !signed.is_empty()
+        && let [name, rest @ ..] = &arguments[..]
     {
         let mut again = Command::new(program);
         again.arg0(name).args(rest).env(VARIABLE, serde_json::Value::from(signed).to_string());

@@ -122,7 +122,8 @@ impl Status {
 
     /// Shows one load, once or until it ends.
     async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
-        let (mut was_there, mut has_broken_off) = (false, false);
+        let mut was_there = false;
+        let mut has_broken_off = false;
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
         // A download that ends before it unpacks a layer leaves no state.
@@ -138,10 +139,11 @@ impl Status {
                 }
                 // The load ended before it answered; the next query shows how.
                 Err(ossc_status::Error::NoResponse { .. }) if was_there => {
-                    (was_there, has_broken_off) = (false, true)
+                    was_there = false;
+                    has_broken_off = true;
                 }
                 Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
-                    return if is_unfinished(model_dir) || was_unpacking && !agent::is_loaded(model_dir) {
+                    return if is_unfinished(model_dir) || (was_unpacking && !agent::is_loaded(model_dir)) {
                         exit::with_message(INCOMPLETE, Exit::NOT_YET)
                     } else {
                         exit::with_message("the download has ended", Exit::SUCCESS)
@@ -163,15 +165,22 @@ impl Status {
         loop {
             let mut texts = Vec::new();
             for (client, _) in Client::of_this_user().await {
-                texts.extend(self.describe(&client).await);
+                // A load that does not answer is skipped.
+                if let Ok(text) = self.describe(&client).await {
+                    texts.push(text);
+                }
             }
 
             if texts.is_empty() && is_first {
                 let text = "this user has no running load; --model-dir names another one, and `ossc-agent cache ls` lists loaded models";
                 return exit::with_message(text, Exit::NOT_YET);
-            } else if texts.is_empty() {
+            }
+            if texts.is_empty() {
                 return exit::with_message("all loads have ended", Exit::SUCCESS);
-            } else if let Some(exit) = self.print(&texts.join(if self.json { "" } else { "\n" }), is_first) {
+            }
+
+            let separator = if self.json { "" } else { "\n" };
+            if let Some(exit) = self.print(&texts.join(separator), is_first) {
                 return exit;
             }
 
@@ -206,7 +215,8 @@ impl Status {
 
         match io::stdout().write_all(format!("{begin}{text}").as_bytes()).and_then(|()| io::stdout().flush())
         {
-            Ok(()) => (!self.watch).then_some(Exit::SUCCESS),
+            Ok(()) if self.watch => None,
+            Ok(()) => Some(Exit::SUCCESS),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Some(Exit::SUCCESS),
             Err(error) => Some(output_error(&error)),
         }
@@ -216,13 +226,17 @@ impl Status {
 /// Size of the terminal that shows the output; `None` if it is not known.
 fn window_size() -> Option<WindowSize> {
     let (Width(columns), Height(rows)) = terminal_size_of(io::stdout())?;
-    (columns > 0 && rows > 0).then_some(WindowSize { rows: rows.into(), columns: columns.into() })
+    if columns == 0 || rows == 0 {
+        return None;
+    }
+    Some(WindowSize { rows: rows.into(), columns: columns.into() })
 }
 
 /// Checks whether a load is in this state, once or until it is.
 async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -> Exit {
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
-    let (mut seen, mut last_message) = (None, None::<Instant>);
+    let mut seen = None;
+    let mut last_message: Option<Instant> = None;
     let mut model_dir = which.model_dir().await;
 
     loop {
@@ -302,7 +316,8 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         ));
     }
     if snapshot.unpacking {
-        let (fetched, total) = (ByteSize(bytes.ready), ByteSize(bytes.total));
+        let fetched = ByteSize(bytes.ready);
+        let total = ByteSize(bytes.total);
         return Some(format!(
             "no file is visible yet: {fetched} of {total} of layers are fetched and being unpacked"
         ));
@@ -320,7 +335,8 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     for file in refused.iter().take(MAX_REFUSED) {
         why.push_str(&format!("; {} cannot be fetched: {}", file.name, file.why));
     }
-    if let more @ 1.. = refused.len().saturating_sub(MAX_REFUSED) {
+    let more = refused.len().saturating_sub(MAX_REFUSED);
+    if more > 0 {
         why.push_str(&format!("; and {more} more files"));
     }
     Some(why)
@@ -357,7 +373,8 @@ impl AgentSelector {
             let mut loads = Client::of_this_user().await.into_iter().map(|(_, status)| status);
             if let Some(status) = loads.find(|status| status.source.split(' ').any(is_same)) {
                 return Ok(status.model_dir.into());
-            } else if !is_of_hub {
+            }
+            if !is_of_hub {
                 let absent =
                     || format!("this user has no running load of {url}; `ossc-agent status` shows all loads");
                 return cache::model_dir_of(url).ok_or_else(|| (absent(), Exit::NOT_YET));
@@ -422,7 +439,9 @@ impl FileSelector {
                     return Ok(exit::with_message(text, Exit::USAGE));
                 }
             };
-            let (mut done, mut exit) = (Vec::new(), Exit::SUCCESS);
+
+            let mut done = Vec::new();
+            let mut exit = Exit::SUCCESS;
             for name in &names {
                 match ask(client, name).await {
                     Err(error @ ossc_status::Error::Rejected(_)) => exit = exit::of_status(&error),
@@ -432,7 +451,10 @@ impl FileSelector {
 
             let sums = done.into_iter().reduce(|sums, one| (sums.0 + one.0, sums.1 + one.1));
             let text = sums.map(|(files, bytes)| summary(files, ByteSize(bytes))).unwrap_or_default();
-            Ok(io::stdout().write_all(text.as_bytes()).map_or_else(|error| output_error(&error), |()| exit))
+            match io::stdout().write_all(text.as_bytes()) {
+                Ok(()) => Ok(exit),
+                Err(error) => Ok(output_error(&error)),
+            }
         })
     }
 }
@@ -441,10 +463,10 @@ impl FileSelector {
 /// already such a name.
 fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let name = match (real(path).strip_prefix(real(model_dir)), path.is_absolute()) {
-        (Ok(inside), _) => inside.to_owned(),
-        (Err(_), true) => return None,
-        (Err(_), false) => path.to_owned(),
+    let name = match real(path).strip_prefix(real(model_dir)) {
+        Ok(inside) => inside.to_owned(),
+        Err(_) if path.is_absolute() => return None,
+        Err(_) => path.to_owned(),
     };
     let climbs = name.components().any(|part| part == Component::ParentDir);
     if climbs { None } else { name.into_os_string().into_string().ok() }

@@ -80,8 +80,10 @@ impl Trace {
         if self.start {
             let program =
                 self.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-            let failed = |source| exit::report(&crate::agent::Error::Command { program, source }, true);
-            return trace_start(&self.command).map(shell_status).map_or_else(failed, Exit::of_program);
+            return match trace_start(&self.command) {
+                Ok(status) => Exit::of_program(shell_status(status)),
+                Err(source) => exit::report(&crate::agent::Error::Command { program, source }, true),
+            };
         }
 
         if self.output.is_none()
@@ -129,7 +131,10 @@ fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
         }
         print_result(report.summary);
     });
-    observed.unwrap_or_else(|error| print_message(ossc_base::error_chain(&error)));
+    if let Err(error) = observed {
+        print_message(ossc_base::error_chain(&error));
+    }
+
     child.wait()
 }
 

@@ -88,7 +88,10 @@ pub(super) fn resolve_config(flags: &Flags) -> Result<Config, Exit> {
         .map_err(|error| exit::report(&agent::Error::from(error), false))?;
     let log = ossc_config::Log { path: None, ..config.log.clone() };
     logging::start(&log).map_err(|error| exit::report(&error, false))?;
-    config.warnings.iter().for_each(|warning| tracing::warn!(event = "needless_setting_found", "{warning}"));
+
+    for warning in &config.warnings {
+        tracing::warn!(event = "needless_setting_found", "{warning}");
+    }
     Ok(config)
 }
 
@@ -114,7 +117,8 @@ fn as_table(report: &Report) -> String {
     line(format!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));
     for file in &report.files {
         let checksum = if file.checksum_agrees { "agrees" } else { "-" };
-        let (size, ready) = (ByteSize(file.size).to_string(), ByteSize(file.ready).to_string());
+        let size = ByteSize(file.size).to_string();
+        let ready = ByteSize(file.ready).to_string();
         let status = status_name(file.status);
         line(format!("{:<width$}  {status:<10}  {size:>10}  {ready:>10}  {checksum}", file.name));
         for finding in &file.findings {

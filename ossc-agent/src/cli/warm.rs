@@ -77,11 +77,14 @@ impl Warm {
 /// Opens the files to read. A file with several names is read once.
 fn open_files(paths: &[PathBuf]) -> Result<Vec<WarmupFile>, (PathBuf, io::Error)> {
     let mut found = FileTree::default();
-    paths.iter().try_for_each(|path| found.add(path, |name| name.as_encoded_bytes().starts_with(b".")))?;
+    for path in paths {
+        found.add(path, |name| name.as_encoded_bytes().starts_with(b"."))?;
+    }
+
     let open = |((path, metadata), id): ((PathBuf, Metadata), u32)| match File::open(&path) {
         Ok(file) => {
-            let (file, name) = (Box::new(file), path.display().to_string());
-            Ok(WarmupFile { id: FileId(id), file, size: metadata.len(), name })
+            let name = path.display().to_string();
+            Ok(WarmupFile { id: FileId(id), file: Box::new(file), size: metadata.len(), name })
         }
         Err(error) => Err((path, error)),
     };

@@ -23,10 +23,13 @@ impl AgentLoop<'_> {
 
     /// How the load ends if `signal` stops it now. An interrupted download is not a success.
     pub(super) fn stop_outcome(&self, signal: Signal) -> Outcome {
-        match (self.exits_when_complete(), self.is_complete() && self.is_copied()) {
-            (false, _) => Outcome::Stopped,
-            (true, true) => Outcome::Complete,
-            (true, false) => Outcome::Interrupted(signal),
+        let is_done = self.is_complete() && self.is_copied();
+        if !self.exits_when_complete() {
+            Outcome::Stopped
+        } else if is_done {
+            Outcome::Complete
+        } else {
+            Outcome::Interrupted(signal)
         }
     }
 
@@ -75,13 +78,18 @@ impl AgentLoop<'_> {
         if self.refusal.is_some() {
             return;
         }
-        // `verify` reads the ready files. The next checkpoint repeats a write that fails, and reports it.
-        self.load.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
+
+        for file in self.load.model.files() {
+            // `verify` reads the ready files. The next checkpoint retries a failed write, and reports it.
+            file.flush_completion().ok();
+        }
         self.complete_at = Some(Instant::now());
         self.confirm_if_stored();
 
         self.missing_shards = self.load.shards.run(Some(&self.load.model)).err().map(Into::into);
-        if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
+        if let Some(error) = &self.missing_shards
+            && !self.exits_when_complete()
+        {
             tracing::warn!(event = "shards_missing", "{error}");
         }
 
@@ -110,7 +118,10 @@ impl AgentLoop<'_> {
         self.save_access_order();
 
         if self.exits_when_complete() && !self.is_finished() {
-            let copy_dir = self.config.copy_dir.as_ref().filter(|_| !self.is_copied());
+            let copy_dir = match &self.config.copy_dir {
+                Some(copy_dir) if !self.is_copied() => Some(copy_dir),
+                _ => None,
+            };
             tracing::info!(
                 event = "end_postponed",
                 copy_dir = copy_dir.map(|path| tracing::field::display(path.display())),

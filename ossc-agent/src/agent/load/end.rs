@@ -20,6 +20,13 @@ use ossc_sys::signals::Signals;
 /// only 2 s in total, and the keeper must exit within that time as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The result of a shutdown, and the parts that outlive the load.
+pub(super) struct StoppedLoad<'a> {
+    pub(super) result: Result<(), Error>,
+    command: LoadCommand<'a>,
+    signals: Signals,
+}
+
 impl<'a> AgentLoop<'a> {
     /// Saves the progress and changes nothing else, as if this process had died: the keeper holds the readers.
     pub(super) async fn stop_for_restart(mut self) {
@@ -44,15 +51,26 @@ impl<'a> AgentLoop<'a> {
     }
 
     /// Ends the load. `has_fallback` means that the hub client of the running program fetches the rest.
-    pub(super) async fn shut_down(
-        mut self,
-        has_fallback: bool,
-    ) -> (Result<(), Error>, LoadCommand<'a>, Signals) {
+    pub(super) async fn shut_down(mut self, has_fallback: bool) -> StoppedLoad<'a> {
         let stopped = self.stop_parts(has_fallback).await;
-        let (order, readers) = (self.save_access_order(), self.parts.learner.positions().readers());
+
+        let order = self.save_access_order();
+        let readers = self.parts.learner.positions().readers();
         let incomplete = self.progress().files.incomplete();
         let model_dir = self.load.placement.destination.model_dir().display().to_string();
-        let result = stopped.and_then(|end| Ok(end.map_or(Ok(()), |end| self.load.finish(end, &readers))?));
+
+        // The load is dropped in every case, before the wait for the access order and before the other parts.
+        let result = match stopped {
+            Ok(Some(end)) => self.load.finish(end, &readers).map_err(Error::from),
+            Ok(None) => {
+                drop(self.load);
+                Ok(())
+            }
+            Err(error) => {
+                drop(self.load);
+                Err(error)
+            }
+        };
         report_order(order).await;
 
         if incomplete > 0 {
@@ -63,7 +81,12 @@ impl<'a> AgentLoop<'a> {
                 "load stopped before all files were complete; start the agent again to continue it"
             );
         }
-        (self.refusal.map_or(result, |refusal| Err(refusal.into())), self.command, self.parts.signals)
+
+        let result = match self.refusal {
+            Some(refusal) => Err(refusal.into()),
+            None => result,
+        };
+        StoppedLoad { result, command: self.command, signals: self.parts.signals }
     }
 
     /// Stops all parts, and returns how the load ends, or `None` if the next agent continues it.
@@ -117,7 +140,12 @@ impl<'a> AgentLoop<'a> {
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
         self.finish_peers().await;
-        Ok(Some(if self.load.model.is_complete() {
+        Ok(Some(self.classify_end(shutdown, has_fallback)))
+    }
+
+    /// How a load ends that no other agent continues.
+    fn classify_end(&self, shutdown: Shutdown, has_fallback: bool) -> End {
+        if self.load.model.is_complete() {
             End::Complete
         } else if self.command.has_succeeded()
             && self.load.pending.refused().next().is_none()
@@ -130,13 +158,13 @@ impl<'a> AgentLoop<'a> {
             End::Fallback
         } else {
             End::Stopped
-        }))
+        }
     }
 
     /// Ends the load, and waits for the program, whose client fetches the rest. No load error stops that program.
     pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
         let is_running = !self.command.has_ended();
-        let (result, command, signals) = self.shut_down(is_running).await;
+        let StoppedLoad { result, command, signals } = self.shut_down(is_running).await;
         if let Err(error) = result {
             tracing::warn!(
                 event = "shutdown_failed",
@@ -241,7 +269,10 @@ impl<'a> AgentLoop<'a> {
         if let Some(protection) = protection {
             protection.shut_down(model);
         }
-        completed.iter().try_for_each(|file| model.publish(file.id()))?;
+
+        for file in &completed {
+            model.publish(file.id())?;
+        }
         if model.is_complete() {
             model.create_link();
         }

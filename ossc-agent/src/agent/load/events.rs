@@ -76,7 +76,9 @@ impl AgentLoop<'_> {
 
     pub(super) fn on_fetch(&mut self, event: Event) {
         if let Event::Failed(id, failure) = &event {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(*id)) {
+            if let Some(protection) = &self.parts.protection
+                && let Some(file) = self.load.model.file(*id)
+            {
                 protection.gate().fail(&**file, FetchError::ERRNO);
             }
             if failure.is_changed() && self.config.agent.on_change == OnChange::Restart {
@@ -88,7 +90,8 @@ impl AgentLoop<'_> {
                 return self.restart_soon();
             }
         }
-        let pending = self.load.pending.count();
+
+        let pending_before = self.load.pending.count();
         let completed = self.load.pending.on_event(event);
         self.view.set_refused_files(self.load.pending.refused());
 
@@ -97,8 +100,9 @@ impl AgentLoop<'_> {
         if let Some(protection) = &self.parts.protection {
             protection.release(&file);
         }
-        if self.load.pending.count() == pending {
-            // It was evicted, and is complete again.
+
+        if self.load.pending.count() == pending_before {
+            // The file was evicted, and is complete again.
             return self.place_files(&[file]);
         }
 
@@ -113,7 +117,9 @@ impl AgentLoop<'_> {
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
     fn check_comparison(&mut self) {
         for (id, error) in self.parts.comparison.take_failed() {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.load.model.file(id)) {
+            if let Some(protection) = &self.parts.protection
+                && let Some(file) = self.load.model.file(id)
+            {
                 protection.gate().fail(&**file, Errno::EIO);
             }
             if let Some(error) = error {
@@ -137,17 +143,17 @@ impl AgentLoop<'_> {
                 *protection = Some(started);
             }
             placement.take_back(file)?;
-            protection.as_ref().map_or(Ok(()), |protection| protection.hold(file))
+            match protection {
+                Some(protection) => protection.hold(file),
+                None => Ok(()),
+            }
         });
     }
 
     /// Starts a new keeper. After a failure, the loop calls this again at `next_keeper_at`.
     pub(super) fn replace_keeper(&mut self) {
-        if self
-            .parts
-            .protection
-            .as_mut()
-            .is_some_and(|protection| !protection.replace_keeper(&self.load.model))
+        if let Some(protection) = &mut self.parts.protection
+            && !protection.replace_keeper(&self.load.model)
         {
             self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
         }

@@ -107,8 +107,14 @@ impl FileLock {
         }
 
         state.files.insert(file.inode());
-        let result = state.lock.as_ref().map_or(Ok(false), |lock| add(lock, file.fd()));
-        result.inspect_err(|error| log_failure(error, file)).unwrap_or(false)
+        let Some(lock) = &state.lock else { return false };
+        match add(lock, file.fd()) {
+            Ok(is_readable) => is_readable,
+            Err(error) => {
+                log_failure(&error, file);
+                false
+            }
+        }
     }
 
     fn attach(&self) -> Option<KernelLock> {
@@ -195,7 +201,8 @@ impl FileLock {
         self.check_mappings();
         let mut state = lock(&self.state);
         state.readable.remove(&file.inode());
-        if let Some(lock) = state.lock.as_ref().filter(|_| state.files.contains(&file.inode()))
+        if let Some(lock) = &state.lock
+            && state.files.contains(&file.inode())
             && let Err(error) = lock.add_readable(file.fd())
         {
             log_failure(&error, file);
@@ -228,7 +235,10 @@ impl FileLock {
     }
 
     fn remove_from(&self, state: &mut LockedFiles) {
-        (state.files, state.readable, state.opened) = Default::default();
+        state.files = HashSet::new();
+        state.readable = HashSet::new();
+        state.opened = Vec::new();
+
         self.status.set(None);
         let Some(lock) = state.lock.take() else { return };
         match lock.remove() {
@@ -250,15 +260,27 @@ pub(super) fn remove_all(model_dir: &Path) {
 
 /// Removes all locks of this model directory except `own`, and the locks of other directories that protect nothing.
 fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
-    KernelLock::remove_others(model_dir, own).unwrap_or_else(|error| log_leftover(&error));
-    let Ok(mut leftovers) = Leftovers::remove_empty().inspect_err(log_leftover) else { return };
+    if let Err(error) = KernelLock::remove_others(model_dir, own) {
+        log_leftover(&error);
+    }
+
+    let mut leftovers = match Leftovers::remove_empty() {
+        Ok(leftovers) => leftovers,
+        Err(error) => return log_leftover(&error),
+    };
     log_removed(&mut leftovers);
-    if leftovers.needs_search() {
-        let search = privileges::spawn("ossc-locks", SEARCH, move || {
-            leftovers.remove_orphans(STATE_DIR, SEARCH_LIMIT).unwrap_or_else(|error| log_leftover(&error));
-            log_removed(&mut leftovers);
-        });
-        search.map_or_else(|error| log_leftover(&LockError::List(error)), drop);
+    if !leftovers.needs_search() {
+        return;
+    }
+
+    let search = privileges::spawn("ossc-locks", SEARCH, move || {
+        if let Err(error) = leftovers.remove_orphans(STATE_DIR, SEARCH_LIMIT) {
+            log_leftover(&error);
+        }
+        log_removed(&mut leftovers);
+    });
+    if let Err(error) = search {
+        log_leftover(&LockError::List(error));
     }
 }
 
@@ -275,7 +297,8 @@ fn log_leftover(error: &LockError) {
 }
 
 fn log_failure(error: &LockError, file: &File) {
-    let (file, error) = (file.name(), error_chain(error));
+    let file = file.name();
+    let error = error_chain(error);
     tracing::warn!(event = "kernel_lock_failed", %file, error, "kernel lock not changed for a file");
 }
 

@@ -45,8 +45,13 @@ impl ReadOnlyPrograms {
         let words = command_line(pid);
         let reads =
             file.extension().is_some_and(|extension| extension == VLLM_FILES) && is_vllm_server(&words);
-        let name = reads.then(|| ossc_order::command_name(&words)).flatten()?;
-        (!lock(&self.mapping).contains(&name)).then_some(name)
+        if !reads {
+            return None;
+        }
+
+        let name = ossc_order::command_name(&words)?;
+        let has_mapped = lock(&self.mapping).contains(&name);
+        if has_mapped { None } else { Some(name) }
     }
 
     /// Records that a program mapped a file.
@@ -74,15 +79,15 @@ impl ReadOnlyPrograms {
 
 /// Whether a command line is that of vLLM's server process.
 fn is_vllm_server(words: &[OsString]) -> bool {
-    let is = |word: Option<&OsString>, text: &str| word.is_some_and(|word| word == text);
-    let starts = |(at, word): (usize, &OsString)| {
-        let next = words.get(at + 1);
-        Path::new(word).file_name().is_some_and(|name| name == "vllm") && is(next, "serve")
-            || word == "-m" && is(next, VLLM_MODULE)
+    let starts_server = |(index, word): (usize, &OsString)| {
+        let is_followed_by = |text: &str| words.get(index + 1).is_some_and(|next| next == text);
+        let is_vllm = Path::new(word).file_name().is_some_and(|name| name == "vllm");
+        (is_vllm && is_followed_by("serve")) || (word == "-m" && is_followed_by(VLLM_MODULE))
     };
-    let title = words.first().is_some_and(|title| title.to_string_lossy().starts_with(VLLM_TITLE));
+    let has_title = words.first().is_some_and(|title| title.to_string_lossy().starts_with(VLLM_TITLE));
+
     // The program may follow an interpreter and its options.
-    title || words.iter().enumerate().any(starts)
+    has_title || words.iter().enumerate().any(starts_server)
 }
 
 #[cfg(test)]

@@ -77,10 +77,12 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
 
     let is_model = program.split_once('/').is_some_and(|(owner, _)| !Path::new(owner).exists())
         && ossc_config::is_repository(program);
-    if is_model || program.contains("://") && !program.contains(' ') {
+    if is_model || (program.contains("://") && !program.contains(' ')) {
         let url = if is_model { format!("hf://{program}") } else { program.clone() };
         words.splice(at..=at, ["--from".into(), url.into()]);
-        words.extend((words.len() == at + 2).then(|| "PROGRAM".into()));
+        if words.len() == at + 2 {
+            words.push("PROGRAM".into());
+        }
         print_message(format_args!("to name the model: ossc-agent {}", shell_words(&words)));
     } else if program.split_once(' ').is_some_and(|(first, _)| !first.contains(['/', '='])) {
         words.splice(at..=at, program.split_whitespace().map(OsString::from));
@@ -100,13 +102,19 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
 /// The words as a shell reads them back, without secrets.
 fn shell_words(words: &[OsString]) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
-    let mut is_secret = false;
-    let quote = |word: &OsString| match without_secret(&word.to_string_lossy()) {
-        word if std::mem::replace(&mut is_secret, word.starts_with('-') && is_secret_name(&word)) => {
+    let mut follows_secret_option = false;
+    let quote = |word: &OsString| {
+        let word = without_secret(&word.to_string_lossy());
+        let is_secret_value = follows_secret_option;
+        follows_secret_option = word.starts_with('-') && is_secret_name(&word);
+
+        if is_secret_value {
             "...".to_owned()
+        } else if !word.is_empty() && word.chars().all(is_plain) {
+            word
+        } else {
+            format!("'{}'", word.replace('\'', r"'\''"))
         }
-        word if !word.is_empty() && word.chars().all(is_plain) => word,
-        word => format!("'{}'", word.replace('\'', r"'\''")),
     };
     words.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
