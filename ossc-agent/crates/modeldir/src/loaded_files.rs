@@ -1,4 +1,4 @@
-//! Lists the complete files of a model directory, and how each relates to a planned load.
+//! Lists the complete files that a load may replace or remove.
 //!
 //! Callers use this before a start, to learn which files it may replace or remove. `scope` decides which files belong
 //! to the same model.
