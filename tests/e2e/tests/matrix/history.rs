@@ -58,7 +58,7 @@ impl Play<'_> {
                 self.node.cool_slow_disk()?;
                 let mut start = Start::begin(self.node, cell)?;
                 self.serve(&mut start, One)?;
-                self.oracle.note(self.oracle.logged(&start, "on a disk that is slower than the network"));
+                self.oracle.note(self.oracle.logged(&start, "the disk has are downloaded again"));
                 self.finish(start, One)?;
                 source.take_sent()?;
                 self.node.warm_disk()?;
