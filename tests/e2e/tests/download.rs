@@ -325,9 +325,6 @@ fn a_download_ends_when_no_byte_arrives() -> anyhow::Result<()> {
     expect(&output, MISSING)?;
     let log = String::from_utf8_lossy(&output.stderr);
     let last_line = log.lines().last().unwrap_or_default();
-    ensure!(
-        last_line.contains("no byte has arrived for 2 s") && last_line.contains("InternalError"),
-        "{log}"
-    );
+    ensure!(last_line.contains("no data received for 2 s") && last_line.contains("InternalError"), "{log}");
     Ok(())
 }

@@ -126,7 +126,7 @@ fn a_silent_hub_does_not_keep_the_program_from_starting_slow() -> anyhow::Result
     machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
     let ended = machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?;
     ended.expect_status(7)?;
-    ended.expect_event(WAY_CHOSEN, &["alone", "has not listed"])
+    ended.expect_event(WAY_CHOSEN, &["alone", "timed out after"])
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub(super) async fn exclude_unread(
             event = "unread_files_skipped",
             files,
             %bytes,
-            "left out files that the command may not read; to load them, name the files with --include"
+            "skipped files that the command may not read; hint: to load them, name the files with --include"
         );
     }
     Ok(())
@@ -81,7 +81,7 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
             chosen = gguf::without_part(&chosen),
             files,
             %bytes,
-            "left out other quantizations; to load one of them, name it with --include"
+            "skipped other quantizations; hint: to load one of them, name it with --include"
         );
     }
 }

@@ -232,7 +232,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
         if let Some(from) = copy() {
             let file = file.name();
             let bytes = ByteSize(object.size);
-            tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");
+            tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an identical local file");
         }
     }
 }

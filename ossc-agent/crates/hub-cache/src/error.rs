@@ -12,8 +12,9 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// Engines would not find the model of a hub by its name.
     #[error(
-        "cannot show the model in {}, the cache in which engines look for it; make the folder writable, name another with \
-         HF_HOME, or give --model-dir and start the engine with that path", path.display()
+        "cannot place the model in {}, the cache in which engines look for it; \
+         hint: make the folder writable, choose another with HF_HOME, or pass --model-dir and start the \
+         engine with that path", path.display()
     )]
     Folder { path: PathBuf, source: io::Error },
     /// The store refused a request or cannot be reached.

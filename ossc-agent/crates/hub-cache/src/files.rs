@@ -486,7 +486,7 @@ impl HubFiles {
                 tracing::debug!(
                     event = "hub_cache_not_updated",
                     error = error_chain(&error),
-                    "cannot write in the cache"
+                    "cannot write to the cache"
                 );
             }
             updated => updated?,
@@ -513,7 +513,8 @@ impl HubFiles {
                     event = "edited_file_kept",
                     file = %object.name,
                     real_path = %path.canonicalize().unwrap_or(path).display(),
-                    "file has another size than on the hub; it stays as it is. To load it again, remove its real path"
+                    "keeping a file whose size differs from the hub's; \
+                     hint: to load it again, remove its real path"
                 );
             }
         }
@@ -523,7 +524,7 @@ impl HubFiles {
                 event = "downloaded_files_used",
                 files = downloaded.len(),
                 bytes = %ByteSize(ossc_base::total_size(downloaded)),
-                "files that the cache has already are used as they are"
+                "using files that are already in the cache"
             );
         }
     }

@@ -79,8 +79,8 @@ impl Folder {
             && !may_write(user, &folder.file.metadata()?)
         {
             return Err(io::Error::other(format!(
-                "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
-                 cache",
+                "the path leads to {}, where its user ({user}) may not write; \
+                 hint: make that user the folder's owner, or choose another cache",
                 fs::read_link(folder.path())?.display()
             )));
         }

@@ -89,13 +89,13 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
                     event = "partial_file_resumed",
                     file = %name,
                     bytes = %ByteSize(bytes),
-                    "continuing a download of the hub's client"
+                    "resuming a download that the hub's client started"
                 ),
                 Err(error) => tracing::info!(
                     event = "partial_file_ignored",
                     file = %name,
                     %error,
-                    "cannot continue a download of the hub's client; fetching the whole file"
+                    "cannot resume a download that the hub's client started; fetching the whole file"
                 ),
             }
         }
@@ -172,7 +172,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
                     event = "partial_file_not_written",
                     file = %file.name(),
                     %error,
-                    "cannot give the beginning of a file to the hub's client"
+                    "cannot hand a partial file over to the hub's client"
                 ),
             }
         }
@@ -246,7 +246,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     let earlier = open(&folder, &name);
     let earlier_length = match &earlier {
         Some(partial) if !is_idle(partial, BlobLock::NotHeld) => {
-            return Err(io::Error::other("a client writes it"));
+            return Err(io::Error::other("a client is writing it"));
         }
         Some(partial) => valid_length(partial, layout.size())?,
         None => 0,

@@ -401,7 +401,7 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
             event = "hub_cache_not_cleaned",
             folder = %cache.folder.display(),
             error = error_chain(&error),
-            "cannot clean the cache of the hub's clients; the next load does it"
+            "cannot clean the hub's cache; the next load retries"
         );
     }
 }

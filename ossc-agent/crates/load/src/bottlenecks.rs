@@ -76,8 +76,10 @@ fn of_disk(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck> {
     if let Some(&largest) = missing.iter().max()
         && largest >= LARGE.max(total / FILES_FOR_LINK)
     {
-        let seen =
-            format!("one file needs {}, and a file on a disk takes only 1 to 3 GB/s", ByteSize(largest));
+        let seen = format!(
+            "one file needs {}, and a single file is written to a disk at only 1 to 3 GB/s",
+            ByteSize(largest)
+        );
         found.push((seen, IN_MEMORY));
     }
     found

@@ -148,7 +148,7 @@ impl Destination {
             tracing::warn!(
                 event = "model_dir_not_given",
                 error = error_chain(&error),
-                "the files stay root's; the next load with sudo gives them to their user"
+                "the files remain owned by root; the next load with sudo changes their owner to the user"
             );
         }
     }
@@ -171,7 +171,7 @@ impl Destination {
                 tracing::warn!(
                     event = "reference_not_restored",
                     error = error_chain(&error),
-                    "the branch in the cache names a snapshot without files; a client that is online completes it"
+                    "the cached branch points to a snapshot without files; an online client will complete it"
                 );
             }
             self.release(None);

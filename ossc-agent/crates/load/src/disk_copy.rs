@@ -29,11 +29,12 @@ pub enum NoCopy {
     #[error("gets no copy")]
     Declined,
     /// The kubelet counts that layer against `ephemeral-storage`, and a restart of the container empties it.
-    #[error("gets no copy in the pod's writable layer; mount a volume there for one")]
+    #[error("gets no copy in the pod's writable layer; hint: mount a volume there to keep a copy")]
     WritableLayer,
     /// It would take the reserve.
     #[error(
-        "has no room for a copy that leaves {RESERVE_PERCENT} % of the disk free; --disk-copy on uses that space"
+        "has no room for a copy that leaves {RESERVE_PERCENT} % of the disk free; \
+         hint: use --disk-copy on to fill that space too"
     )]
     Reserve,
     /// It does not fit.

@@ -86,7 +86,7 @@ pub async fn download<O: DownloadObserver>(
                     Err(Error::Overtaken { .. }) if restarts < MAX_RESTARTS => {
                         tracing::info!(
                             event = "download_overtaken",
-                            "another node loads into this directory; comparing its files"
+                            "another node is loading into this directory; comparing its files"
                         );
                         restarts += 1;
                         continue;

@@ -15,10 +15,10 @@ pub enum Error {
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),
     /// The source is too slow for a program that waits.
-    #[error("the source has not listed {url} within {seconds} s")]
+    #[error("listing {url} timed out after {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
     /// An operator cancelled the load before its files were laid out.
-    #[error("the load was cancelled; start again to continue it")]
+    #[error("the load was cancelled; hint: start again to resume it")]
     Cancelled,
     /// The disk ran out of room for the copy of a model in memory.
     #[error("{} {reason}", model_dir.display())]
@@ -28,47 +28,54 @@ pub enum Error {
     ModelDir(#[from] ossc_modeldir::Error),
     /// Some files cannot be loaded, so a load with `--exit-when-complete` cannot be completed.
     #[error(
-        "cannot complete the load: {missing} of {all} files cannot be loaded: {files}; {advice} (the files loaded so far are kept)"
+        "cannot complete the load: {missing} of {all} files cannot be loaded: {files}; \
+         hint: {advice} (the files loaded so far are kept)"
     )]
     Missing { missing: usize, all: usize, files: String, advice: &'static str },
     /// The files of the source are loaded, but are not a whole checkpoint.
     #[error(
-        "{url} is not a whole model: {missing}; start again when the upload has ended, or leave that file out with --exclude (the \
-         files loaded so far are kept)"
+        "{url} is not a whole model: {missing}; \
+         hint: start again when the upload has finished, or skip that file with --exclude (the files \
+         loaded so far are kept)"
     )]
     MissingShards { url: String, missing: String },
     /// The source is provably not a whole model, so it must not replace the loaded one. Callers must not fall back to
     /// another way of loading.
     #[error(
-        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or add \
-         --force-update to replace them in any case", model_dir.display()
+        "{url} is not a whole model: {missing}; the files in {} are unchanged; \
+         hint: start again when the upload has finished, or add --force-update to replace them anyway", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// The source has another version than the one that a program was given.
-    #[error("{url} has changed since this start began; start again to get the new version")]
+    #[error("{url} changed during startup; hint: start again to load the new version")]
     VersionChanged { url: String },
     /// The source of a volume has other objects than those that its pods were given.
-    #[error("{url} has changed since its load began; delete the pod, and the next one gets the new version")]
+    #[error(
+        "{url} has changed since its load began; hint: delete the pod, and the next one loads the new version"
+    )]
     VolumeChanged { url: String },
     /// A running agent has other weights in the directory than the source.
     #[error(
-        "another ossc-agent serves another model or an earlier version of {url} in {}; stop that process first, or give another --model-dir",
+        "another ossc-agent serves another model or an earlier version of {url} in {}; \
+         hint: stop that process first, or use a different --model-dir",
         model_dir.display()
     )]
     ServedVersionOutdated { url: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
-        "the last load into {0}, with sudo or by another user, may be incomplete, and its state is closed to this user; `ossc-agent run --sudo` continues it, and `sudo ossc-agent hide {0}` releases any locked files",
+        "the last load into {0}, with sudo or by another user, may be incomplete, and this user cannot \
+         access its state; hint: `ossc-agent run --sudo` resumes it, and `sudo ossc-agent hide {0}` \
+         releases any locked files",
         model_dir.display()
     )]
     AbandonedLoad { model_dir: PathBuf },
     /// The locks of a shared file system do not keep the loads of two nodes apart.
-    #[error("another node replaced files in {}; try again when its load is complete", model_dir.display())]
+    #[error("another node replaced files in {}; hint: try again when its load is complete", model_dir.display())]
     Overtaken { model_dir: PathBuf },
     /// The state directory is closed until the other user's load is complete.
     #[error(
-        "another user is loading into {}, whose state is closed to this user until that load is complete; start again then, or use \
-         another directory", model_dir.display()
+        "another user is loading into {}, and this user cannot access its state until that load is \
+         complete; hint: start again then, or use another directory", model_dir.display()
     )]
     LoadOfOtherUser { model_dir: PathBuf },
     /// The state directory is another user's.
@@ -76,38 +83,41 @@ pub enum Error {
     OfOtherUser { model_dir: PathBuf, cause: &'static str },
     /// An offline start needs an earlier load.
     #[error(
-        "cannot start offline: {} has no complete copy of this model from an earlier load; start without --offline",
+        "cannot start offline: {} has no complete copy of this model from an earlier load; \
+         hint: start without --offline",
         model_dir.display()
     )]
     NothingRecorded { model_dir: PathBuf },
     /// An offline agent needs complete files.
     #[error(
-        "cannot start offline: {incomplete} of the {files} files in {} are incomplete, so their readers would wait; \
-         start without --offline", model_dir.display()
+        "cannot start offline: {incomplete} of the {files} files in {} are incomplete, so their readers \
+         would wait; hint: start without --offline", model_dir.display()
     )]
     IncompleteOffline { incomplete: usize, files: usize, model_dir: PathBuf },
     /// An offline program would get a part of the model.
     #[error(
-        "{} lacks {missing} of the {files} files of the model, such as {name}; start without --offline to load them",
+        "{} lacks {missing} of the {files} files of the model, such as {name}; \
+         hint: start without --offline to load them",
         model_dir.display()
     )]
     MissingOffline { model_dir: PathBuf, name: String, missing: usize, files: usize },
     /// The settings ask for a model in memory that is too large.
     #[error(
-        "not enough memory for the model: {} needed, {} free on this machine and within the limit of this cgroup; raise that limit, leave \
-         out objects (--exclude), or load to the disk (ossc-agent run --on-disk)", ByteSize(*need), ByteSize(*have)
+        "not enough memory for the model: {} needed, {} free on this machine and within the limit of this \
+         cgroup; hint: raise that limit, skip objects (--exclude), or load to the disk (ossc-agent run \
+         --on-disk)", ByteSize(*need), ByteSize(*have)
     )]
     NotEnoughMemory { need: u64, have: u64 },
     /// The model directory is on a tmpfs that is larger than the memory of this process.
     #[error(
-        "the model's folder is in memory (tmpfs) and needs {}, but only {} are free on this machine and within the limit of this container or \
-         cgroup; raise that limit, or use a folder on a disk", ByteSize(*need), ByteSize(*have)
+        "the model's folder is in memory (tmpfs) and needs {}, but only {} are free on this machine and \
+         within the limit of this container or cgroup; hint: raise that limit, or use a folder on a disk", ByteSize(*need), ByteSize(*have)
     )]
     TmpfsBeyondLimit { need: u64, have: u64 },
     /// The agent keeps a descriptor open for each file.
     #[error(
-        "cannot open the {files} files of the model: this process may open only {limit} descriptors; raise the \
-         limit (ulimit -n, or LimitNOFILE= in the unit)"
+        "cannot open the {files} files of the model: this process may open only {limit} descriptors; \
+         hint: raise the limit (ulimit -n, or LimitNOFILE= in the unit)"
     )]
     TooManyFiles { files: usize, limit: u64 },
     /// Engines would not find the model of a hub by its name.

@@ -47,7 +47,7 @@ pub(crate) async fn lay_out(
     }
 
     let limit = ossc_sys::process::raise_nofile_limit()
-        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+        .map_err(ossc_sys::Error::context("raise the open file limit"))?;
     let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size, false) <= limit;
     let in_memory =
         start.in_memory && required_descriptors(&listing.objects, spec.files.block_size, true) <= limit;
@@ -261,7 +261,8 @@ fn start_peers(
     if !has_descriptors && spec.peers.is_some() {
         tracing::warn!(
             event = "peers_unavailable",
-            "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
+            "downloading without peers, which need a descriptor for each file; \
+             hint: raise the limit (ulimit -n)"
         );
     }
     if options.peers == PeerUse::Off || !has_descriptors {
@@ -296,7 +297,7 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
 
     for (seen, advice) in bottlenecks::find(spec, directory, &missing, false) {
-        tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
+        tracing::warn!(event = "bottleneck_expected", "{seen}; hint: {advice}");
     }
 }
 
@@ -352,7 +353,7 @@ fn log_report(report: &OpenReport, started: Instant) {
             event = "update_started",
             replaced,
             removed = ossc_origin::summarize_names(removed, removed.len()),
-            "the loaded model differs from its source, and is updated"
+            "the loaded model differs from its source; updating it"
         );
     }
 
@@ -366,7 +367,7 @@ fn log_report(report: &OpenReport, started: Instant) {
         tracing::warn!(
             event = "edited_file_kept",
             file = %name,
-            "file was edited since it was loaded; it stays as it is"
+            "keeping a file that was edited since it was loaded"
         );
     }
 }
@@ -384,7 +385,8 @@ fn log_other_models(files: &[OtherFile]) {
         tracing::warn!(
             event = "other_file_kept",
             file = ossc_origin::summarize_names(&weights, weights.len()),
-            "the directory also has the model of {}, which stays; if that is an earlier version, remove its files, or engines may read them",
+            "the directory also contains the model from {}, which is kept; \
+             hint: if that is an earlier version, remove its files, or engines may read them",
             url.unwrap_or("another URL")
         );
     }

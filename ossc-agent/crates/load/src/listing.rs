@@ -64,7 +64,8 @@ impl Listing {
         if is_chosen && self.hub.is_none() && has_weights(&self.excluded) && !has_weights(&self.objects) {
             tracing::warn!(
                 event = "all_weights_skipped",
-                "all weights of {} are in folders that engines do not read; add such a folder to the URL, or use --include '*'",
+                "all weights of {} are in folders that engines do not read; \
+                 hint: add such a folder to the URL, or use --include '*'",
                 spec.url()
             );
         }

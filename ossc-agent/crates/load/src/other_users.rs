@@ -95,7 +95,7 @@ pub(super) async fn wait_for_other_download(
     tracing::warn!(
         event = "other_download_awaited",
         model_dir = %model_dir.display(),
-        "another ossc-agent is loading into this directory; waiting for its end"
+        "another ossc-agent is loading into this directory; waiting for it to finish"
     );
     while has_other_download().await {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -116,13 +116,14 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
             if !geteuid().is_root() && owner_of(&path).is_some_and(|owner| owner != geteuid()) =>
         {
             let cause = if UsageLock::is_held(model_dir) {
-                "another ossc-agent serves it, with sudo or as another user; restart that process"
+                "another ossc-agent serves it, with sudo or as another user; hint: restart that process"
             } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
-                "this user may not write in it; ask its owner to update it"
+                "this user may not write in it; hint: ask its owner to update it"
             } else if owner_of(&path).is_some_and(Uid::is_root) {
-                "root has loaded it; update it with sudo"
+                "root loaded it; hint: update it with sudo"
             } else {
-                "another user has loaded it; ask that user to update it or to share it with your group (chgrp -R, chmod -R g+rwX, chmod g+s)"
+                "another user loaded it; hint: ask that user to update it or to share it with your group \
+                 (chgrp -R, chmod -R g+rwX, chmod g+s)"
             };
             Error::OfOtherUser { model_dir: model_dir.to_owned(), cause }
         }

@@ -134,7 +134,7 @@ impl PendingFiles {
         if self.last_activity.1.elapsed() >= timeout {
             let seconds = timeout.as_secs();
             let cause = failure.cause;
-            let why = format!("no byte has arrived for {seconds} s (--reader-timeout): {cause}");
+            let why = format!("no data received for {seconds} s (--reader-timeout): {cause}");
             for file in &self.incomplete {
                 self.refused.entry(*file).or_insert_with(|| why.clone());
             }
@@ -154,7 +154,7 @@ impl PendingFiles {
     /// If a write has failed, or all files are given up.
     pub fn check(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) -> Result<()> {
         if let Some(source) = fetcher.write_error() {
-            return Err(ossc_modeldir::Error::io("write into", self.model.model_dir())(source).into());
+            return Err(ossc_modeldir::Error::io("write to", self.model.model_dir())(source).into());
         }
         self.give_up_if_idle(fetcher, timeouts);
         self.completion_error().map_or(Ok(()), Err)
@@ -185,7 +185,7 @@ impl PendingFiles {
         let advice = if missing.any(|file| is_essential(file.name(), file.size())) {
             "fix the cause if it persists, and start again"
         } else {
-            "fix the cause or leave them out with --exclude, and start again"
+            "fix the cause or skip them with --exclude, and start again"
         };
         Some(Error::Missing {
             advice,

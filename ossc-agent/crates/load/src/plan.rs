@@ -424,16 +424,17 @@ impl<'a> Planner<'a> {
             // The other agent may have credentials or a route that this process lacks.
             Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
                 event = "recorded_model_used",
-                "using the model that is already loaded, without a comparison with its source: {error}"
+                "using the model that is already loaded, without comparing it with its source: {error}"
             ),
             Basis::Pinned if spec.volume.is_some() => tracing::warn!(
                 event = "recorded_version_kept",
                 reason = error,
-                "continuing with the version that the pods have"
+                "continuing with the version that the pods are using"
             ),
             Basis::Pinned if spec.hub_client() == HubClient::Offline => tracing::warn!(
                 event = "cached_version_kept",
-                "the program reads the cache without asking the hub, which has a newer version; `ossc-agent download {}` loads it",
+                "the program reads the cache without asking the hub, which has a newer version; \
+                 hint: run `ossc-agent download {}` to load it",
                 spec.url()
             ),
             Basis::Outage
@@ -443,7 +444,8 @@ impl<'a> Planner<'a> {
                 tracing::warn!(
                     event = "recorded_model_used",
                     error,
-                    "cannot list the source; using the complete model of an earlier load. Start again to load a newer one"
+                    "cannot list the source; using the complete model of an earlier load; \
+                     hint: start again to load a newer one"
                 );
             }
             Basis::Outage => {

@@ -27,7 +27,8 @@ impl Destination {
             tracing::warn!(
                 event = "update_readers_not_saved",
                 error = error_chain(&error),
-                "cannot record the programs that read the update; stop them if it fails, or they may read two versions"
+                "cannot record the programs that read the update; \
+                 hint: stop them if the update fails, or they may read two versions"
             );
         }
     }
@@ -106,8 +107,9 @@ fn log_reader(pid: u32) {
     tracing::warn!(
         event = "earlier_version_hidden",
         pid = (pid != UNKNOWN_PID).then_some(pid),
-        "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop that program \
-         and start with --offline to return to the earlier version"
+        "the update is incomplete, and a running program has read a part of it; \
+         hint: start again to complete the update, or stop that program and start with --offline to return \
+         to the earlier version"
     );
 }
 
@@ -117,7 +119,7 @@ fn log_failure(result: Result<(), ossc_modeldir::Error>) {
         Err(error) => tracing::warn!(
             event = "earlier_version_not_restored",
             error = error_chain(&error),
-            "cannot show the earlier version; start again to complete the update"
+            "cannot restore the earlier version; hint: start again to complete the update"
         ),
     }
 }

@@ -130,7 +130,8 @@ impl ShardCheck {
             tracing::warn!(
                 event = "other_file_kept",
                 file = single,
-                "file is not from this source, and transformers reads it instead of the shards; remove it if it is outdated"
+                "file is not from this source, and transformers reads it instead of the shards; \
+                 hint: remove it if it is outdated"
             );
         }
     }
@@ -179,8 +180,7 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
         return None;
     }
 
-    let description =
-        format!("{index} names shards that are absent: {}", summarize_names(&missing, missing.len()));
+    let description = format!("{index} lists missing shards: {}", summarize_names(&missing, missing.len()));
     let has_weights =
         names.iter().any(|name| split_folder(name).0 == split_folder(index).0 && is_weights(name, 0));
     Some(Gap {

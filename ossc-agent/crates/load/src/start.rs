@@ -69,7 +69,8 @@ pub async fn start<R: Readers>(
     {
         tracing::warn!(
             event = "memory_suggested",
-            "the model fits into the free memory, but the program may need that itself; --in-memory loads the model there"
+            "the model fits into the free memory, but the program may need that memory itself; \
+             hint: use --in-memory to load the model into memory anyway"
         );
     }
     let layout = laid_out?;
@@ -174,7 +175,7 @@ fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) ->
         tracing::error!(
             event = "offline_file_incomplete",
             file = %file.name(),
-            "file is incomplete, so the load cannot start offline; start without --offline"
+            "file is incomplete, so the load cannot start offline; hint: start without --offline"
         );
     }
 

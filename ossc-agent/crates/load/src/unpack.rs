@@ -228,8 +228,9 @@ impl Unpacker<'_> {
         } else {
             tracing::warn!(
                 event = "layers_unpacking",
-                "downloading and unpacking {bytes} of {url} before programs can read the model; they start at once if the files \
-                 are pushed one by one, with `oras push HOST/NAME:TAG FILE...` or modctl, to a registry whose storage has TLS"
+                "downloading and unpacking {bytes} of {url} before programs can read the model; \
+                 hint: to let programs start at once, push the files one by one, with `oras push \
+                 HOST/NAME:TAG FILE...` or modctl, to a registry whose storage uses TLS"
             );
         }
     }
@@ -266,7 +267,7 @@ fn unpack_layer(
         let reason = match unpacked {
             Err(Fault::Local(error)) => return Err(error.into()),
             Err(Fault::Invalid(reason)) => reason,
-            Ok(_) if !has_digest => "its bytes do not have its SHA-256".to_owned(),
+            Ok(_) if !has_digest => "its bytes do not match its SHA-256".to_owned(),
             Ok((entries, unpacked)) => {
                 let index = serde_json::to_vec(&entries).unwrap_or_default();
                 files.keep_layer(&layer.id, &index, unpacked)?;

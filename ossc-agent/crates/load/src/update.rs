@@ -200,7 +200,8 @@ pub(crate) async fn check(
         tracing::warn!(
             event = "excluded_file_outdated",
             file = ossc_origin::summarize_names(&outdated, outdated.len()),
-            "file is left out of this load, and stays at its earlier version; load or remove it, or engines may read two versions"
+            "file is excluded from this load, and stays at its earlier version; \
+             hint: load or remove it, or engines may read two versions"
         );
     }
     Ok(())

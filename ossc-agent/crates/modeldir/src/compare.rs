@@ -372,14 +372,14 @@ impl UnidentifiedFile {
         }
 
         CompareOutcome::Foreign(match object {
-            Some(object) if object.size != entry.stat.size => "a file of another size than the object",
+            Some(object) if object.size != entry.stat.size => "a file whose size differs from the object's",
             Some(object) if object.digest.is_none() => {
                 "a file of unknown contents (the source has no checksum to compare with)"
             }
             Some(Object { digest: Some(digest), .. }) if digest.certainty() == Certainty::Guessed => {
                 "a file of unknown contents (the store does not report the sizes of the object's parts)"
             }
-            _ => "a file with other bytes than the object",
+            _ => "a file whose contents differ from the object's",
         })
     }
 }

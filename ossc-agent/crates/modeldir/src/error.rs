@@ -18,34 +18,34 @@ pub enum Error {
     /// An object's name cannot be a file below the model directory.
     #[error(
         "object {key:?} cannot be a file below the model directory: {problem}; \
-         rename the object, or choose a path without it"
+         hint: rename the object, or choose a path without it"
     )]
     InvalidName { key: String, problem: InvalidObjectName },
     /// Two objects have the same name, or one is a file where the other needs a directory.
     #[error(
-        "objects {first:?} and {second:?} conflict: both have the same path on this file system, or one is a file where the other \
-         needs a directory; rename one of them"
+        "objects {first:?} and {second:?} conflict: both have the same path on this file system, or one is \
+         a file where the other needs a directory; hint: rename one of them"
     )]
     Conflict { first: String, second: String },
     /// An object has more bytes than a file can have.
-    #[error("object {key:?} is too large for a file: {size} bytes; leave it out (--exclude)")]
+    #[error("object {key:?} is too large for a file: {size} bytes; hint: skip it with --exclude")]
     TooLarge { key: String, size: u64 },
     /// `ModelFiles` does not support the file system.
     #[error(
         "model directory {path:?} is on {found}, which ossc does not support; \
-         use a directory on ext4, xfs, btrfs or tmpfs"
+         hint: use a directory on ext4, xfs, btrfs or tmpfs"
     )]
     UnsupportedFileSystem { path: PathBuf, found: &'static str },
     /// The server of a FUSE mount has exited.
     #[error(
-        "the model directory {path:?} is a FUSE mount whose server (ossfs, s3fs or rclone, for example) has ended; \
-         unmount it: umount -l {}", path.display()
+        "the model directory {path:?} is a FUSE mount whose server (ossfs, s3fs or rclone, for example) \
+         has exited; hint: unmount it: umount -l {}", path.display()
     )]
     DeadMount { path: PathBuf },
     /// The missing bytes do not fit.
     #[error(
-        "not enough space for the model in {path:?}: {}{} needed, {} free; remove other files, leave out objects \
-         (--exclude), or use another model directory", at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
+        "not enough space for the model in {path:?}: {}{} needed, {} free; \
+         hint: remove other files, skip objects (--exclude), or use another model directory", at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
     )]
     NoSpace {
         path: PathBuf,
@@ -57,9 +57,10 @@ pub enum Error {
     },
     /// The new version fits only in the space of files whose removal would not free it.
     #[error(
-        "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old version may not free {name:?}, \
-         which a program has open, which has a hard link or a clone, or which belongs to another user or to an image; stop that program, \
-         remove the old files, or free other space. The old version is unchanged", ByteSize(*need), ByteSize(*have)
+        "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old \
+         version may not free {name:?}, which is open in a program, has a hard link or a clone, or belongs \
+         to another user or to an image. The old version is unchanged; \
+         hint: stop that program, remove the old files, or free other space", ByteSize(*need), ByteSize(*have)
     )]
     SpaceInUse {
         path: PathBuf,
@@ -70,14 +71,15 @@ pub enum Error {
     },
     /// Another process fills the directory although this one has its lock.
     #[error(
-        "another process has replaced {path:?} while it was loaded; the lock of the model directory was removed, or does not reach that \
-         process. Start the load again when the other one has ended"
+        "another process replaced {path:?} during the load: the lock of the model directory was removed, \
+         or is not visible to that process; hint: start the load again when the other one has finished"
     )]
     Displaced { path: PathBuf },
     /// The missing bytes do not fit, and the files are in memory.
     #[error(
-        "not enough memory for the model in {path:?}: {}{} needed, {} free; leave out objects (--exclude), enlarge the \
-         tmpfs if the machine has more memory (mount -o remount,size=...), or load to a disk",
+        "not enough memory for the model in {path:?}: {}{} needed, {} free; \
+         hint: skip objects (--exclude), enlarge the tmpfs if the machine has more memory (mount -o \
+         remount,size=...), or load to a disk",
         at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
     )]
     NoMemory {
@@ -90,14 +92,15 @@ pub enum Error {
     },
     /// The file system has too few inodes left.
     #[error(
-        "not enough inodes for the model in {path:?}: {need} needed, {have} free; remove other files or use \
-         another model directory"
+        "not enough inodes for the model in {path:?}: {need} needed, {have} free; \
+         hint: remove other files or use another model directory"
     )]
     NoInodes { path: PathBuf, need: u64, have: u64 },
     /// Another agent has locked the model directory.
     #[error(
-        "model directory {path:?} is in use by another ossc-agent{}; to read the same model, start your program without \
-         ossc-agent; else stop the other process or use another model directory",
+        "model directory {path:?} is in use by another ossc-agent{}; \
+         hint: to read the same model, start your program without ossc-agent; otherwise stop the other \
+         process or use another model directory",
         pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
     )]
     Busy {
@@ -107,14 +110,14 @@ pub enum Error {
     },
     /// A foreign file, or an entry of another kind, has the path of a file or directory of the model.
     #[error(
-        "{path:?} is in the way of the model: it is {what}, which ossc-agent does not replace; move it away or use \
-         another model directory"
+        "{path:?} is in the way of the model: it is {what}, which ossc-agent does not replace; \
+         hint: move it away or use another model directory"
     )]
     PathOccupied { path: PathBuf, what: &'static str },
     /// Several such paths.
     #[error(
-        "{} paths are in the way of the model, and ossc-agent does not replace them: {}; move them away or use another \
-         model directory",
+        "{} paths are in the way of the model, and ossc-agent does not replace them: {}; \
+         hint: move them away or use another model directory",
         obstacles.len(), listed(obstacles)
     )]
     PathsOccupied {
@@ -123,21 +126,23 @@ pub enum Error {
     },
     /// Only an agent can continue this load before the keeper's deadline.
     #[error(
-        "the keeper of an agent that has ended holds readers in {path:?}; start that agent again, or wait for its --takeover-deadline"
+        "an agent has exited, and its keeper still holds readers in {path:?}; \
+         hint: start that agent again, or wait for its --takeover-deadline"
     )]
     HeldByKeeper { path: PathBuf },
     /// Another user could have prepared the state directory.
-    #[error("state directory {path:?} cannot be trusted: {problem}; remove it and start again")]
+    #[error("state directory {path:?} cannot be trusted: {problem}; hint: remove it and start again")]
     UntrustedStateDir { path: PathBuf, problem: &'static str },
     /// A member of a team has closed the state directory to the others.
     #[error(
-        "state directory {path:?} belongs to another member of the group (user {owner}), and the group may not write in it; ask that \
-         user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
+        "state directory {path:?} belongs to another member of the group (user {owner}), and the group may \
+         not write in it; hint: ask that user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
     )]
     StateDirNotShared { path: PathBuf, owner: u32 },
     /// A ready file is damaged, and there is no listing to replace it.
     #[error(
-        "ready file {path:?} is damaged, so the model cannot be started offline; start without --offline"
+        "ready file {path:?} is damaged, so the model cannot be started offline; \
+         hint: start without --offline"
     )]
     DamagedReadyFile { path: PathBuf },
     /// Bytes of the model could not be written.

@@ -75,7 +75,7 @@ pub enum InvalidReason {
     #[error("its ready file {path:?} cannot be used: {reason}")]
     DamagedReadyFile { path: PathBuf, reason: String },
     /// A file that no agent made has the name.
-    #[error("{path:?} is {what} that ossc-agent did not make")]
+    #[error("{path:?} is {what} that ossc-agent did not create")]
     ForeignFile { path: PathBuf, what: &'static str },
     /// The ready file exists, but its file does not.
     #[error("its file is gone")]
@@ -87,13 +87,13 @@ pub enum InvalidReason {
     #[error("its file has {found} bytes, not {expected}")]
     SizeMismatch { found: u64, expected: u64 },
     /// The modification time is not the object's.
-    #[error("its file was written to, or given another modification time, after it was loaded")]
+    #[error("its file was written to, or its modification time was changed, after it was loaded")]
     Modified,
     /// Recorded in another boot or mount, and not synced.
     #[error("its file was not synced to disk before the machine went down or the file system was unmounted")]
     Unsynced,
     /// See [`InspectedFile::mark_wrong`].
-    #[error("`verify --deep` has found wrong bytes in it")]
+    #[error("`verify --deep` found wrong bytes in it")]
     WrongBytes,
 }
 

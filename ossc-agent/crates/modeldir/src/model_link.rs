@@ -48,7 +48,8 @@ pub(crate) fn create_for(model_dir: &File) {
             event = "model_link_failed",
             model_dir = %name.display(),
             %error,
-            "cannot link the model directory below /run/ossc; programs that read the model through the link do not find it"
+            "cannot link the model directory below /run/ossc; programs that read the model through the \
+             link will not find it"
         );
     }
 }

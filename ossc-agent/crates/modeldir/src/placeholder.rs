@@ -71,7 +71,8 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
             event = "placeholder_failed",
             file = name.as_str(),
             %error,
-            "cannot put a link in place of a hidden file; programs that list the directory do not notice that it is missing"
+            "cannot create a placeholder link for a hidden file; programs that list the directory will not \
+             notice that it is missing"
         );
     }
 }

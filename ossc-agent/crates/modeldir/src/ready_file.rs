@@ -228,7 +228,7 @@ pub(super) enum RecordError {
     #[error("its checksum is wrong")]
     Checksum,
     /// The first line has another format.
-    #[error("its header is not one of ossc-agent")]
+    #[error("its header was not written by ossc-agent")]
     Header,
     /// Written by an agent with another version of the format.
     #[error("its version is not known to this ossc-agent")]

@@ -194,7 +194,7 @@ impl Directories {
                 event = "edited_file_renamed",
                 file = name.as_str(),
                 kept_as = leaf,
-                "file was changed since it was loaded; it is renamed, and the object is loaded in its place"
+                "file was changed since it was loaded; renaming it, and loading the object in its place"
             );
         } else {
             self.state.remove_data(&leaf)?;

@@ -139,7 +139,7 @@ impl LocalFiles {
                         file = name,
                         ?from,
                         bytes = %ByteSize(object.size),
-                        "copied an equal file of this machine"
+                        "copied an identical local file"
                     );
                     return;
                 }
@@ -149,7 +149,7 @@ impl LocalFiles {
                         file = name,
                         ?from,
                         %error,
-                        "cannot copy an equal file; fetching the object"
+                        "cannot copy an identical local file; fetching the object"
                     );
                 }
             }

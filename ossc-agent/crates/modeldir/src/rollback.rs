@@ -27,7 +27,7 @@ impl Drop for Rollback {
                 tracing::warn!(
                     event = "rollback_step_failed",
                     %error,
-                    "cannot undo a step of the failed start; a file or directory of it may remain"
+                    "cannot undo a step of the failed start; a file or directory may be left behind"
                 );
             }
         }

@@ -205,7 +205,7 @@ impl UnpackedFile<'_> {
     /// Appends the next bytes.
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         if let Some(file) = &mut self.file {
-            file.write_all(bytes).context("write into", self.files.directories.model.path())?;
+            file.write_all(bytes).context("write to", self.files.directories.model.path())?;
         }
 
         while !bytes.is_empty() {
@@ -232,13 +232,13 @@ impl UnpackedFile<'_> {
         let path = self.files.directories.model.path();
         if let Some(file) = self.file.take() {
             // A network file system reports a failed write when the file is closed.
-            nix::unistd::close(file).context("write into", path)?;
+            nix::unistd::close(file).context("write to", path)?;
             if crcs.len() > 1 {
                 let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
                 self.files
                     .create_part(&self.etag, Part::Checksums)?
                     .write_all(&bytes)
-                    .context("write into", path)?;
+                    .context("write to", path)?;
             }
         }
 

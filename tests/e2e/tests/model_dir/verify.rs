@@ -113,7 +113,7 @@ fn verify_detects_a_flipped_byte() -> anyhow::Result<()> {
     )?;
 
     // Following the advice repairs the file.
-    expect_output(&expect(&site, DIFFERENT, DIFFERENT)?, &["has found wrong bytes"])?;
+    expect_output(&expect(&site, DIFFERENT, DIFFERENT)?, &["found wrong bytes"])?;
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     expect(&site, 0, 0)?;
     site.verify_files()?;
@@ -139,7 +139,7 @@ fn verify_detects_modified_files() -> anyhow::Result<()> {
         &[
             "was written to",
             "bytes, not 25165923",
-            "did not make",
+            "did not create",
             "0 of 3",
             "\"notes\" is not part of the model",
         ],

@@ -308,7 +308,7 @@ fn a_disk_that_fills_during_the_load_ends_the_wait_of_the_program_slow() -> anyh
     ensure!(std::io::copy(&mut std::io::repeat(1), &mut ballast).is_err());
     stall.remove();
     let ended = running.wait()?;
-    let names_cause = |line: &str| line.contains("cannot write into") && line.contains("No space left");
+    let names_cause = |line: &str| line.contains("cannot write to") && line.contains("No space left");
     ensure!(ended.log_text().lines().any(names_cause), "{}", ended.log_text());
     Ok(())
 }

@@ -165,7 +165,7 @@ fn an_unfinished_checkpoint_holds_back_neither_a_first_load_nor_an_update() -> a
 
         for _ in 0..2 {
             let loaded = site.try_all_files("v2")?;
-            loaded.expect_only_model("shards that are absent")?;
+            loaded.expect_only_model("lists missing shards")?;
             ensure!(!loaded.log.contains("incomplete_update_skipped"), "{}", loaded.log);
         }
 

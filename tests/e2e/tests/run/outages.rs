@@ -54,7 +54,7 @@ fn start_outage(bytes: Option<u64>, options: &[&str]) -> anyhow::Result<(Machine
 fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::Result<()> {
     let (machine, running) = start_outage(None, &[])?;
     let end = running.log().wait_for("the end of the load", TIMEOUT, is_end)?;
-    ensure!(end.line().contains("no byte has arrived for 5 s"), "{}", end.line());
+    ensure!(end.line().contains("no data received for 5 s"), "{}", end.line());
     machine.site.origin().server().set_refusing(false)?;
     fs::write(machine.home().join("go"), "")?;
     expect_model(&machine, &running.wait()?)

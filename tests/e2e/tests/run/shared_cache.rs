@@ -160,6 +160,6 @@ fn a_download_whose_file_another_one_has_replaced_publishes_no_holes() -> anyhow
         target.verify_file(WEIGHT_BYTES)?;
     }
     first.expect_status(exit::LOCAL)?;
-    ensure!(first.log_text().contains("another process has replaced"), "{}", first.log_text());
+    ensure!(first.log_text().contains("another process replaced"), "{}", first.log_text());
     expect_completion(&machine, second)
 }

@@ -131,7 +131,7 @@ fn copies_of_other_tools_are_taken_over_and_fetched_again_when_verify_finds_them
         let small = site.targets().swap_remove(1);
         fs::write(small.path(), [0; 700])?;
         let (log, _) = download(site, exit::LOCAL)?;
-        ensure!(log.contains("a file with other bytes"), "{log}");
+        ensure!(log.contains("a file whose contents differ"), "{log}");
         fs::write(small.path(), contents)?;
         let (_, last_line) = download(site, exit::OK)?;
         ensure!(site.origin().bytes_sent() == 0 && !last_line.contains(UNVERIFIED), "{last_line}");

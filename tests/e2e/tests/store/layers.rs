@@ -340,12 +340,12 @@ fn a_bad_layer_is_refused_at_its_header_with_little_memory() -> anyhow::Result<(
         (promise(EntryType::Regular, "models/a.bin", 1 << 40, 0)?, exit::REFUSED, "more than the limit"),
         (promise(EntryType::Regular, "other/a.bin", 1 << 40, 0)?, exit::REFUSED, "more than the limit"),
         (promise(EntryType::Regular, "models/a.bin", 1 << 29, 0)?, exit::LOCAL, "at least 51"),
-        (promise(EntryType::Regular, "models/a.bin", 9000, 10)?, exit::REFUSED, "cut short"),
+        (promise(EntryType::Regular, "models/a.bin", 9000, 10)?, exit::REFUSED, "truncated"),
         (promise(EntryType::GNULongName, "././@LongLink", 1 << 33, 4 << 20)?, exit::REFUSED, "of headers"),
         (gzip(&[("models/../../outside", 1)])?, exit::REFUSED, "'..'"),
-        (gzip(&[("models/a.bin -> /etc/passwd", 0)])?, exit::REFUSED, "leaves the folder"),
-        (gzip(&[("models/d -> ../..", 0), ("models/d/outside", 1)])?, exit::REFUSED, "leaves the folder"),
-        (gzip(&[("etc/passwd", 1), ("models/a.bin == etc/passwd", 0)])?, exit::REFUSED, "leaves the folder"),
+        (gzip(&[("models/a.bin -> /etc/passwd", 0)])?, exit::REFUSED, "points outside"),
+        (gzip(&[("models/d -> ../..", 0), ("models/d/outside", 1)])?, exit::REFUSED, "points outside"),
+        (gzip(&[("etc/passwd", 1), ("models/a.bin == etc/passwd", 0)])?, exit::REFUSED, "points outside"),
     ] {
         let manifest = publish(&site, &[layer]);
         expect_failure(&site.bare(&url(&site)).arg(disk.path().join("model")), status, words)?;

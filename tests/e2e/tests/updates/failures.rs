@@ -44,7 +44,7 @@ fn the_old_version_gives_up_its_space_only_if_that_frees_it() -> anyhow::Result<
         let ended = start.run()?;
         ended.expect_status(exit::LOCAL)?;
         site.expect(&old)?;
-        ensure!(ended.log_text().contains("which a program has open"), "{}", ended.log_text());
+        ensure!(ended.log_text().contains("which is open in a program"), "{}", ended.log_text());
         Ok(())
     };
     fs::hard_link(dir.join(SINGLE), dir.join(".ossc/backup"))?;

@@ -138,8 +138,8 @@ fn each_proof_refuses_an_update_from_a_bucket_and_from_a_share() -> anyhow::Resu
         site.publish(&old)?;
         site.download().run()?.expect_status(exit::OK)?;
         for (half, words) in [
-            (without(&checkpoint("v2", 2), &[&shard(1, 2)]), "names shards that are absent"),
-            (without(&whole, &[&format!("vae/{SINGLE}")]), "names a component that is absent: vae/"),
+            (without(&checkpoint("v2", 2), &[&shard(1, 2)]), "lists missing shards"),
+            (without(&whole, &[&format!("vae/{SINGLE}")]), "lists a missing component: vae/"),
             (named("v2", "q-00001-of-00003.gguf q-00003-of-00003.gguf"), "one of 3 shards"),
             (with(&old, SINGLE, &pointer), "git lfs pull"),
             (with(&old, SINGLE, &safetensors), "model.safetensors is shorter than its header"),

@@ -38,7 +38,7 @@ fn each_entrance_keeps_another_model_of_the_same_bucket_and_names_it_once() -> a
         site.expect(&both(&llm, &embedding)).with_context(|| format!("way {way}"))?;
         second.expect_event("other_file_kept", &[llm_url.trim_end_matches('/')])?;
         let log = second.log_text();
-        ensure!(log.matches("also has the model of").count() == 1, "{log}");
+        ensure!(log.matches("also contains the model from").count() == 1, "{log}");
 
         // The first model is still whole for a start of its own.
         site.idle_log().clear();

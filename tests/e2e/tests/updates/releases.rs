@@ -73,7 +73,10 @@ fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) ->
         let refused = starts[0].run()?;
         refused.expect_status(exit::LOCAL)?;
         let message = refused.log_text();
-        ensure!(message.contains("is closed to this user") && !message.contains("killed"), "{message}");
+        ensure!(
+            message.contains("this user cannot access its state") && !message.contains("killed"),
+            "{message}"
+        );
         starts.rotate_left(1);
     }
     for start in starts {

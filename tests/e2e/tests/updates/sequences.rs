@@ -403,7 +403,7 @@ impl Sequence<'_> {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
                 (_, Some(exit::OK | exit::LOCAL))
-                    if log.contains("is closed to this user") || log.contains("root has loaded") =>
+                    if log.contains("this user cannot access its state") || log.contains("root loaded") =>
                 {
                     let is_kill = |line: &String| {
                         line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))

@@ -157,7 +157,7 @@ impl<'a, R: Reader> Repository<'a, R> {
             tracing::warn!(
                 event = "index_unusable",
                 file = path,
-                "the index is not valid, or larger than {}; the client of the hub fetches the files that it names",
+                "the index is invalid, or larger than {}; the hub's client fetches the files that it lists",
                 ByteSize(MAX_DOCUMENT_BYTES)
             );
         }

@@ -36,7 +36,8 @@ pub(super) async fn run(
             Err(error @ (Error::ModelDir(_) | Error::NoCopy { .. })) => tracing::warn!(
                 event = "disk_copy_failed",
                 error = error_chain(&error),
-                "cannot copy the model to the disk; it stays in memory, and the next start fetches the rest again"
+                "cannot copy the model to the disk; it stays in memory, and the next start downloads the \
+                 rest again"
             ),
             result => return result,
         }

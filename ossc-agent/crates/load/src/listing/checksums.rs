@@ -30,7 +30,8 @@ pub(crate) async fn add_checksums(
     tracing::info!(
         event = "checksums_requested",
         files = indices.len(),
-        "files exist already; asking the source for their checksums, or for their bytes if it has none"
+        "files already exist; requesting their checksums from the source, or their bytes if it has no \
+         checksums"
     );
 
     let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();

@@ -86,7 +86,7 @@ pub(super) fn unpack<'a>(
                 buffer.get_mut(..WRITE_BYTES.min(left.try_into().unwrap_or(usize::MAX))).unwrap_or_default();
             contents
                 .read_exact(piece)
-                .map_err(|error| Fault::Invalid(format!("{name} is damaged or cut short: {error}")))?;
+                .map_err(|error| Fault::Invalid(format!("{name} is damaged or truncated: {error}")))?;
             file.write(piece).map_err(Fault::Local)?;
             left -= piece.len() as u64;
         }
@@ -118,7 +118,7 @@ pub(super) fn unpack<'a>(
             let size = ByteSize(layer.object.size);
             let limit = ByteSize(limit);
             return Err(Fault::Invalid(format!(
-                "its {size} unpack to more than the limit of {limit}; push its files uncompressed"
+                "its {size} unpack to more than the limit of {limit}; hint: push its files uncompressed"
             )));
         }
 
@@ -146,7 +146,7 @@ pub(super) fn unpack<'a>(
         if entries.len() > MAX_ENTRIES || name_bytes > MAX_NAME_BYTES {
             let names = ByteSize(MAX_NAME_BYTES as u64);
             return Err(Fault::Invalid(format!(
-                "it has more than {MAX_ENTRIES} files, or {names} of their names"
+                "it has more than {MAX_ENTRIES} files, or more than {names} of file names"
             )));
         }
     }
@@ -204,7 +204,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     }
     if SparseFile::is_stand_in(name) {
         return Err(format!(
-            "{written} is a sparse file that has lost its map: pack the original file again"
+            "{written} is a sparse file that has lost its map; hint: pack the original file again"
         ));
     }
     validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
@@ -212,7 +212,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     let in_model = |target: &str| {
         let inside = normalize(target).and_then(|target| Some(target.strip_prefix(folder)?.to_owned()));
         inside.ok_or_else(|| {
-            format!("{written} is a link that leaves the folder of the model: pack the file itself")
+            format!("{written} is a link that points outside the model's folder; hint: pack the file itself")
         })
     };
 
@@ -259,10 +259,10 @@ mod tests {
             (T::Symlink, "models/d/a", "../b", "models/", r#"Symlink { name: "d/a", target: "b""#),
             (T::Symlink, "models/a", "/models/b", "models/", r#"target: "b""#),
             (T::Symlink, "bin/sh", "/bin/busybox", "models/", "None"),
-            (T::Symlink, "models/a", "../etc/passwd", "models/", "leaves the folder"),
-            (T::Symlink, "a", "/b", "", "leaves the folder"),
-            (T::Symlink, "a", "../b", "", "leaves the folder"),
-            (T::Link, "models/a", "etc/passwd", "models/", "leaves the folder"),
+            (T::Symlink, "models/a", "../etc/passwd", "models/", "points outside"),
+            (T::Symlink, "a", "/b", "", "points outside"),
+            (T::Symlink, "a", "../b", "", "points outside"),
+            (T::Link, "models/a", "etc/passwd", "models/", "points outside"),
             (T::Regular, "models/../a", "", "models/", "'..'"),
             (T::Regular, "models/GNUSparseFile.0/a", "", "models/", "lost its map"),
             (T::Fifo, "models/a", "", "models/", "special file"),

@@ -102,10 +102,10 @@ impl Update {
 
         for (name, bytes) in &self.contents {
             if bytes.starts_with(POINTER) {
-                return Some(format!("{name} is only a pointer of Git LFS, which `git lfs pull` resolves"));
+                return Some(format!("{name} is only a Git LFS pointer, which `git lfs pull` resolves"));
             }
             if let Some(component) = find_absent_component(name, bytes, &names) {
-                return Some(format!("{name} names a component that is absent: {component}"));
+                return Some(format!("{name} lists a missing component: {component}"));
             }
 
             // The index of an upload may come before its first shard, while the source still has the old ones.

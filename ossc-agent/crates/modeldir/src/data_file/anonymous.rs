@@ -183,7 +183,7 @@ impl File {
         hidden.copy_digests(self);
         match hidden.finalize()? {
             FinalizeOutcome::Verified | FinalizeOutcome::Unverified => hidden.flush_record(),
-            _ => Err(Error::io("copy", &self.path)(io::Error::other("the copy has another checksum"))),
+            _ => Err(Error::io("copy", &self.path)(io::Error::other("the copy has a different checksum"))),
         }
     }
 }

@@ -331,7 +331,8 @@ impl File {
             tracing::error!(
                 event = "lost_file_hide_failed",
                 %error,
-                "cannot hide a file whose bytes the disk lost; readers may get wrong bytes until the agent restarts"
+                "cannot hide a file whose bytes the disk lost; readers may read wrong bytes until the \
+                 agent restarts"
             );
         }
         self.try_write_record(disk);
@@ -423,7 +424,7 @@ impl File {
     /// Empties the journal, because its blocks are no longer ready. New blocks will be committed.
     pub(super) fn truncate_journal(&self) -> Result<()> {
         if let Some(journal) = &*ignore_poison(self.journal.file.read()) {
-            return journal.set_len(0).context("empty the journal of", &self.path);
+            return journal.set_len(0).context("truncate the journal of", &self.path);
         }
         self.remove_temporaries()?;
         self.open_journal()
@@ -435,7 +436,7 @@ impl File {
             tracing::warn!(
                 event = "journal_truncate_failed",
                 %error,
-                "cannot empty a journal; a restart may take its invalid blocks as ready"
+                "cannot truncate a journal; a restart may treat its invalid blocks as ready"
             );
         }
     }
@@ -453,7 +454,7 @@ impl File {
     /// Whether another process has the file open or mapped. This process must survive SIGIO, which it receives if the
     /// file is opened during the check.
     pub fn is_in_use(&self) -> Result<bool> {
-        lease::is_open_elsewhere(self.kept().as_fd()).context("ask for a lease on", &self.path)
+        lease::is_open_elsewhere(self.kept().as_fd()).context("take a lease on", &self.path)
     }
 
     /// Whether the file has a further hard link, as one that another version of the model shares.

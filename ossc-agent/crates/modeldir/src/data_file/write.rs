@@ -135,7 +135,7 @@ impl File {
         let end = u64::try_from(bytes.len()).ok().and_then(|len| offset.checked_add(len));
         let size = self.size();
         let outcome = if end.is_none_or(|end| end > size) {
-            Err(io::Error::new(io::ErrorKind::InvalidInput, "the write ends after the end of the object"))
+            Err(io::Error::new(io::ErrorKind::InvalidInput, "the write extends past the end of the object"))
         } else if let Some(blocks) = self.streamed_blocks() {
             let block = self.block_at(offset);
             blocks.write(block, self.layout.range_of(block), offset, bytes)
@@ -333,7 +333,7 @@ impl File {
                 layout.blocks().map(|block| (target, layout.range_of(block), object.polynomial)).collect();
             match verifier::compute(&pieces, Some(&expected), |_, _| ()) {
                 (crcs, Some(digest)) if digest == expected => crcs.into_iter().collect(),
-                _ => Err(io::Error::other("it has other bytes")),
+                _ => Err(io::Error::other("its contents differ")),
             }
         };
 

@@ -46,7 +46,7 @@ impl Drop for Lock {
             tracing::warn!(
                 event = "state_dir_unlock_failed",
                 %error,
-                "cannot unlock the state directory; the lock is released when this process ends"
+                "cannot unlock the state directory; the lock is released when this process exits"
             );
         }
     }
@@ -146,7 +146,8 @@ pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T>
                         event = "state_dir_lock_wait_started",
                         lock = %path.join(STATE_DIR).join(LOCK_FILE).display(),
                         patience = ?timeout,
-                        "waiting for the lock of an agent that has ended, or of a process that cleans the model directory"
+                        "waiting for a lock held by an agent that has exited, or by a process that is \
+                         cleaning the model directory"
                     );
                 }
                 thread::sleep(RETRY_INTERVAL);

@@ -70,7 +70,7 @@ fn a_large_file_with_other_bytes_stays_as_it_is() {
     // The next start knows that without reading the file, and so does not leave it for later.
     let start = StartOptions { may_compare_later: true, ..StartOptions::default() };
     let error = open::open(&scratch.config, vec![object], start, BOOT).unwrap_err().to_string();
-    assert!(error.contains("a file with other bytes"), "{error}");
+    assert!(error.contains("a file whose contents differ"), "{error}");
 }
 
 /// Readers would get errors if the file was visible and then turned out to be an earlier version of the model.

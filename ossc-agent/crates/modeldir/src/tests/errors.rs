@@ -13,14 +13,19 @@ use super::scratch::{
 };
 use ossc_base::{FileId, Object};
 
-/// Checks that opening fails with this message, and that nothing on disk has changed.
+/// The problem that an error states, followed by its hints.
+fn parts(message: &str) -> Vec<&str> {
+    message.split("; hint: ").collect()
+}
+
+/// Checks that opening fails with this problem and these hints, and that nothing on disk has changed.
 #[track_caller]
-fn assert_rejected(scratch: &Scratch, objects: &[Object], message: &str) -> Error {
+fn assert_rejected(scratch: &Scratch, objects: &[Object], message: &[&str]) -> Error {
     let before = scratch.listing();
     let error = scratch.try_open(BOOT, objects).unwrap_err();
     assert_eq!(scratch.listing(), before);
     let text = error.to_string().replace(&scratch.outer().display().to_string(), "OUTER");
-    assert_eq!(text, message);
+    assert_eq!(parts(&text), message);
     error
 }
 
@@ -41,23 +46,26 @@ fn invalid_object_names_are_rejected() {
         (".ossc/lock", "names that begin with '.ossc' are reserved for the state of ossc-agent"),
     ] {
         let objects = [blocks("good/file", 1), object(name, 5)];
-        let message = format!(
-            "object {:?} cannot be a file below the model directory: {problem}; \
-             rename the object, or choose a path without it",
-            objects[1].key
-        );
-        assert_rejected(&scratch, &objects, &message);
+        let message =
+            format!("object {:?} cannot be a file below the model directory: {problem}", objects[1].key);
+        assert_rejected(&scratch, &objects, &[&message, "rename the object, or choose a path without it"]);
     }
     assert_rejected(
         &scratch,
         &[object("a", 1), object("a/b", 1)],
-        "objects \"models/q/a\" and \"models/q/a/b\" conflict: both have the same path on this file system, or one is a file where the \
-         other needs a directory; rename one of them",
+        &[
+            "objects \"models/q/a\" and \"models/q/a/b\" conflict: both have the same path on this file system, or one is a file where the \
+         other needs a directory",
+            "rename one of them",
+        ],
     );
     assert_rejected(
         &scratch,
         &[object("a", u64::MAX)],
-        "object \"models/q/a\" is too large for a file: 18446744073709551615 bytes; leave it out (--exclude)",
+        &[
+            "object \"models/q/a\" is too large for a file: 18446744073709551615 bytes",
+            "skip it with --exclude",
+        ],
     );
 }
 
@@ -66,9 +74,11 @@ fn unsupported_file_system_is_rejected() {
     let config = Config { model_dir: PathBuf::from("/proc"), block_size: None };
     let error = ModelFiles::open(&config, vec![blocks("a", 1)]).unwrap_err();
     assert_eq!(
-        error.to_string(),
-        "model directory \"/proc\" is on proc, which ossc does not support; \
-         use a directory on ext4, xfs, btrfs or tmpfs"
+        parts(&error.to_string()),
+        [
+            "model directory \"/proc\" is on proc, which ossc does not support",
+            "use a directory on ext4, xfs, btrfs or tmpfs"
+        ]
     );
 }
 
@@ -85,15 +95,20 @@ fn model_larger_than_free_space_is_rejected() {
     assert_rejected(
         &scratch,
         &[blocks("a", 4)],
-        "not enough memory for the model in \"OUTER/model/m\": 9.0 MiB needed, 8.0 MiB free; leave out objects \
-         (--exclude), enlarge the tmpfs if the machine has more memory (mount -o remount,size=...), or load to a disk",
+        &[
+            "not enough memory for the model in \"OUTER/model/m\": 9.0 MiB needed, 8.0 MiB free",
+            "skip objects (--exclude), enlarge the tmpfs if the machine has more memory \
+             (mount -o remount,size=...), or load to a disk",
+        ],
     );
     let many: Vec<_> = (0..8).map(|n| object(&n.to_string(), 0)).collect();
     assert_rejected(
         &scratch,
         &many,
-        "not enough inodes for the model in \"OUTER/model/m\": 17 needed, 14 free; remove other files or use \
-         another model directory",
+        &[
+            "not enough inodes for the model in \"OUTER/model/m\": 17 needed, 14 free",
+            "remove other files or use another model directory",
+        ],
     );
     // Existing blocks need no space again.
     let objects = [blocks("a", 3)];
@@ -120,7 +135,8 @@ fn read_only_file_system_is_rejected() {
     let small = Mount::new(scratch.path(""), "size=8m");
     mount(None::<&str>, &small.0, None::<&str>, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None::<&str>)
         .unwrap();
-    let error = assert_rejected(&scratch, &[blocks("a", 1)], "cannot create directory \"OUTER/model/.ossc\"");
+    let error =
+        assert_rejected(&scratch, &[blocks("a", 1)], &["cannot create directory \"OUTER/model/.ossc\""]);
     assert_eq!(errno(&error), Some(Errno::EROFS));
 }
 
@@ -128,7 +144,7 @@ fn read_only_file_system_is_rejected() {
 fn model_directory_that_is_a_file_is_rejected() {
     let scratch = Scratch::new(Kind::Disk);
     fs::write(&scratch.config.model_dir, "x").unwrap();
-    let error = assert_rejected(&scratch, &[blocks("a", 1)], "cannot open \"OUTER/model\"");
+    let error = assert_rejected(&scratch, &[blocks("a", 1)], &["cannot open \"OUTER/model\""]);
     assert_eq!(errno(&error), Some(Errno::ENOTDIR));
 }
 
@@ -137,23 +153,25 @@ fn locked_model_directory_is_rejected() {
     let scratch = Scratch::new(Kind::Disk);
     let model_files = scratch.open(&[]);
     let message = format!(
-        "model directory \"OUTER/model\" is in use by another ossc-agent (pid {}); to read the same model, start your program \
-         without ossc-agent; else stop the other process or use another model directory",
+        "model directory \"OUTER/model\" is in use by another ossc-agent (pid {})",
         std::process::id()
     );
-    assert_rejected(&scratch, &[blocks("a", 1)], &message);
+    let hint = "to read the same model, start your program without ossc-agent; otherwise stop the other \
+                process or use another model directory";
+    assert_rejected(&scratch, &[blocks("a", 1)], &[&message, hint]);
     drop(model_files);
     drop(scratch.open(&[blocks("a", 1)]));
 }
 
 #[test]
 fn occupied_paths_are_rejected() {
+    const MOVE_IT: &str = "move it away or use another model directory";
     type Plant = fn(&Path);
     let cases: [(&str, Plant, &str); 4] = [
         (
             "a",
             |p| fs::write(p, "mine").unwrap(),
-            "model/a\" is in the way of the model: it is a file of another size than the object",
+            "model/a\" is in the way of the model: it is a file whose size differs from the object's",
         ),
         ("a", |p| fs::create_dir(p).unwrap(), "model/a\" is in the way of the model: it is a directory"),
         (
@@ -171,10 +189,8 @@ fn occupied_paths_are_rejected() {
         let scratch = Scratch::new(Kind::Disk);
         fs::create_dir(&scratch.config.model_dir).unwrap();
         plant(&scratch.path(name));
-        let message = format!(
-            "\"OUTER/{message}, which ossc-agent does not replace; move it away or use another model directory"
-        );
-        assert_rejected(&scratch, &[blocks("a", 1), blocks("b/c", 1)], &message);
+        let message = format!("\"OUTER/{message}, which ossc-agent does not replace");
+        assert_rejected(&scratch, &[blocks("a", 1), blocks("b/c", 1)], &[&message, MOVE_IT]);
     }
     let scratch = Scratch::new(Kind::Disk);
     fs::create_dir(&scratch.config.model_dir).unwrap();
@@ -183,9 +199,11 @@ fn occupied_paths_are_rejected() {
     assert_rejected(
         &scratch,
         &[blocks("a", 1), blocks("b", 1), blocks("c", 1)],
-        "2 paths are in the way of the model, and ossc-agent does not replace them: \
-         \"OUTER/model/a\" is a file of another size than the object, \"OUTER/model/b\" is a directory; move \
-         them away or use another model directory",
+        &[
+            "2 paths are in the way of the model, and ossc-agent does not replace them: \
+         \"OUTER/model/a\" is a file whose size differs from the object's, \"OUTER/model/b\" is a directory",
+            "move them away or use another model directory",
+        ],
     );
     let scratch = Scratch::new(Kind::Disk);
     fs::create_dir(&scratch.config.model_dir).unwrap();
@@ -193,8 +211,10 @@ fn occupied_paths_are_rejected() {
     assert_rejected(
         &scratch,
         &[object("d/", 0)],
-        "\"OUTER/model/d\" is in the way of the model: it is a file, which ossc-agent does not replace; move it away \
-         or use another model directory",
+        &[
+            "\"OUTER/model/d\" is in the way of the model: it is a file, which ossc-agent does not replace",
+            MOVE_IT,
+        ],
     );
 }
 
@@ -233,18 +253,17 @@ fn untrusted_state_directory_is_rejected() {
     let scratch = Scratch::new(Kind::Disk);
     fs::create_dir(&scratch.config.model_dir).unwrap();
     fs::write(scratch.path(".ossc"), "").unwrap();
-    let message = |problem: &str| {
-        format!(
-            "state directory \"OUTER/model/.ossc\" cannot be trusted: {problem}; remove it and start again"
-        )
+    let assert_untrusted = |reason: &str| {
+        let problem = format!("state directory \"OUTER/model/.ossc\" cannot be trusted: {reason}");
+        assert_rejected(&scratch, &[blocks("a", 1)], &[&problem, "remove it and start again"]);
     };
-    assert_rejected(&scratch, &[blocks("a", 1)], &message("it is not a directory"));
+    assert_untrusted("it is not a directory");
     fs::remove_file(scratch.path(".ossc")).unwrap();
     fs::create_dir(scratch.path(".ossc")).unwrap();
     fs::set_permissions(scratch.path(".ossc"), fs::Permissions::from_mode(0o775)).unwrap();
-    assert_rejected(&scratch, &[blocks("a", 1)], &message("other users may write in it"));
+    assert_untrusted("other users may write in it");
     std::os::unix::fs::chown(scratch.path(".ossc"), Some(12345), None).unwrap();
-    assert_rejected(&scratch, &[blocks("a", 1)], &message("it belongs to another user"));
+    assert_untrusted("it belongs to another user");
 }
 
 #[test]
@@ -294,9 +313,10 @@ fn offline_needs_every_ready_file() {
     let ready = fs::read_dir(scratch.path(".ossc/ready")).unwrap().next().unwrap().unwrap().path();
     fs::write(&ready, "").unwrap();
     assert_eq!(
-        recorded_objects(model_dir).unwrap_err().to_string(),
-        format!(
-            "ready file {ready:?} is damaged, so the model cannot be started offline; start without --offline"
-        )
+        parts(&recorded_objects(model_dir).unwrap_err().to_string()),
+        [
+            format!("ready file {ready:?} is damaged, so the model cannot be started offline").as_str(),
+            "start without --offline"
+        ]
     );
 }

@@ -242,7 +242,9 @@ fn files_of_other_tools_are_taken_over_by_their_checksums() {
     symlink("a", scratch.path("empty")).unwrap();
     let before = scratch.listing();
     let error = scratch.try_open(BOOT, &objects).unwrap_err().to_string();
-    for part in ["3 paths", "a file with several hard links", "a file with other bytes", "a symbolic link"] {
+    for part in
+        ["3 paths", "a file with several hard links", "a file whose contents differ", "a symbolic link"]
+    {
         assert!(error.contains(part), "{part}: {error}");
     }
     assert_eq!(scratch.listing(), before);
