@@ -165,7 +165,7 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
 /// Opens a file of the model, in the hub cache's snapshot if there is one, and otherwise beneath the model directory.
 fn open_model_file(model_dir: &Path, name: &Path) -> io::Result<File> {
     let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
-    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir)
+    if let Some(cache) = ossc_hub_cache::cache_for_model_dir(model_dir)
         && is_plain
     {
         return ossc_sys::user_path::open(&ossc_hub_cache::snapshot_dir(&cache, &cache.revision).join(name));

@@ -191,7 +191,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
 pub fn is_loaded(model_dir: &Path) -> bool {
     let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let has_records = !objects.is_empty();
-    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
+    if let Some(cache) = ossc_hub_cache::cache_for_model_dir(model_dir) {
         HubFiles::new(&cache, cache.revision.clone()).exclude_downloaded(&mut objects, &mut Vec::new());
     }
     has_records && recorded::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())

@@ -269,7 +269,7 @@ impl Fetcher {
     /// Numbers of complete and evicted files.
     #[must_use]
     pub fn file_counts(&self) -> FileCounts {
-        FileCounts::of(&self.file_states())
+        FileCounts::from_states(&self.file_states())
     }
 
     /// Connections to the object store, in total and for each NIC.

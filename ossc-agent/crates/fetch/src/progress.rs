@@ -87,7 +87,7 @@ pub struct FileCounts {
 impl FileCounts {
     /// Counts these states.
     #[must_use]
-    pub fn of(states: &[FileState]) -> Self {
+    pub fn from_states(states: &[FileState]) -> Self {
         let complete = states.iter().filter(|state| matches!(state, FileState::Complete)).count();
         let evicted = states.iter().filter(|state| matches!(state, FileState::Evicted)).count();
         Self { total: states.len(), complete, evicted }

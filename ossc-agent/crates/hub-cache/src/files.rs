@@ -37,7 +37,7 @@ pub struct HubFiles {
     /// Files that are identical to one of the load, and share its blob.
     pub duplicates: Vec<Object>,
     /// Files of the model that the client fetches or links itself.
-    pub of_client: Vec<Object>,
+    pub left_to_client: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
     /// Files of earlier loads that the hub dropped. They are removed with the version that they belong to.
@@ -92,7 +92,7 @@ impl HubFiles {
             let shared = contents::shared_blobs(cache);
             let is_shared =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
-            hub.of_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
+            hub.left_to_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
         }
 
         hub.exclude_duplicates(spec, &mut listing.objects, &mut listing.excluded);
@@ -106,7 +106,7 @@ impl HubFiles {
             commit,
             downloaded: Vec::new(),
             duplicates: Vec::new(),
-            of_client: Vec::new(),
+            left_to_client: Vec::new(),
             linked: Vec::new(),
             stale: BTreeSet::new(),
             last_commits: Index::new(),
@@ -433,9 +433,10 @@ impl HubFiles {
             return;
         }
 
-        let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
-        let all =
-            || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
+        let Self { cache, commit, downloaded, duplicates, left_to_client, .. } = self;
+        let all = || {
+            loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(left_to_client)
+        };
         if self.client == HubClient::Locking
             && all().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())

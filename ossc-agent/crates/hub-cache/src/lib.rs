@@ -31,7 +31,7 @@ pub use self::files::HubFiles;
 pub use self::folder::may_write;
 pub use self::leftovers::remove_moved_blobs;
 pub use self::links::unlink_staged;
-pub use self::model_dir::{check_loadable, id_of, of_model_dir, open_model_dir};
+pub use self::model_dir::{cache_for_model_dir, check_loadable, id_of, open_model_dir};
 pub use self::partial_files::{
     discard_hidden_files, free_missing_blocks, resume_partial_files, write_partial_files,
 };

@@ -63,11 +63,11 @@ pub fn id_of(cache: &HubCache) -> String {
 }
 
 /// The cache that a model directory is in, with the revision of its last load.
-pub fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
+pub fn cache_for_model_dir(model_dir: &Path) -> Option<HubCache> {
     from_folder(model_dir.parent()?, model_dir)
 }
 
-/// Like [`of_model_dir`], for a process that reaches the model's folder by another path than the agent. `agent_dir` is
+/// Like [`cache_for_model_dir`], for a process that reaches the model's folder by another path than the agent. `agent_dir` is
 /// the path of the model directory in the agent.
 pub(crate) fn from_folder(folder: &Path, agent_dir: &Path) -> Option<HubCache> {
     if !agent_dir.ends_with(HubCache::MODEL_DIR) {

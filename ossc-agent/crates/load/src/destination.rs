@@ -49,7 +49,7 @@ impl Destination {
 
     /// The destination of the last load into a model directory. Changes nothing.
     pub fn at(model_dir: PathBuf) -> Self {
-        match ossc_hub_cache::of_model_dir(&model_dir) {
+        match ossc_hub_cache::cache_for_model_dir(&model_dir) {
             Some(cache) => Self::HubCache { cache, model_dir },
             None => Self::Directory(model_dir),
         }

@@ -131,7 +131,7 @@ async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Res
     let claimed: HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
     for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
         if let Some(hub) = hub {
-            hub.of_client.push(object.clone());
+            hub.left_to_client.push(object.clone());
         }
         excluded.push(object);
     }

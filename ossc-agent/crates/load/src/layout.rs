@@ -106,7 +106,7 @@ pub(crate) async fn lay_out(
 
     log_report(model.report(), started);
     if !names_objects {
-        log_other_models(&model.report().of_other_urls);
+        log_other_models(&model.report().other_url_files);
     }
 
     let stand_in = if in_memory { model.stand_in(cold_files)? } else { None };

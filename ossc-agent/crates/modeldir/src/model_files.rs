@@ -540,7 +540,7 @@ pub struct OpenReport {
     /// Names of files that earlier loads created and that patterns exclude from this one; they stay as they are.
     pub excluded: Vec<String>,
     /// Visible files that stay although they were loaded from another URL, or from an unknown one. Sorted.
-    pub of_other_urls: Vec<OtherFile>,
+    pub other_url_files: Vec<OtherFile>,
     /// Names of edited files that stay as they are.
     pub edited: Vec<String>,
 }

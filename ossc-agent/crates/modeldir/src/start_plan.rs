@@ -73,7 +73,7 @@ pub(super) struct StartPlan {
     /// Hashes of names whose ready files describe no existing file.
     pub(super) stale_records: Vec<String>,
     /// Visible files that stay because they were not loaded from the same place.
-    pub(super) of_other_urls: Vec<OtherFile>,
+    pub(super) other_url_files: Vec<OtherFile>,
     /// Hashes of names that stay, and whose visible file is the earlier version.
     pub(super) kept_earlier: HashSet<String>,
 }
@@ -134,7 +134,7 @@ impl Planner<'_> {
                 plan.excluded.push(name);
             } else if visible.is_some() {
                 let url = known.current.and_then(|record| record.loaded_from.url);
-                plan.of_other_urls.push(OtherFile { url, name: name.as_str().to_owned() });
+                plan.other_url_files.push(OtherFile { url, name: name.as_str().to_owned() });
             }
             return None;
         }

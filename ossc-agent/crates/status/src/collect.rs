@@ -283,7 +283,7 @@ impl StatusCollector {
 
         let files = model.files();
         let states = fetcher.file_states();
-        let file_counts = FileCounts::of(&states);
+        let file_counts = FileCounts::from_states(&states);
         let evicted_bytes = evicted_bytes(files, &states);
         let unpacking = self.is_unpacking();
         let is_complete = file_counts.is_load_complete() && !unpacking;

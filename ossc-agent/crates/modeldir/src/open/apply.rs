@@ -81,8 +81,8 @@ impl Start {
         let mut aside = Vec::new();
         if self.options.role == DirectoryRole::Model {
             aside = reclaim::files_to_keep_aside(&directories, &plan, &unused, self.total_bytes);
-            report.of_other_urls.append(&mut plan.of_other_urls);
-            report.of_other_urls.sort();
+            report.other_url_files.append(&mut plan.other_url_files);
+            report.other_url_files.sort();
         }
 
         parallel::for_each(&unused.in_place, |(hash, _)| state.remove_data(hash))?;

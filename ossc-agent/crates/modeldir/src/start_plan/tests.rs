@@ -120,7 +120,7 @@ fn actions(plan: &StartPlan) -> String {
     let mut actions: Vec<_> = plan.files.iter().map(of_file).collect();
     actions.extend(plan.unlisted.iter().map(|file| if file.former.is_edited { "back up" } else { "remove" }));
     actions.extend(plan.excluded.iter().map(|_| "leave excluded"));
-    actions.extend(plan.of_other_urls.iter().map(|_| "leave to other URL"));
+    actions.extend(plan.other_url_files.iter().map(|_| "leave to other URL"));
     actions.extend(plan.kept_earlier.iter().map(|_| "keep earlier record"));
     actions.extend(plan.stale_records.iter().map(|_| "drop record"));
     actions.join(", ")
