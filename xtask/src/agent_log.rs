@@ -11,17 +11,18 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// All files of the model are complete and verified.
-pub(crate) const LOAD_COMPLETED: &str = "load_completed";
+pub const LOAD_COMPLETED: &str = "load_completed";
 /// How many bytes came from the store and from peers. Logged once, at the end of a load.
-pub(crate) const PEER_STATS_REPORTED: &str = "peer_stats_reported";
+pub const PEER_STATS_REPORTED: &str = "peer_stats_reported";
 
 /// Message of [`LOAD_COMPLETED`] in agents without the field `event`, which `bench --loads` can still measure.
 const OLD_LOAD_COMPLETED: &str = "all files complete";
 
 /// One event.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Event {
-    pub(crate) timestamp: Timestamp,
+pub struct Event {
+    /// When the agent logged the event.
+    pub timestamp: Timestamp,
     /// Severity, such as `INFO` or `WARN`.
     level: String,
     /// Stable name. `None` if a dependency or an eBPF program logged the line.
@@ -39,7 +40,7 @@ pub(crate) struct Event {
 
 impl Event {
     /// Parses a line of the log. `None` if the line is not an event.
-    pub(crate) fn parse(line: &str) -> Option<Self> {
+    pub fn parse(line: &str) -> Option<Self> {
         let mut event: Self = serde_json::from_str(line).ok()?;
         if event.name.is_none() && event.message == OLD_LOAD_COMPLETED {
             event.name = Some(LOAD_COMPLETED.to_owned());
@@ -47,18 +48,19 @@ impl Event {
         Some(event)
     }
 
-    pub(crate) fn is(&self, name: &str) -> bool {
+    /// Whether the event has this stable name.
+    pub fn is(&self, name: &str) -> bool {
         self.name.as_deref() == Some(name)
     }
 
     /// The fields that are whole numbers.
-    pub(crate) fn counts(&self) -> Vec<(String, u64)> {
+    pub fn counts(&self) -> Vec<(String, u64)> {
         let number = |(name, value): (&String, &Value)| Some((name.clone(), value.as_u64()?));
         self.fields.iter().filter_map(number).filter(|(name, _)| !name.starts_with("log.")).collect()
     }
 
     /// Whether it is a warning or an error.
-    pub(crate) fn is_problem(&self) -> bool {
+    pub fn is_problem(&self) -> bool {
         matches!(self.level.as_str(), "WARN" | "ERROR")
     }
 }

@@ -11,7 +11,7 @@ use crate::cmd;
 
 /// Builds these programs and the end-to-end tests in the debug profile. Without a test, cargo would select other features
 /// of the dependencies than for [`tests`], and compile everything above them a second time.
-pub(crate) fn debug(programs: &[&str]) -> Result<()> {
+pub fn debug(programs: &[&str]) -> Result<()> {
     let programs = programs.iter().flat_map(|program| ["--bin", program]);
     cmd::run(cmd::cargo(&["build", "--test=main"]).args(WORKSPACE_PACKAGES).args(programs))
 }
@@ -33,7 +33,8 @@ pub(crate) fn tests() -> Result<()> {
     cmd::run(cmd::cargo(&["test", "--no-run", "--tests"]).args(WORKSPACE_PACKAGES))
 }
 
-pub(crate) fn build() -> Result<()> {
+/// Builds the release agent.
+pub fn build() -> Result<()> {
     cmd::run(&mut cmd::cargo(&["build", "--release", "--package=ossc-agent"]))
 }
 

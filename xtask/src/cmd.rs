@@ -29,7 +29,8 @@ pub(crate) fn set_build_variable(name: &'static str, value: PathBuf) {
     BUILD_VARIABLE.get_or_init(|| (name, value));
 }
 
-pub(crate) fn root() -> PathBuf {
+/// The root of the workspace.
+pub fn root() -> PathBuf {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask).to_path_buf()
 }
@@ -37,7 +38,7 @@ pub(crate) fn root() -> PathBuf {
 /// The cargo that runs xtask, in the root of the workspace. The variables that describe the package of xtask are
 /// removed. Otherwise the build scripts that read them (that of ring) and all their dependents would be compiled again
 /// whenever a developer switches between xtask and plain cargo.
-pub(crate) fn cargo(arguments: &[&str]) -> Command {
+pub fn cargo(arguments: &[&str]) -> Command {
     like_cargo(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), arguments)
 }
 
@@ -58,20 +59,20 @@ pub(crate) fn like_cargo(program: impl AsRef<OsStr>, arguments: &[&str]) -> Comm
 }
 
 /// Prints the command line, and runs it with the standard output of xtask. Fails unless the exit status is 0.
-pub(crate) fn run(command: &mut Command) -> Result<()> {
+pub fn run(command: &mut Command) -> Result<()> {
     eprintln!("$ {}", command_line(command));
     run_quietly(command)
 }
 
 /// Runs a program without printing the command line. Fails unless the exit status is 0.
-pub(crate) fn run_quietly(command: &mut Command) -> Result<()> {
+pub fn run_quietly(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("cannot start {}", command_line(command)))?;
     check_status(status, command)
 }
 
 /// Runs a program without printing the command line, and returns its standard output. Fails unless the exit status is
 /// 0.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
+pub fn output(command: &mut Command) -> Result<String> {
     let output = command
         .stderr(Stdio::inherit())
         .output()
@@ -81,7 +82,8 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
         .with_context(|| format!("the output of {} is not UTF-8", command_line(command)))
 }
 
-pub(crate) fn check_status(status: ExitStatus, command: &Command) -> Result<()> {
+/// Fails unless `status`, with which `command` exited, is 0.
+pub fn check_status(status: ExitStatus, command: &Command) -> Result<()> {
     if !status.success() {
         bail!("{} failed: {status}", command_line(command));
     }
@@ -89,7 +91,7 @@ pub(crate) fn check_status(status: ExitStatus, command: &Command) -> Result<()> 
 }
 
 /// Finds a program in the PATH, or in the `sbin` folders, which are not in the PATH of every user.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     folders.map(|folder| folder.join(program)).find(|path| path.is_file())
@@ -107,7 +109,7 @@ fn command_line(command: &Command) -> String {
 }
 
 /// Fails unless xtask runs as root. The agent holds readers through fanotify and loads eBPF programs.
-pub(crate) fn require_root(command: &str) -> Result<()> {
+pub fn require_root(command: &str) -> Result<()> {
     if !Uid::effective().is_root() {
         bail!(
             "`cargo xtask {command}` needs root, because the agent holds readers through fanotify and loads eBPF \
@@ -119,7 +121,7 @@ pub(crate) fn require_root(command: &str) -> Result<()> {
 
 /// A command whose process does not outlive xtask, even if xtask is killed. The kernel sends the process SIGTERM when
 /// its parent exits. setpriv(1) of util-linux requests this signal, then executes the program.
-pub(crate) fn die_with_parent(program: impl AsRef<OsStr>) -> Command {
+pub fn die_with_parent(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "TERM", "--"]).arg(program);
     command
@@ -127,18 +129,19 @@ pub(crate) fn die_with_parent(program: impl AsRef<OsStr>) -> Command {
 
 /// Child process that is terminated when this is dropped: first with SIGTERM, after a timeout with SIGKILL.
 #[derive(Debug)]
-pub(crate) struct ChildGuard {
+pub struct ChildGuard {
     child: Child,
 }
 
 impl ChildGuard {
-    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
+    /// Starts the command.
+    pub fn spawn(command: &mut Command) -> Result<Self> {
         let child = command.spawn().with_context(|| format!("cannot start {}", command_line(command)))?;
         Ok(Self { child })
     }
 
     /// The process, to access its pipes and its status.
-    pub(crate) fn child(&mut self) -> &mut Child {
+    pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 

@@ -12,12 +12,14 @@ use serde::Deserialize;
 
 use crate::cmd::{self, ChildGuard};
 
-pub(crate) const BUCKET: &str = "models";
+/// The bucket of a server that stands for an object store.
+pub const BUCKET: &str = "models";
 /// The bucket of a server that stands for a hub.
-pub(crate) const REPOSITORY: &str = "bench/model";
+pub const REPOSITORY: &str = "bench/model";
 /// Test credentials, with which the server verifies every signature.
-pub(crate) const KEY_ID: &str = "local-test-key";
-pub(crate) const KEY_SECRET: &str = "local-test-secret";
+pub const KEY_ID: &str = "local-test-key";
+/// The secret of [`KEY_ID`].
+pub const KEY_SECRET: &str = "local-test-secret";
 /// A region makes the agent sign with V4.
 const REGION: &str = "cn-local";
 /// Beginning of the first line that the server prints, followed by its address.
@@ -25,73 +27,82 @@ const GREETING: &str = "listening on ";
 
 /// The fields of a line of the request log that are used here. It is written at the end of a response.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Request {
+pub struct Request {
     /// Operation, such as `get`, `list` or `head`.
-    pub(crate) operation: String,
+    pub operation: String,
     /// Bytes of the body that were sent.
-    pub(crate) sent: u64,
+    pub sent: u64,
     /// Start of the request, in milliseconds since 1970.
     #[serde(default)]
-    pub(crate) time: u64,
-    /// Start and end, in nanoseconds since the start of the server.
-    pub(crate) start_ns: u64,
-    pub(crate) end_ns: u64,
+    pub time: u64,
+    /// Start, in nanoseconds since the start of the server.
+    pub start_ns: u64,
+    /// End, in nanoseconds since the start of the server.
+    pub end_ns: u64,
 }
 
-pub(crate) fn parse_log(log: &str) -> Result<Vec<Request>> {
+/// Parses the request log, which has one JSON object on each line.
+pub fn parse_log(log: &str) -> Result<Vec<Request>> {
     let requests = log.lines().map(serde_json::from_str).collect::<Result<_, _>>();
     requests.context("cannot parse the request log of the test server")
 }
 
 /// Store that the server stands for.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub enum Dialect {
+    /// Alibaba Cloud OSS.
     #[default]
     Oss,
+    /// Amazon S3.
     S3,
+    /// Azure Blob Storage.
     Azure,
+    /// The Hugging Face Hub.
     HuggingFace,
-    /// It sends the layers itself.
+    /// An OCI registry that sends the layers itself, without redirects.
     Registry,
 }
 
 /// Settings of the server.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Settings {
+pub struct Settings {
     /// A directory whose files are the objects.
-    pub(crate) directory: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
     /// Objects with computed content: key and size.
-    pub(crate) synthetic: Vec<(String, u64)>,
+    pub synthetic: Vec<(String, u64)>,
     /// Limit for all connections together, in bytes per second.
-    pub(crate) rate: Option<u64>,
+    pub rate: Option<u64>,
     /// Limit for each connection, in bytes per second.
-    pub(crate) connection_rate: Option<u64>,
+    pub connection_rate: Option<u64>,
     /// Fewest bytes that a limited response sends at once.
-    pub(crate) min_chunk: Option<u64>,
+    pub min_chunk: Option<u64>,
     /// Time before each response in milliseconds. A new connection waits twice as long before its first request.
-    pub(crate) latency_ms: u32,
-    pub(crate) dialect: Dialect,
+    pub latency_ms: u32,
+    /// The store that the server imitates.
+    pub dialect: Dialect,
     /// Name of the model on a hub. The default is [`REPOSITORY`].
-    pub(crate) repository: Option<String>,
+    pub repository: Option<String>,
     /// Whether unsigned requests are allowed.
-    pub(crate) public: bool,
+    pub public: bool,
     /// With a path, the server uses TLS and writes the certificate of its certificate authority there.
-    pub(crate) tls: Option<PathBuf>,
+    pub tls: Option<PathBuf>,
     /// Fault rules, in the format of the server's command line.
-    pub(crate) faults: Vec<String>,
+    pub faults: Vec<String>,
     /// Further options of that command line.
-    pub(crate) options: Vec<String>,
-    pub(crate) log: Option<PathBuf>,
+    pub options: Vec<String>,
+    /// File for the request log.
+    pub log: Option<PathBuf>,
     /// Address to listen on. The default is a free loopback port.
-    pub(crate) listen: Option<SocketAddr>,
-    pub(crate) network_namespace: Option<String>,
+    pub listen: Option<SocketAddr>,
+    /// Name of the network namespace in which the server runs.
+    pub network_namespace: Option<String>,
     /// Directory below `target` with the program. The default is `release`.
-    pub(crate) build: Option<&'static str>,
+    pub build: Option<&'static str>,
 }
 
 /// A running server.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub struct Server {
     endpoint: String,
     dialect: Dialect,
     ca_file: Option<PathBuf>,
@@ -100,12 +111,12 @@ pub(crate) struct Server {
 
 impl Server {
     /// Compiles the server in the release profile. Must be called before `start`, unless `Settings::build` is set.
-    pub(crate) fn build() -> Result<()> {
+    pub fn build() -> Result<()> {
         cmd::run(&mut cmd::cargo(&["build", "--release", "-p", "oss-server"]))
     }
 
     /// Starts the server and waits until it accepts connections.
-    pub(crate) fn start(settings: &Settings) -> Result<Self> {
+    pub fn start(settings: &Settings) -> Result<Self> {
         let build = settings.build.unwrap_or("release");
         let program = cmd::root().join("target").join(build).join("oss-server");
         let mut command = match &settings.network_namespace {
@@ -170,21 +181,22 @@ impl Server {
     }
 
     /// `http://127.0.0.1:port`.
-    pub(crate) fn endpoint(&self) -> &str {
+    pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
     /// Certificate authority to trust, if the server uses TLS.
-    pub(crate) fn ca_file(&self) -> Option<&Path> {
+    pub fn ca_file(&self) -> Option<&Path> {
         self.ca_file.as_deref()
     }
 
-    pub(crate) fn dialect(&self) -> Dialect {
+    /// The store that the server imitates.
+    pub fn dialect(&self) -> Dialect {
         self.dialect
     }
 
     /// URL of the objects below `prefix`.
-    pub(crate) fn url(&self, prefix: &str) -> String {
+    pub fn url(&self, prefix: &str) -> String {
         match self.dialect {
             Dialect::S3 => format!("s3://{BUCKET}/{prefix}"),
             // The address as Azurite has it, which needs no settings.
@@ -197,7 +209,7 @@ impl Server {
     }
 
     /// Environment variables with which the agent loads the objects below `prefix`.
-    pub(crate) fn environment(&self, prefix: &str) -> [(&'static str, String); 5] {
+    pub fn environment(&self, prefix: &str) -> [(&'static str, String); 5] {
         let [endpoint, region, id, secret, path] = if self.dialect == Dialect::S3 {
             ["AWS_ENDPOINT_URL", "AWS_REGION", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "OSSC_FROM"]
         } else {

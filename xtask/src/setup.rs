@@ -6,7 +6,7 @@
 
 mod ebpf;
 mod hub_clients;
-pub(crate) mod shares;
+pub mod shares;
 pub(crate) mod ubuntu;
 
 use std::fs;
@@ -18,7 +18,8 @@ use std::thread;
 use anyhow::{Context as _, Result, ensure};
 use nix::unistd::Uid;
 
-pub(crate) use self::hub_clients::{hf_xet, xet_server};
+pub use self::hub_clients::hf_xet;
+pub(crate) use self::hub_clients::xet_server;
 use crate::arch::Arch;
 use crate::cmd::{self, find};
 use crate::toolchain::{cache_dir, test_model, tools_dir, venv, venv_python};
@@ -221,7 +222,8 @@ pub(crate) fn alongside(
     })
 }
 
-pub(crate) fn tests() -> Result<()> {
+/// Installs the dependencies of the tests and the benchmarks.
+pub fn tests() -> Result<()> {
     programs(&TEST_DEPENDENCIES)?;
     programs(&CONTAINER_DEPENDENCIES)?;
     python(&[DEMO_PACKAGES, TEST_PACKAGES])?;
@@ -291,13 +293,13 @@ pub(crate) fn create_venv(folder: &Path) -> Result<()> {
 }
 
 /// Installs the other tools that load a model, for `bench`. Returns the folder of the Python packages.
-pub(crate) fn contenders() -> Result<PathBuf> {
+pub fn contenders() -> Result<PathBuf> {
     programs(&CONTENDER_DEPENDENCIES)?;
     contender_wheels()
 }
 
 /// Installs those of these tools that are Python packages, and returns their folder.
-pub(crate) fn contender_wheels() -> Result<PathBuf> {
+pub fn contender_wheels() -> Result<PathBuf> {
     wheels("contenders", &CONTENDER_WHEELS)
 }
 
@@ -314,22 +316,22 @@ pub(crate) fn conda_stores() -> Result<PathBuf> {
 }
 
 /// Installs a recent rclone from conda-forge, for `bench --tcp`. Returns the program.
-pub(crate) fn rclone() -> Result<PathBuf> {
+pub fn rclone() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("rclone"), &["rclone=1.73.3"])?.join("rclone"))
 }
 
 /// Installs oras from conda-forge, for `stores` and `bench --tcp`. Returns the program.
-pub(crate) fn oras() -> Result<PathBuf> {
+pub fn oras() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("oras"), &["oras=1.2.3"])?.join("oras"))
 }
 
 /// Installs crane and skopeo from conda-forge, for `stores` and `bench --layers`. Returns the folder of the programs.
-pub(crate) fn image_tools() -> Result<PathBuf> {
+pub fn image_tools() -> Result<PathBuf> {
     conda(&tools_dir().join("images"), &["crane=0.21.6", "skopeo=1.22.0"])
 }
 
 /// Installs a registry and olot, for `stores`. Returns the folder of olot.
-pub(crate) fn registry() -> Result<PathBuf> {
+pub fn registry() -> Result<PathBuf> {
     programs(&REGISTRY_DEPENDENCIES)?;
     wheels("olot", &OLOT_WHEELS)
 }
@@ -373,7 +375,7 @@ fn conda(folder: &Path, packages: &[&str]) -> Result<PathBuf> {
 }
 
 /// Installs the emulator of a slow disk, for `bench --warm`.
-pub(crate) fn slow_disk() -> Result<()> {
+pub fn slow_disk() -> Result<()> {
     programs(&SLOW_DISK_DEPENDENCIES)
 }
 

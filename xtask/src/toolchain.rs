@@ -6,11 +6,21 @@ mod ebpf;
 #[path = "../../ossc-agent/crates/bpf/build/object.rs"]
 pub(crate) mod object;
 
-pub(crate) use ebpf::{Compiler, Toolchain, cache_dir, tools_dir};
+pub(crate) use ebpf::{Compiler, Toolchain};
 
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+
+/// Directory for everything that `setup` can install again.
+pub fn cache_dir() -> PathBuf {
+    ebpf::cache_dir()
+}
+
+/// Directory of the tools that `setup` installs.
+pub fn tools_dir() -> PathBuf {
+    ebpf::tools_dir()
+}
 
 /// Directory of the Python environment for the tests and the demo.
 pub(crate) fn venv() -> PathBuf {
@@ -18,12 +28,12 @@ pub(crate) fn venv() -> PathBuf {
 }
 
 /// GGUF file with GPT-2 for the tests, the benches and the demo.
-pub(crate) fn test_model() -> PathBuf {
+pub fn test_model() -> PathBuf {
     cache_dir().join("gpt2-q8_0.gguf")
 }
 
 /// Interpreter of the Python environment. Fails if `setup` has not created the environment yet.
-pub(crate) fn venv_python() -> Result<PathBuf> {
+pub fn venv_python() -> Result<PathBuf> {
     let python = venv().join("bin/python3");
     ensure!(python.is_file(), "{} is missing; run `cargo xtask setup`", python.display());
     Ok(python)

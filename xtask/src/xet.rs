@@ -16,9 +16,10 @@ use crate::{setup, toolchain};
 
 /// The files of a model.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Files {
+pub enum Files {
     /// So many shards of 269 MB.
     Bf16(u32),
+    /// The test model, as one GGUF file.
     Quantized,
     /// Each kind of compression, and shared chunks.
     Mixed,
@@ -26,11 +27,11 @@ pub(crate) enum Files {
 
 /// A folder with the files of a model, their hashes and the server's data.
 #[derive(Debug, Clone)]
-pub(crate) struct Storage(PathBuf);
+pub struct Storage(PathBuf);
 
 impl Storage {
     /// Makes and uploads the files, unless an earlier run has.
-    pub(crate) fn of(files: Files) -> Result<Self> {
+    pub fn of(files: Files) -> Result<Self> {
         let name = format!("{files:?}").to_lowercase().replace('(', "-").replace(')', "");
         let storage = Self(cmd::root().join("target/xet").join(name));
         setup::xet_server()?;
@@ -49,11 +50,13 @@ impl Storage {
         Ok(storage)
     }
 
-    pub(crate) fn files(&self) -> PathBuf {
+    /// Folder with the model's files.
+    pub fn files(&self) -> PathBuf {
         self.0.join("files")
     }
 
-    pub(crate) fn xorbs(&self) -> PathBuf {
+    /// Folder with the server's xorbs, which are packs of chunks.
+    pub fn xorbs(&self) -> PathBuf {
         self.0.join("data/xorbs")
     }
 
@@ -70,7 +73,7 @@ impl Storage {
     }
 
     /// Starts the server at this address, and returns it with its URL.
-    pub(crate) fn start(&self, host: IpAddr) -> Result<(ChildGuard, String)> {
+    pub fn start(&self, host: IpAddr) -> Result<(ChildGuard, String)> {
         let address = TcpListener::bind((host, 0))?.local_addr()?;
         let mut command = cmd::die_with_parent(setup::xet_server()?);
         command.args([format!("--host={host}"), format!("--port={}", address.port())]);
@@ -84,7 +87,7 @@ impl Storage {
     }
 
     /// Settings of a hub that has the files, and names the server at `url`.
-    pub(crate) fn hub(&self, url: &str) -> Settings {
+    pub fn hub(&self, url: &str) -> Settings {
         Settings {
             dialect: Dialect::HuggingFace,
             directory: Some(self.files()),
@@ -95,7 +98,7 @@ impl Storage {
     }
 
     /// Fails unless a folder has the files.
-    pub(crate) fn compare(&self, loaded: &std::path::Path) -> Result<()> {
+    pub fn compare(&self, loaded: &std::path::Path) -> Result<()> {
         cmd::run_quietly(
             Command::new("diff")
                 .args(["--recursive", "--brief", "--exclude=.*"])

@@ -19,7 +19,7 @@ pub(super) fn install() -> Result<()> {
 }
 
 /// The folder with hf_xet.
-pub(crate) fn hf_xet() -> PathBuf {
+pub fn hf_xet() -> PathBuf {
     tools_dir().join("hub-clients/xet")
 }
 

@@ -13,7 +13,7 @@ const SHARE_DEPENDENCIES: [Dependency; 2] = [
 ];
 
 /// Installs what `bench --share` needs.
-pub(crate) fn bench() -> Result<()> {
+pub fn bench() -> Result<()> {
     programs(&SHARE_DEPENDENCIES)?;
     if Path::new("/usr/include/fuse3").exists() { Ok(()) } else { install_packages(&["libfuse3-dev"]) }
 }

@@ -162,7 +162,7 @@ mod tests {
                 assert!(path.exists() || path.with_extension("rs").exists(), "{}", path.display());
             }
             let words: Vec<_> = check.split(' ').filter(|word| !word.contains('=')).collect();
-            assert!(words[0] == "nextest" || crate::Command::try_parse_from(&words).is_ok(), "{check}");
+            assert!(words[0] == "nextest" || crate::cli::Command::try_parse_from(&words).is_ok(), "{check}");
         }
     }
 }

@@ -1,0 +1,31 @@
+//! `cargo xtask`: the tasks of developers and continuous integration.
+//!
+//! [`cli`] lists the commands. The benchmarks are a separate crate in xtask/bench, which uses the public modules.
+
+pub mod agent_log;
+pub mod benchmarks;
+pub mod build;
+pub mod cli;
+pub mod cmd;
+pub mod server;
+pub mod setup;
+pub mod toolchain;
+pub mod xet;
+
+mod arch;
+mod contract;
+mod demo;
+mod deny;
+mod dist;
+mod ebpf;
+mod fuzz;
+mod kubernetes;
+mod lint;
+mod manual;
+mod releases;
+mod soak;
+mod steps;
+mod stores;
+mod test;
+mod tidy;
+mod vm;
