@@ -9,6 +9,7 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=src");
+    println!("cargo::rerun-if-changed=../base/src/env_vars.rs");
     println!("cargo::rustc-check-cfg=cfg(shared_library)");
     let mut rustc = Command::new(env::var("RUSTC")?);
     rustc.args(["src/library/lib.rs", "--crate-name=ossc_wait", "--crate-type=cdylib", "--edition=2024"]);

@@ -7,6 +7,7 @@ mod backoff;
 mod blocks;
 pub mod command_line;
 mod digest;
+pub mod env_vars;
 mod json;
 mod lock;
 mod nic;

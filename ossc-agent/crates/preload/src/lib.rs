@@ -4,5 +4,8 @@
 
 pub mod protocol;
 
+// `protocol` is also part of the library, which includes this module by its path.
+use ossc_base::env_vars;
+
 /// The compiled library.
 pub const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libossc_wait.so"));

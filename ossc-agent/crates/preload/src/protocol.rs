@@ -12,6 +12,8 @@
 //! Each downloader has a shared flock(2) of the folder of the hidden files, also while it waits to take over from another one. The
 //! library repeats its request for as long as that lock exists.
 
+use crate::env_vars;
+
 /// Last byte of a request. The library of release 0.4 sends none, and gets no answer, because it would take any for [`READY`].
 pub const REQUEST_END: u8 = 0;
 /// The hidden file has the bytes of the request.
@@ -29,13 +31,13 @@ pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
 /// Set for a program that maps or reads its weights by the C library, so that their open(2) need not wait.
-pub const LAZY_OPEN_VARIABLE: &str = "OSSC_LAZY_OPEN";
+pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
 /// Has the absolute path of the model directory of a load.
-pub const MODEL_DIR_VARIABLE: &str = "OSSC_RUN_DIR";
+pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
 /// A smaller file is never in memory.
 pub const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
 /// Has the process id of the program of a load, in each of its processes.
-pub const PROGRAM_VARIABLE: &str = "OSSC_RUN_PID";
+pub const PROGRAM_VARIABLE: &str = env_vars::internal::OSSC_RUN_PID;
 /// vLLM ends if an engine has no model after so many seconds, by default 600 (its `envs.py`). A load that does not
 /// advance fails by itself, so a day is no limit.
 pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
@@ -71,11 +73,18 @@ impl core::fmt::Display for ColdFile {
 /// The answer is one byte. Without one, the library asks again. A process that opens weights also gets a descriptor
 /// (SCM_RIGHTS), whose lock keeps their version. A process keeps its first connection open, as a sign that the tree is alive.
 pub mod tree {
+    use crate::env_vars;
+
     /// Has the name of the tree: the id of its first process, a hyphen, and a secret random number.
-    pub const VARIABLE: &str = "OSSC_TREE";
+    pub const VARIABLE: &str = env_vars::internal::OSSC_TREE;
     /// The variables that choose the files. Processes that differ in them have different coordinators.
-    pub const SELECTING_VARIABLES: [&str; 5] =
-        ["OSS_PATH", "OSSC_FROM", "OSSC_INCLUDE", "OSSC_EXCLUDE", "CONNECTOR_CONFIG_PATH"];
+    pub const SELECTING_VARIABLES: [&str; 5] = [
+        "OSS_PATH",
+        env_vars::OSSC_FROM,
+        env_vars::OSSC_INCLUDE,
+        env_vars::OSSC_EXCLUDE,
+        "CONNECTOR_CONFIG_PATH",
+    ];
     /// No variable and no path has this byte.
     pub const SEPARATOR: u8 = 0;
     /// The process examines a file, as stat(2) does.

@@ -10,6 +10,8 @@
 
 mod cold_file;
 mod connector;
+#[path = "../../../base/src/env_vars.rs"]
+pub mod env_vars;
 mod hooks;
 mod lazy_file;
 mod placeholder;

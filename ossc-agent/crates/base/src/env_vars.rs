@@ -1,0 +1,205 @@
+//! The names of all `OSSC_*` environment variables, each declared once.
+//!
+//! Users set the variables at the top level, so their names never change, and docs/reference describes each of them.
+//! Those in [`internal`] pass values between ossc's own processes. `cargo xtask lint` finds a name that is written as
+//! a literal elsewhere, and a public variable that the reference does not mention.
+//!
+//! The preloaded library includes this file by its path, so it may use only `core`.
+
+use core::ffi::CStr;
+
+// The source of the model.
+
+/// The URL of the model, or several URLs separated by spaces or commas. Same as `--from`.
+pub const OSSC_FROM: &str = "OSSC_FROM";
+
+/// The store's endpoint. Same as `--endpoint`.
+pub const OSSC_ENDPOINT: &str = "OSSC_ENDPOINT";
+
+/// The store's region. Same as `--region`.
+pub const OSSC_REGION: &str = "OSSC_REGION";
+
+/// Patterns that select the files to load. Same as `--include`.
+pub const OSSC_INCLUDE: &str = "OSSC_INCLUDE";
+
+/// Patterns that select the files to skip. Same as `--exclude`.
+pub const OSSC_EXCLUDE: &str = "OSSC_EXCLUDE";
+
+/// The version of the OSS request signature, 4 or 1. Same as `--signature-version`.
+pub const OSSC_SIGNATURE_VERSION: &str = "OSSC_SIGNATURE_VERSION";
+
+/// Whether requests name the bucket in the host name or in the path. Same as `--addressing`.
+pub const OSSC_ADDRESSING: &str = "OSSC_ADDRESSING";
+
+/// Makes requests name the bucket in the path. Same as `--path-style`.
+pub const OSSC_PATH_STYLE: &str = "OSSC_PATH_STYLE";
+
+/// Makes the requester pay instead of the bucket's owner. Same as `--request-payer`.
+pub const OSSC_REQUEST_PAYER: &str = "OSSC_REQUEST_PAYER";
+
+/// The HTTP proxy for requests to the store. Unlike `--origin-proxy`, it may contain a password.
+pub const OSSC_ORIGIN_PROXY: &str = to_str(secret::OSSC_ORIGIN_PROXY);
+
+/// Overrides the address of Alibaba Cloud's metadata service.
+pub const OSSC_ECS_METADATA_ENDPOINT: &str = "OSSC_ECS_METADATA_ENDPOINT";
+
+/// Overrides the address of Alibaba Cloud's Security Token Service.
+pub const OSSC_STS_ENDPOINT: &str = "OSSC_STS_ENDPOINT";
+
+// Where and how the model is stored.
+
+/// Overrides the location of the cache for models from stores.
+pub const OSSC_CACHE_DIR: &str = "OSSC_CACHE_DIR";
+
+/// The directory for learned read orders and other state. Same as `--state-dir`.
+pub const OSSC_STATE_DIR: &str = "OSSC_STATE_DIR";
+
+/// Keeps files that were edited after they were loaded. Same as `--keep-edited`.
+pub const OSSC_KEEP_EDITED: &str = "OSSC_KEEP_EDITED";
+
+/// Replaces the loaded model even if the source is provably incomplete. Same as `--force-update`.
+pub const OSSC_FORCE_UPDATE: &str = "OSSC_FORCE_UPDATE";
+
+/// Keeps the model in memory instead of on the disk. Same as `--in-memory`.
+pub const OSSC_IN_MEMORY: &str = "OSSC_IN_MEMORY";
+
+/// The directory for a disk copy of a model that is kept in memory. Same as `--copy-dir`.
+pub const OSSC_COPY_DIR: &str = "OSSC_COPY_DIR";
+
+/// Whether `run` copies a model from memory into its directory. Same as `--disk-copy`.
+pub const OSSC_DISK_COPY: &str = "OSSC_DISK_COPY";
+
+/// Whether complete files are read into the page cache ahead of their readers. `false` is the same as `--no-warm`.
+pub const OSSC_WARM: &str = "OSSC_WARM";
+
+/// Flushes all complete files to the disk before ossc exits. Same as `--fsync`.
+pub const OSSC_FSYNC: &str = "OSSC_FSYNC";
+
+/// The path of the lock file through which a sidecar hands its load over to `run` in the same pod.
+pub const OSSC_SIDECAR_LOCK: &str = "OSSC_SIDECAR_LOCK";
+
+// Monitoring.
+
+/// The address that serves the live page, the status and the metrics. Same as `--http`.
+pub const OSSC_HTTP: &str = "OSSC_HTTP";
+
+/// Additional host names under which the live page may be requested. Same as `--http-host`.
+pub const OSSC_HTTP_HOST: &str = "OSSC_HTTP_HOST";
+
+// Peers.
+
+/// The addresses of other nodes. Same as `--peers`.
+pub const OSSC_PEERS: &str = "OSSC_PEERS";
+
+/// The key that all nodes share. Setting it enables sharing.
+pub const OSSC_PEERS_KEY: &str = to_str(secret::OSSC_PEERS_KEY);
+
+/// The path of a file that contains the shared key. Same as `--peers-psk-file`.
+pub const OSSC_PEERS_PSK_FILE: &str = "OSSC_PEERS_PSK_FILE";
+
+/// The address on which this node serves its peers. Same as `--peers-listen`.
+pub const OSSC_PEERS_LISTEN: &str = "OSSC_PEERS_LISTEN";
+
+/// The address at which other nodes reach this one. Same as `--peers-advertise`.
+pub const OSSC_PEERS_ADVERTISE: &str = "OSSC_PEERS_ADVERTISE";
+
+/// The cluster's name. Same as `--peers-cluster`.
+pub const OSSC_PEERS_CLUSTER: &str = "OSSC_PEERS_CLUSTER";
+
+/// This node's unique name. Same as `--peers-node`.
+pub const OSSC_PEERS_NODE: &str = "OSSC_PEERS_NODE";
+
+/// This node's zone. Same as `--peers-zone`.
+pub const OSSC_PEERS_ZONE: &str = "OSSC_PEERS_ZONE";
+
+/// Variables that only ossc's own processes and its tests set.
+pub mod internal {
+    // Between the processes of `run`.
+
+    /// The role of a helper process.
+    pub const OSSC_RUN_ROLE: &str = "OSSC_RUN_ROLE";
+
+    /// The program's command line.
+    pub const OSSC_RUN_COMMAND: &str = "OSSC_RUN_COMMAND";
+
+    /// When `run` started, in nanoseconds of the monotonic clock.
+    pub const OSSC_RUN_BEGAN: &str = "OSSC_RUN_BEGAN";
+
+    /// The model version that `run` chose, as JSON. The program does not inherit it.
+    pub const OSSC_RUN_VERSION: &str = "OSSC_RUN_VERSION";
+
+    // For the preloaded library. Libraries of earlier releases read these names too, so they never change.
+
+    /// The absolute path of the model directory.
+    pub const OSSC_RUN_DIR: &str = "OSSC_RUN_DIR";
+
+    /// The program's process id, which all its descendants inherit.
+    pub const OSSC_RUN_PID: &str = "OSSC_RUN_PID";
+
+    /// Set if the program maps or reads its weights through the C library, so that open(2) need not wait for them.
+    pub const OSSC_LAZY_OPEN: &str = "OSSC_LAZY_OPEN";
+
+    /// Names a process tree in Connector mode: the id of its first process, a hyphen, and a secret random number.
+    pub const OSSC_TREE: &str = "OSSC_TREE";
+
+    // Across an execve(2) of ossc itself.
+
+    /// Set when the agent restarts itself. The value is the program's process id, or 0 if there is no program.
+    pub const OSSC_RESTARTED: &str = "OSSC_RESTARTED";
+
+    /// The original arguments as a JSON list, after Azure's signatures were removed from the command line.
+    pub const OSSC_SIGNED_URLS: &str = super::to_str(super::secret::OSSC_SIGNED_URLS);
+
+    // From the CSI driver to the agent of a volume.
+
+    /// The prefix of all these variables. Those for one kind of store continue with its URL scheme and a setting.
+    pub const OSSC_VOLUME_: &str = "OSSC_VOLUME_";
+
+    /// The model version that the agent must load.
+    pub const OSSC_VOLUME_VERSION: &str = "OSSC_VOLUME_VERSION";
+
+    /// The folder inside the volume that holds the model's files.
+    pub const OSSC_VOLUME_FOLDER: &str = "OSSC_VOLUME_FOLDER";
+
+    /// Other copies of the model on the node, one path per line.
+    pub const OSSC_VOLUME_COPIES: &str = "OSSC_VOLUME_COPIES";
+
+    /// The directories below which a volume may use a directory as its source, one path per line.
+    pub const OSSC_VOLUME_ROOTS: &str = "OSSC_VOLUME_ROOTS";
+
+    /// The path of a new file into which the agent writes its fatal error.
+    pub const OSSC_VOLUME_ERROR_FILE: &str = "OSSC_VOLUME_ERROR_FILE";
+
+    // Test hooks. Release builds ignore them.
+
+    /// `off` disables the gate, to prove that a test can fail.
+    pub const OSSC_TEST_GATE: &str = "OSSC_TEST_GATE";
+
+    /// Changes how a node serves its peers: `owners-only`, or `lies` for wrong checksums.
+    pub const OSSC_TEST_PEERS: &str = "OSSC_TEST_PEERS";
+
+    /// The time at which all nodes start to load, in milliseconds since 1970.
+    pub const OSSC_TEST_PEERS_START: &str = "OSSC_TEST_PEERS_START";
+}
+
+/// The variables that contain secrets. Their names are C strings, because ossc wipes the values through getenv(3).
+pub mod secret {
+    use core::ffi::CStr;
+
+    /// See [`super::OSSC_ORIGIN_PROXY`].
+    pub const OSSC_ORIGIN_PROXY: &CStr = c"OSSC_ORIGIN_PROXY";
+
+    /// See [`super::OSSC_PEERS_KEY`].
+    pub const OSSC_PEERS_KEY: &CStr = c"OSSC_PEERS_KEY";
+
+    /// See [`super::internal::OSSC_SIGNED_URLS`].
+    pub const OSSC_SIGNED_URLS: &CStr = c"OSSC_SIGNED_URLS";
+}
+
+/// Runs at compile time, so it cannot panic in the program.
+const fn to_str(name: &CStr) -> &str {
+    match name.to_str() {
+        Ok(name) => name,
+        Err(_) => panic!("the name of an environment variable is not UTF-8"),
+    }
+}
