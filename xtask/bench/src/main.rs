@@ -1,6 +1,6 @@
 //! The benchmarks: `cargo xtask bench` and `cargo xtask cluster`.
 //!
-//! xtask compiles this program when one of these commands runs, and passes its command line on. The scripts and the C
+//! This program is compiled when one of these commands runs, and receives the command line. The scripts and the C
 //! programs that the benchmarks start are in the folder above.
 
 mod bench;
