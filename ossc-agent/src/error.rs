@@ -48,14 +48,14 @@ pub enum Error {
     Manifest(#[from] ManifestError),
     /// There is no tmpfs for a model in memory.
     #[error(
-        "cannot {action} {}; mount a tmpfs there yourself, and the agent uses it: mount -t tmpfs -o \
+        "cannot {action} {}; hint: mount a tmpfs there yourself, and the agent will use it: mount -t tmpfs -o \
          huge=within_size,size=90%,mode=755 tmpfs {}", path.display(), path.display()
     )]
     InMemory { action: &'static str, path: PathBuf, source: io::Error },
     /// A tmpfs mounted at the model directory would hide files.
     #[error(
-        "cannot mount a tmpfs at {}: it would hide the files in this directory; choose an empty directory for a model \
-         in memory, or move the files away", path.display()
+        "cannot mount a tmpfs at {}: it would hide the files in this directory; hint: choose an empty directory for \
+         a model in memory, or move the files away", path.display()
     )]
     DirectoryNotEmpty { path: PathBuf },
     /// Readers cannot be held.
@@ -68,7 +68,9 @@ pub enum Error {
     #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
     /// The agent of `run --sudo` was killed, so the program lacks files or read holes.
-    #[error("the process that sudo started was killed before {url} was loaded; repeat the command to resume")]
+    #[error(
+        "the process that sudo started was killed before {url} was loaded; hint: repeat the command to resume"
+    )]
     AgentKilled { url: String },
     /// The log file cannot be opened.
     #[error("cannot append to the log file {}", path.display())]
@@ -77,16 +79,18 @@ pub enum Error {
     #[error("cannot append to the audit log {}", path.display())]
     Audit { path: PathBuf, source: io::Error },
     /// The status server cannot listen on this address.
-    #[error("cannot listen on {address} for --http; give another address or port")]
+    #[error("cannot listen on {address} for --http; hint: choose another address or port")]
     Http { address: SocketAddr, source: io::Error },
     /// The folder of a URL in the user's cache cannot be used.
-    #[error("cannot write in {}; name another cache with OSSC_CACHE_DIR", path.display())]
+    #[error("cannot write in {}; hint: set OSSC_CACHE_DIR to another directory", path.display())]
     Cache { path: PathBuf, source: io::Error },
     /// A command needs a model that the user's cache lacks.
-    #[error("the cache has no model of {url} from this endpoint; `ossc-agent cache ls` lists its models")]
+    #[error(
+        "the cache has no model of {url} from this endpoint; hint: `ossc-agent cache ls` lists its models"
+    )]
     NotCached { url: String },
     /// The state directory cannot be used.
-    #[error("cannot use the state directory {}; give another one with --state-dir", path.display())]
+    #[error("cannot use the state directory {}; hint: choose another one with --state-dir", path.display())]
     StateDir { path: PathBuf, source: io::Error },
 }
 

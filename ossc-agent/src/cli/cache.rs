@@ -64,8 +64,9 @@ impl Cache {
             Self::Rm { models, dry_run } => {
                 if let Some(unknown) = models.iter().find(|name| !entries.iter().any(|it| it.has_name(name)))
                 {
-                    let text =
-                        format!("the cache has no model {unknown}; `ossc-agent cache ls` lists its models");
+                    let text = format!(
+                        "the cache has no model {unknown}; hint: `ossc-agent cache ls` lists its models"
+                    );
                     return exit::with_message(text, Exit::USAGE);
                 }
                 entries.retain(|entry| models.iter().any(|name| entry.has_name(name)));

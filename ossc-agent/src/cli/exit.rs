@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::process::{ExitCode, Termination};
 
+use super::logging::FATAL_ERROR;
 use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
 use crate::run::cache_entries;
@@ -42,7 +43,7 @@ pub(super) fn exit_at_thread_limit() {
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str().is_some_and(|text| text.starts_with("OS can't spawn worker thread")) {
             print_error(
-                "cannot start a thread; raise the limits on threads (ulimit -u, pids.max), or lower --threads",
+                "cannot start a thread; hint: raise the limits on threads (ulimit -u, pids.max), or lower --threads",
             );
             std::process::exit(Exit::INTERNAL.0.into());
         }
@@ -122,7 +123,7 @@ impl Termination for Exit {
 /// (`log_on_stderr`). Returns the status for this kind of error.
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     let message = cache_entries::explain(error);
-    tracing::error!(event = "agent_failed", "{message}");
+    tracing::error!(name: FATAL_ERROR, event = "agent_failed", "{message}");
     if !log_on_stderr {
         print_error(&message);
     }
@@ -222,7 +223,11 @@ pub(super) fn of_clap(error: &clap::Error) -> Exit {
 
 /// Prints the message, and returns the status.
 pub(super) fn with_message(message: impl Display, exit: Exit) -> Exit {
-    print_message(message);
+    if exit == Exit::SUCCESS {
+        print_message(message);
+    } else {
+        print_error(message);
+    }
     exit
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::exit::{self, Exit};
-use super::message::print_message;
+use super::message::{print_error, print_message};
 use crate::agent::{self, HideOutcome};
 use ossc_base::error_chain;
 use ossc_bpf::lock::Leftovers;
@@ -50,7 +50,7 @@ impl Hide {
             Err(error) => return exit::report(&agent::Error::from(error), false),
         };
         let failed = |path: &Path, error| {
-            print_message(format_args!("cannot read {}: {error}", path.display()));
+            print_error(format_args!("cannot read {}: {error}", path.display()));
             Exit::INTERNAL
         };
         match agent::recorded_model_dirs(&state_dir) {

@@ -7,6 +7,9 @@
 //!
 //! Each line has a field `event`, the stable name of what happened, for programs that read the log. Plain text omits
 //! it, because the message says the same.
+//!
+//! Plain text on standard error shows each hint on a line of its own, and the error that ends a command without time
+//! and level. A log file and JSON have one line for each event.
 
 use std::error::Error;
 use std::fmt::{self, Debug};
@@ -25,12 +28,16 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use super::message::{is_journal, one_line};
+use super::message::{HINT_PREFIX, PROGRAM_PREFIX, is_journal, one_line};
 use crate::agent;
 use ossc_base::error_chain;
+use ossc_base::hint::Message;
 use ossc_config::{Log, LogFormat, LogLevel};
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
+
+/// The name, in `tracing`'s metadata, of the event that reports the error that ends a command.
+pub(super) const FATAL_ERROR: &str = "fatal_error";
 
 /// Installs the process-wide subscriber. Returns the file that it writes to, if it is one, to be reopened after a
 /// rotation.
@@ -58,7 +65,7 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
 
     let builder =
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
-    let subscriber = builder.fmt_fields(TextFields).event_format(Lines::Brief).finish();
+    let subscriber = builder.fmt_fields(TextFields(Hints::Below)).event_format(Lines::Brief).finish();
     subscriber
         .with(Targets::new().with_default(Level::WARN).with_targets(shown).with_targets(hidden))
         .with(filter_fn(move |metadata| !is_retry(metadata) && metadata.name() != "kernel_lock_missing"))
@@ -90,7 +97,8 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
         LogLevel::Error => LevelFilter::ERROR,
     };
 
-    let colour = file.is_none() && stderr().is_terminal();
+    let is_stderr = file.is_none();
+    let colour = is_stderr && stderr().is_terminal();
     let writer = match file {
         None if is_journal() => BoxMakeWriter::new(Journal(Level::INFO)),
         None => BoxMakeWriter::new(|| Terminal),
@@ -104,7 +112,11 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
         .with_writer(writer)
         .with_ansi(colour);
     match log.format {
-        LogFormat::Human => builder.with_target(false).fmt_fields(TextFields).init(),
+        LogFormat::Human if is_stderr => {
+            let builder = builder.with_target(false).fmt_fields(TextFields(Hints::Below));
+            builder.map_event_format(Lines::Text).init();
+        }
+        LogFormat::Human => builder.with_target(false).fmt_fields(TextFields(Hints::Inline)).init(),
         LogFormat::Json => builder.json().flatten_event(true).map_event_format(Lines::Json).init(),
     }
 }
@@ -148,9 +160,12 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
     lines.flat_map(|line| [format!("<{priority}>").as_bytes(), line].concat()).collect()
 }
 
+/// The layout of the log's lines.
 enum Lines {
     /// Without time and level.
     Brief,
+    /// With time and level, except for the error that ends a command: that looks the same with and without a log.
+    Text(Format),
     /// The field `target` begins with `ossc_agent::` for every part of the agent, because programs that read the log
     /// select lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
     Json(Format<Json>),
@@ -167,15 +182,21 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let Self::Json(json) = self else {
-            writer.write_str("ossc-agent: ")?;
-            context.format_fields(writer.by_ref(), event)?;
-            return writeln!(writer);
-        };
-
-        let mut line = String::new();
-        json.format_event(context, Writer::new(&mut line), event)?;
-        writer.write_str(&with_common_target(line))
+        match self {
+            Self::Text(text) if event.metadata().name() != FATAL_ERROR => {
+                text.format_event(context, writer, event)
+            }
+            Self::Text(_) | Self::Brief => {
+                writer.write_str(PROGRAM_PREFIX)?;
+                context.format_fields(writer.by_ref(), event)?;
+                writeln!(writer)
+            }
+            Self::Json(json) => {
+                let mut line = String::new();
+                json.format_event(context, Writer::new(&mut line), event)?;
+                writer.write_str(&with_common_target(line))
+            }
+        }
     }
 }
 
@@ -217,22 +238,58 @@ fn with_common_target(mut line: String) -> String {
 
 /// Formats the fields of a plain-text line. Omits `event` and `way`, which repeat the message, and `held`, which
 /// repeats `waiting`. Control characters are escaped, so that no name starts a line or controls a terminal.
-struct TextFields;
+struct TextFields(Hints);
+
+/// Where a plain-text line shows the hints of its message and of its fields.
+#[derive(Clone, Copy)]
+enum Hints {
+    /// Where they stand in the text, so that an event takes one line.
+    Inline,
+    /// After the fields, each on a line of its own.
+    Below,
+}
 
 impl<'w> FormatFields<'w> for TextFields {
-    fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> fmt::Result {
-        let mut visitor = TextVisitor(DefaultVisitor::new(writer, true));
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut visitor = TextVisitor {
+            fields: DefaultVisitor::new(writer.by_ref(), true),
+            placement: self.0,
+            collected: Message::default(),
+        };
         fields.record(&mut visitor);
-        visitor.0.finish()
+
+        let hints = visitor.collected.hints;
+        visitor.fields.finish()?;
+        for hint in hints {
+            write!(writer, "\n{HINT_PREFIX}{}", one_line(hint))?;
+        }
+        Ok(())
     }
 }
 
-struct TextVisitor<'w>(DefaultVisitor<'w>);
+struct TextVisitor<'w> {
+    fields: DefaultVisitor<'w>,
+    placement: Hints,
+    /// Collects the hints that follow the fields.
+    collected: Message,
+}
+
+impl TextVisitor<'_> {
+    /// Returns the part of `text` that is shown in its field, and keeps the rest for the lines below.
+    fn shown_part<'t>(&mut self, text: &'t str) -> &'t str {
+        match self.placement {
+            Hints::Inline => text,
+            Hints::Below => self.collected.take_hints(text),
+        }
+    }
+}
 
 impl Visit for TextVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() != "held" {
-            self.0.record_debug(field, &format_args!("{}", one_line(format_args!("{value:?}"))));
+            let text = format!("{value:?}");
+            let shown = one_line(self.shown_part(&text));
+            self.fields.record_debug(field, &format_args!("{shown}"));
         }
     }
 
@@ -240,7 +297,11 @@ impl Visit for TextVisitor<'_> {
         match field.name() {
             "event" | "way" => {}
             "message" => self.record_debug(field, &format_args!("{value}")),
-            _ => self.record_debug(field, &value),
+            _ => {
+                // The hints are removed first, so that the quotes enclose only the rest.
+                let shown = self.shown_part(value);
+                self.record_debug(field, &shown);
+            }
         }
     }
 
@@ -261,6 +322,29 @@ mod tests {
     fn each_line_for_the_journal_has_a_priority() {
         assert_eq!(with_priority(Level::WARN, b"a\nb\n"), b"<4>a\n<4>b\n");
         assert_eq!(with_priority(Level::TRACE, b"a"), b"<7>a");
+    }
+
+    /// The text that `TextFields` makes of a warning with hints in its message and in a field.
+    fn warning_with_hints(placement: Hints) -> String {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let builder = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(writer));
+        let subscriber = builder.fmt_fields(TextFields(placement)).event_format(Lines::Brief).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::warn!(event = "option_ignored", error = "b; hint: y\n", pid = 7, "a\n; hint: x");
+        });
+        io::read_to_string(&mut reader).unwrap()
+    }
+
+    #[test]
+    fn hints_follow_the_fields_except_in_a_log_file() {
+        assert_eq!(
+            warning_with_hints(Hints::Below),
+            "ossc-agent: a\\n error=\"b\" pid=7\n  hint: x\n  hint: y\\n\n"
+        );
+        assert_eq!(
+            warning_with_hints(Hints::Inline),
+            "ossc-agent: a\\n; hint: x error=\"b; hint: y\\n\" pid=7\n"
+        );
     }
 
     #[test]

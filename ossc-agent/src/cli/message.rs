@@ -1,26 +1,45 @@
 //! Prints messages and results of subcommands.
 //!
 //! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line
-//! must not end a load, so write errors on standard error are ignored. Each text takes one line, because names in it
-//! come from stores and from other users.
+//! must not end a load, so write errors on standard error are ignored. Control characters are escaped, because names in a
+//! text come from stores and from other users. Each hint of a message follows it on a line of its own.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};
 
+use ossc_base::hint::Message;
 use ossc_base::text::escape_control;
 use ossc_config::Environment;
 use ossc_sys::standard_error;
 
+/// Begins the first line of a message.
+pub(super) const PROGRAM_PREFIX: &str = "ossc-agent: ";
+/// Begins the line of a hint.
+pub(super) const HINT_PREFIX: &str = "  hint: ";
+
 /// Prints a message on standard error.
 pub(super) fn print_message(message: impl Display) {
-    writeln!(stderr(), "ossc-agent: {}", one_line(message)).ok();
+    print_lines("", message);
 }
 
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
     // The journal priority, as in the lines of the log.
     let priority = if is_journal() { "<3>" } else { "" };
-    writeln!(stderr(), "{priority}ossc-agent: {}", one_line(message)).ok();
+    print_lines(priority, message);
+}
+
+/// Prints the problem and then the hints, each line prefixed with `priority`.
+fn print_lines(priority: &str, message: impl Display) {
+    let message = Message::parse(&one_line(message));
+
+    let mut lines = vec![format!("{priority}{PROGRAM_PREFIX}{}\n", message.problem)];
+    for hint in &message.hints {
+        lines.push(format!("{priority}{HINT_PREFIX}{hint}\n"));
+    }
+
+    // A single write keeps the lines of other processes from separating a problem and its hints.
+    stderr().write_all(lines.concat().as_bytes()).ok();
 }
 
 /// The text with its control characters escaped.

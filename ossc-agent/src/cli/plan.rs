@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
-use super::message::{print_all, print_message};
+use super::message::{print_all, print_error, print_message};
 use ossc_base::text::printable;
 use ossc_base::{BlockSize, ByteSize, Layout};
 use ossc_config::{Environment, Flags};
@@ -87,11 +87,13 @@ enum Error {
     Config(#[from] ossc_config::Error),
     #[error(transparent)]
     PlanStore(#[from] ossc_order::Error),
-    #[error("there is no learned order for '{0}'; `ossc-agent plan show` lists all")]
+    #[error("there is no learned order for '{0}'; hint: `ossc-agent plan show` lists the learned orders")]
     Unknown(String),
-    #[error("'{0}' matches several models; use an id that `ossc-agent plan show` lists")]
+    #[error("'{0}' matches several models; hint: use an id that `ossc-agent plan show` lists")]
     Ambiguous(String),
-    #[error("there is no place for this user's records: set HOME or XDG_STATE_HOME to a folder of this user")]
+    #[error(
+        "there is no place for this user's records; hint: set HOME or XDG_STATE_HOME to a folder of this user"
+    )]
     NoHome,
     #[error("cannot {what} {}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
@@ -105,7 +107,7 @@ impl Plan {
         match self.perform(&Environment::from_process()) {
             Ok(()) => Exit::SUCCESS,
             Err(error) => {
-                print_message(ossc_base::error_chain(&error));
+                print_error(ossc_base::error_chain(&error));
                 match error {
                     Error::Config(_) | Error::Unknown(_) | Error::Ambiguous(_) | Error::NoHome => Exit::USAGE,
                     Error::PlanStore(_) | Error::Io { .. } | Error::Import { .. } => Exit::INTERNAL,

@@ -8,7 +8,7 @@ use std::{io, thread};
 use clap::Args;
 
 use super::exit::Exit;
-use super::message::{print_message, print_result};
+use super::message::{print_error, print_message, print_result};
 use ossc_base::{ByteSize, FileId};
 use ossc_order::default_plan;
 use ossc_sys::file_tree::FileTree;
@@ -36,14 +36,14 @@ impl Warm {
         let files = match open_files(&self.paths) {
             Ok(files) => files,
             Err((path, error)) => {
-                print_message(format_args!("cannot read {}: {error}", path.display()));
+                print_error(format_args!("cannot read {}: {error}", path.display()));
                 return Exit::USAGE;
             }
         };
         match warm(files, self.reclaim) {
             Ok(progress) => self.report(&progress),
             Err(error) => {
-                print_message(format_args!("cannot start a thread: {error}"));
+                print_error(format_args!("cannot start a thread: {error}"));
                 Exit::INTERNAL
             }
         }
@@ -64,7 +64,7 @@ impl Warm {
             print_message(format_args!("{left} not read: there is no free memory for them{advice}"));
         }
         if progress.failed > 0 {
-            print_message(format_args!(
+            print_error(format_args!(
                 "{} cannot be read from the disk; the kernel's log says more",
                 ByteSize(progress.failed)
             ));

@@ -2,6 +2,7 @@
 
 mod agent_guide;
 mod doctor;
+mod error_form;
 mod errors;
 mod manual;
 mod settings;

@@ -324,7 +324,7 @@ fn a_download_ends_when_no_byte_arrives() -> anyhow::Result<()> {
     let output = download.args(["--reader-timeout", "2"]).output()?;
     expect(&output, MISSING)?;
     let log = String::from_utf8_lossy(&output.stderr);
-    let last_line = log.lines().last().unwrap_or_default();
-    ensure!(last_line.contains("no data received for 2 s") && last_line.contains("InternalError"), "{log}");
+    let error = log.lines().rfind(|line| line.starts_with("ossc-agent: ")).unwrap_or_default();
+    ensure!(error.contains("no data received for 2 s") && error.contains("InternalError"), "{log}");
     Ok(())
 }

@@ -8,6 +8,7 @@ mod blocks;
 pub mod command_line;
 mod digest;
 pub mod env_vars;
+pub mod hint;
 mod json;
 mod lock;
 mod nic;

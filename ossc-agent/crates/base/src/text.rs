@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::error::Error;
 
+use crate::hint::Message;
+
 /// Byte-order mark of UTF-8 (RFC 3629).
 const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
 /// Opening and closing quotes. Word processors and chat programs insert the round ones.
@@ -14,7 +16,7 @@ const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('�
 
 /// The bytes are not text in a known encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} is not UTF-8 text; save the file as UTF-8")]
+#[error("line {line} is not UTF-8 text; hint: save the file as UTF-8")]
 pub struct TextDecodeError {
     /// Line of the first such bytes, from 1.
     pub line: usize,
@@ -133,21 +135,26 @@ pub fn normalize_key(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
 }
 
-/// The messages of the error and of its causes, separated by colons. A cause is left out if the message before it ends
-/// with it already, as with errors of aya (`#[error("map error: {0}")]` on a `#[from]` field).
+/// Joins the messages of the error and of its causes with colons, and puts the hints of all of them last.
+///
+/// A cause is left out if the message before it already ends with it, as with errors of aya
+/// (`#[error("map error: {0}")]` on a `#[from]` field).
 #[must_use]
 pub fn error_chain(error: &dyn Error) -> String {
-    let mut line = error.to_string();
+    let mut message = Message::parse(&error.to_string());
+
     let mut cause = error.source();
     while let Some(inner) = cause {
         let text = inner.to_string();
-        if !line.ends_with(&text) {
-            line.push_str(": ");
-            line.push_str(&text);
+        let problem = message.take_hints(&text);
+        if !message.problem.ends_with(problem) {
+            message.problem.push_str(": ");
+            message.problem.push_str(problem);
         }
         cause = inner.source();
     }
-    line
+
+    message.to_string()
 }
 
 /// Compares two names in natural order. Only equal names are equal.
@@ -255,6 +262,19 @@ mod tests {
                 .iter()
                 .all(|name| normalize_key(name) == "accesskeyid")
         );
+    }
+
+    #[test]
+    fn the_causes_of_an_error_come_before_its_hints() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("{0}")]
+        struct Layer(&'static str, #[source] Option<Box<dyn Error>>);
+
+        let chain = |outer, inner| error_chain(&Layer(outer, Some(Box::new(Layer(inner, None)))));
+        assert_eq!(chain("a; hint: x", "b; hint: y"), "a: b; hint: x; hint: y");
+        assert_eq!(chain("a; hint: x", "b; hint: x"), "a: b; hint: x");
+        assert_eq!(chain("a: b; hint: y", "b; hint: y"), "a: b; hint: y");
+        assert_eq!(chain("a", "b"), "a: b");
     }
 
     #[test]
