@@ -158,8 +158,8 @@ pub fn run(
             target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
-            "the model stays in memory for other programs that use it; `umount` the model directory when they have \
-             ended"
+            "the model stays in memory because other programs are using it; hint: `umount` the model directory \
+             after they exit"
         ),
         _ => {}
     }

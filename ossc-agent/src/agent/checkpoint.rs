@@ -51,7 +51,7 @@ impl Checkpointer {
                 tracing::warn!(
                     event = "progress_save_failed",
                     %error,
-                    "cannot save the load progress; trying again soon"
+                    "cannot save the load progress; retrying soon"
                 );
             }
         }));
@@ -65,7 +65,7 @@ impl Checkpointer {
             tracing::error!(
                 event = "progress_save_failed",
                 %error,
-                "task that saves the load progress failed; a restart fetches more again"
+                "the task that saves the load progress failed; a restart will fetch some blocks again"
             );
         }
     }

@@ -102,8 +102,8 @@ impl Comparison {
                     tracing::warn!(
                         event = "file_differs",
                         file = name,
-                        "an existing file is not the listed object; its readers get an error, and the agent restarts when \
-                         all files are compared"
+                        "an existing file differs from the listed object; its readers get an error, and the agent \
+                         restarts after comparing all files"
                     );
                     lock(&self.failed).push((id, None));
                     self.has_other_bytes.store(true, Relaxed);

@@ -51,7 +51,7 @@ impl DiskCopy {
         if model.files().iter().any(|file| file.is_on_disk()) {
             tracing::warn!(
                 event = "disk_copy_ignored",
-                "copy directory ignored, because the model directory is on a disk already"
+                "ignoring the copy directory, because the model directory is already on a disk"
             );
             return None;
         }
@@ -68,7 +68,8 @@ impl DiskCopy {
                     event = "disk_copy_failed",
                     copy_dir = %directory.display(),
                     error = error_chain(&*error),
-                    "cannot complete the disk copy of the model; remove the cause, and the next load continues the copy"
+                    "cannot complete the disk copy of the model; hint: fix the cause, and the next load will resume \
+                     the copy"
                 );
             }
             thread_state.is_done.store(true, Relaxed);
@@ -81,7 +82,7 @@ impl DiskCopy {
                 tracing::error!(
                     event = "disk_copy_failed",
                     %error,
-                    "cannot start the thread of the disk copy; the load continues without a copy"
+                    "cannot start the disk copy thread; the load continues without a copy"
                 );
                 None
             }
@@ -112,7 +113,7 @@ impl Drop for DiskCopy {
         if thread.join().is_err() {
             tracing::error!(
                 event = "disk_copy_failed",
-                "thread of the disk copy panicked; the next load continues the copy"
+                "the disk copy thread panicked; the next load will resume the copy"
             );
         }
     }
@@ -262,8 +263,7 @@ fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
         file.invalidate();
         let name = file.name();
         let algorithm = found.algorithm();
-        let why =
-            format!("{name}: the {algorithm} of the copy is {found}, but that of the object is {expected}");
+        let why = format!("{name}: the copy's {algorithm} is {found}, but the object's is {expected}");
         return Err(why.into());
     }
     Ok(())

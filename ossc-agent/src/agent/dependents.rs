@@ -168,7 +168,8 @@ pub(super) fn adopt_orphans() {
         tracing::warn!(
             event = "orphans_not_adopted",
             %error,
-            "cannot recognize programs that the command leaves in the background; the load ends with the command"
+            "cannot detect programs that the command leaves in the background; the load will stop when the command \
+             exits"
         );
     }
 }
@@ -210,7 +211,7 @@ fn living_programs(readers: &[u32]) -> String {
     let outside = readers.iter().find(|pid| **pid == 0);
     let name = |pid: u32| match procfs::name_of(pid) {
         Ok(name) => format!("{name} ({pid})"),
-        Err(_) => "a program of another pid namespace".to_owned(),
+        Err(_) => "a program in another PID namespace".to_owned(),
     };
 
     left.chain(outside.copied()).map(name).take(MAX_NAMED).collect::<Vec<_>>().join(", ")
@@ -221,24 +222,24 @@ fn log_wait(need: Need, programs: &str) {
         tracing::info!(
             target: RUN_TARGET,
             event = "load_continued",
-            "the program has ended; completing the model {reason}; a signal ends the load now"
+            "the program has exited; completing the model {reason}; hint: send a signal to stop the load now"
         );
     };
 
     match need {
-        Need::ReturnedPaths => continued("for the programs that have found it in the cache"),
+        Need::ReturnedPaths => continued("for the programs that found it in the cache"),
         Need::OtherRun => continued("for the program of another `run`"),
         Need::Programs => tracing::info!(
             event = "programs_remain",
             programs,
-            "the command has ended, but these programs may still read the model; the agent ends when all files are \
-             complete, or when these programs have ended; a signal ends it now"
+            "the command has exited, but these programs may still read the model; the agent runs until all files \
+             are complete or these programs exit; hint: send a signal to stop it now"
         ),
         Need::FirstReader => tracing::info!(
             event = "first_reader_awaited",
             seconds = FIRST_READ_TIMEOUT.as_secs(),
-            "the command has ended, but no program has read the model yet; waiting for one that it may have started \
-             elsewhere, such as a container or a service; a signal ends the agent now"
+            "the command has exited, but no program has read the model yet; waiting for one that it may have \
+             started elsewhere, such as a container or a service; hint: send a signal to stop the agent now"
         ),
     }
 }

@@ -53,9 +53,10 @@ pub(super) struct DiskBottleneckDetector {
 impl DiskBottleneckDetector {
     pub(super) fn new(config: &Config, model_dir: &Path) -> Self {
         let advice = if config.sources.iter().all(|source| source.path().is_some()) {
-            "; --in-memory loads the model into memory instead, and `ossc-agent warm` reads the share without a copy"
+            "; hint: --in-memory loads the model into memory instead, and `ossc-agent warm` reads the share without \
+             a copy"
         } else {
-            "; --in-memory loads the model into memory instead"
+            "; hint: --in-memory loads the model into memory instead"
         };
         let stat_path = fs::File::open(model_dir).and_then(|dir| file::disk_stat_path(&dir)).ok().flatten();
         Self { stat_path, began: Instant::now(), last: None, peak_network_rate: 0, is_logged: false, advice }
@@ -87,7 +88,7 @@ impl DiskBottleneckDetector {
                 network = %ByteSize(self.peak_network_rate),
                 left_s = disk.left_seconds,
                 in_memory_s = disk.in_memory_seconds,
-                "disk is slower than the source and limits the speed of the load{advice}"
+                "the disk is slower than the source and limits the speed of the load{advice}"
             );
         }
         Some(bottleneck)

@@ -294,7 +294,7 @@ fn log_failed_job(error: &JoinError) {
     tracing::error!(
         event = "eviction_failed",
         %error,
-        "task that evicts files failed; the files may keep their memory and disk space"
+        "the eviction task failed; the files may keep their memory and disk space"
     );
 }
 
@@ -313,8 +313,8 @@ fn watch_opens(model: &ModelFiles) -> Option<OpenWatch> {
             tracing::warn!(
                 event = "open_watch_failed",
                 %error,
-                "cannot watch which files are opened, so short uses do not count against eviction; raise \
-                 fs.inotify.max_user_watches"
+                "cannot watch which files are opened, so a file that was read only briefly may be evicted as \
+                 unused; hint: raise fs.inotify.max_user_watches"
             );
             None
         }

@@ -97,7 +97,7 @@ impl HeaderPrefetch {
         }
         let Some(rest) = rest_after(ready.end) else { return };
 
-        tracing::debug!(event = "header_planned", file = %name, %rest, "rest of the file header planned");
+        tracing::debug!(event = "header_planned", file = %name, %rest, "prefetching the rest of the file header");
         self.rests.push((ready.file, rest));
         fetcher.plan_readahead(&self.rests);
         self.plan_and_notify(fetcher, ready.file, rest);

@@ -34,8 +34,8 @@ impl HoleSearchLog {
             program = name.as_deref().unwrap_or("(exited)"),
             pid = search.pid,
             file = %file.path().display(),
-            "program searched an incomplete file for holes; its copy may contain zeros, so copy again when the file is \
-             complete"
+            "a program searched an incomplete file for holes, so its copy may contain zeros; hint: copy the file \
+             again when it is complete"
         );
     }
 }

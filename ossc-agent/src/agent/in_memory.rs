@@ -70,7 +70,7 @@ impl TmpfsModelDir {
                 event = "tmpfs_found",
                 model_dir = %model_dir.display(),
                 used = %ByteSize(used),
-                "model directory is on the tmpfs of an earlier agent, which is used again"
+                "reusing the tmpfs that an earlier agent mounted at the model directory"
             );
 
             // Never smaller, because another agent may be loading into it.
@@ -86,7 +86,7 @@ impl TmpfsModelDir {
             tracing::info!(
                 event = "tmpfs_found",
                 model_dir = %model_dir.display(),
-                "model directory is on a tmpfs already, which is used as it is"
+                "the model directory is already on a tmpfs; using it unchanged"
             );
         } else {
             if fs::read_dir(&place).map_err(failed("list"))?.next().is_some() {
@@ -107,8 +107,8 @@ impl TmpfsModelDir {
                 tracing::warn!(
                     event = "tmpfs_invisible",
                     model_dir = %model_dir.display(),
-                    "only programs in the mount namespace of the agent see the model; mount a tmpfs at the model \
-                     directory before the agent starts"
+                    "only programs in the agent's mount namespace can see the model; hint: mount a tmpfs at the \
+                     model directory before the agent starts"
                 );
             }
         }
@@ -158,7 +158,7 @@ impl TmpfsModelDir {
                     return tracing::info!(
                         event = "tmpfs_unmounted",
                         %model_dir,
-                        "tmpfs unmounted, and the memory of the model freed"
+                        "unmounted the tmpfs and freed the model's memory"
                     );
                 }
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && may_retry() => {
@@ -169,8 +169,8 @@ impl TmpfsModelDir {
                         event = "tmpfs_unmount_failed",
                         %model_dir,
                         %error,
-                        "cannot unmount the tmpfs, so the model stays in memory; `umount` the model directory when no \
-                         process uses it"
+                        "cannot unmount the tmpfs, so the model stays in memory; hint: `umount` the model directory \
+                         when no process uses it"
                     );
                 }
             }
@@ -185,8 +185,8 @@ pub(super) fn warn_of_old_mount(model_dir: &Path) {
         tracing::warn!(
             event = "tmpfs_found",
             model_dir = %model_dir.display(),
-            "model directory is on the tmpfs of an earlier agent, so the model is loaded into memory; to load onto the \
-             disk, stop the agent, `umount` the directory and start again"
+            "the model directory is on the tmpfs of an earlier agent, so the model is loaded into memory; hint: to \
+             load onto the disk, stop the agent, `umount` the directory and start again"
         );
     }
 }

@@ -185,7 +185,7 @@ impl AccessLearner {
             tracing::warn!(
                 event = "learned_order_unreadable",
                 error = error_chain(&error),
-                "cannot read the learned order; the order of this load replaces it"
+                "cannot read the learned order; this load's read order will replace it"
             );
             None
         });
@@ -197,7 +197,7 @@ impl AccessLearner {
             tracing::debug!(
                 event = "order_not_learned",
                 touched = %ByteSize(touched),
-                "order of this load not saved: too little of the model was read"
+                "not saving the read order, because too little of the model was read"
             );
             return;
         }
@@ -215,14 +215,14 @@ impl AccessLearner {
                     command = self.command,
                     steps,
                     touched = %ByteSize(touched),
-                    "order of this load saved for the next one"
+                    "saved the read order for the next load"
                 );
             }
             Err(error) => {
                 tracing::warn!(
                     event = "order_save_failed",
                     error = error_chain(&error),
-                    "cannot save the order of this load; the next load cannot use it"
+                    "cannot save the read order for the next load"
                 );
             }
         }
@@ -306,7 +306,7 @@ fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, no
 
     match saved {
         Ok(()) => {
-            tracing::info!(event = "shared_order_added", from, "learned order of another node found");
+            tracing::info!(event = "shared_order_added", from, "found an order that another node learned");
             true
         }
         Err(error) => {
@@ -314,7 +314,7 @@ fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, no
                 event = "shared_order_refused",
                 from,
                 error,
-                "cannot use the learned order of another node; the load continues without it"
+                "cannot use the order that another node learned; the load continues without it"
             );
             false
         }

@@ -54,7 +54,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     for object in objects {
         let current = runtime.block_on(client.head(&object))?;
         if current.size != object.size || current.etag != object.etag {
-            let why = "the object was replaced in the source meanwhile; load it again".to_owned();
+            let why = "the object has been replaced in the source; hint: load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
         let entry = manifest_entry(&config.files.model_dir, &object, current.digest, block_size)?;
@@ -74,20 +74,24 @@ fn manifest_entry(
 ) -> Result<Entry, Error> {
     let fail = |why: String| ManifestError { name: object.name.clone(), why };
     let layout = Layout::new(object.size, block_size)
-        .ok_or_else(|| fail("it has too many blocks; choose a larger --block-size".to_owned()))?;
+        .ok_or_else(|| fail("it has too many blocks; hint: choose a larger --block-size".to_owned()))?;
     let expected =
         digest.ok_or_else(|| fail("the source reports no checksum to compare the file with".to_owned()))?;
 
     let mut hasher = Hasher::new(&expected, object.size);
     let hashes = checksum_file(model_dir, Path::new(&object.name), layout, |bytes| hasher.update(bytes))
         .map_err(|error| {
-            fail(format!("{error}; all files must be complete, so let ossc-agent finish the load first"))
+            fail(format!(
+                "{error}; hint: all files must be complete, so let ossc-agent finish the load first"
+            ))
         })?;
     let found = hasher.finish();
     if found != expected {
-        return Err(
-            fail(format!("{}; remove the file and load it again", mismatch(&expected, &found))).into()
-        );
+        return Err(fail(format!(
+            "{}; hint: remove the file and load it again",
+            mismatch(&expected, &found)
+        ))
+        .into());
     }
 
     Ok(Entry {

@@ -52,7 +52,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     Destination::at(model_dir.to_owned()).release(None);
     // Programs that still have a hidden file open get errors until the lock is removed.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
-        .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;
+        .map_err(ossc_sys::Error::context("remove a stale kernel lock"))?;
 
     // A damaged record counts as an incomplete model.
     let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();

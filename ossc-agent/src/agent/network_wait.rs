@@ -25,7 +25,7 @@ impl NetworkWait {
             tracing::warn!(
                 event = "network_awaited",
                 error,
-                "waiting for the network; trying again until it works"
+                "waiting for the network; retrying until it is up"
             );
         }
 

@@ -144,7 +144,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
                 event = "file_not_observed",
                 file = %file.name(),
                 error = error_chain(&error),
-                "eBPF probes cannot observe the file; its read order may not be learned"
+                "the eBPF probes cannot observe the file; its read order may not be learned"
             );
         }
     }
@@ -187,7 +187,7 @@ impl ProbeSession {
             tracing::error!(
                 event = "probes_failed",
                 %error,
-                "thread that attaches the eBPF probes failed; the load continues without them"
+                "the thread that attaches the eBPF probes failed; the load continues without them"
             );
             None
         });
@@ -211,12 +211,14 @@ impl ProbeSession {
 
             let path = cgroup.path.display();
             match probes.set_cgroup(slot, &cgroup.path) {
-                Ok(()) => tracing::info!(event = "cgroup_observed", %path, "eBPF probes observe the cgroup"),
+                Ok(()) => {
+                    tracing::info!(event = "cgroup_observed", %path, "the eBPF probes are observing the cgroup")
+                }
                 Err(error) => tracing::warn!(
                     event = "cgroup_not_observed",
                     %path,
                     error = error_chain(&error),
-                    "eBPF probes cannot observe the cgroup; its read order may not be learned"
+                    "the eBPF probes cannot observe the cgroup; its read order may not be learned"
                 ),
             }
         }
@@ -258,7 +260,7 @@ impl ProbeSession {
                 event = "process_not_observed",
                 pid,
                 error = error_chain(&error),
-                "eBPF probes cannot observe the process; its read order may not be learned"
+                "the eBPF probes cannot observe the process; its read order may not be learned"
             );
         }
     }

@@ -88,7 +88,7 @@ impl ReaderProtection {
             && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
         {
-            tracing::warn!(event = "placeholder_failed", %error, "cannot record that links take the place of hidden files");
+            tracing::warn!(event = "placeholder_failed", %error, "cannot enable placeholder links for hidden files");
         }
 
         if mode == Mode::Open && !is_takeover {
@@ -103,7 +103,7 @@ impl ReaderProtection {
                     event = "readers_taken_over",
                     waiting = held,
                     held,
-                    "readers taken over from an earlier agent"
+                    "took over the readers of an earlier agent"
                 );
                 inherited
             }
@@ -225,7 +225,7 @@ impl ReaderProtection {
         if self.keeper.has_exited() {
             tracing::error!(
                 event = "keeper_missing",
-                "no keeper runs; readers are unprotected against a crash of the agent until a new one runs"
+                "no keeper is running; until a new one starts, readers are not protected if the agent crashes"
             );
         }
 
@@ -312,7 +312,7 @@ fn silence(model: &ModelFiles) {
     let result =
         Silencer::new().and_then(|mut silencer| files.try_for_each(|file| silencer.silence(file.fd())));
     if let Err(error) = result {
-        tracing::debug!(event = "descriptors_not_silenced", %error, "cannot make descriptors of model files silent");
+        tracing::debug!(event = "descriptors_not_silenced", %error, "cannot exempt the agent's own file descriptors from fanotify events");
     }
 }
 

@@ -67,7 +67,7 @@ impl ListenFds {
                 tracing::info!(
                     event = "stored_fds_received",
                     files = restored.files.len(),
-                    "descriptors that hold readers received from the service manager"
+                    "received the descriptors that hold readers from the service manager"
                 );
                 Some(restored)
             }
@@ -75,8 +75,8 @@ impl ListenFds {
                 tracing::error!(
                     event = "stored_fds_foreign",
                     name,
-                    "the service manager stored descriptors of another model directory, whose readers stay held; start \
-                     an agent for that directory in this unit again, or stop the unit"
+                    "the service manager stored descriptors of another model directory, whose readers stay held; \
+                     hint: start an agent for that directory in this unit again, or stop the unit"
                 );
                 std::mem::forget(restored);
                 None

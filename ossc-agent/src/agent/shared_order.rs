@@ -22,12 +22,12 @@ const CHUNK: usize = 256 << 10;
 pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Object]) -> Option<Vec<u8>> {
     let object = beside_model.iter().find(|object| object.name == ORDER_OBJECT && object.size > 0)?;
     let problem = if object.size > MAX_BYTES as u64 {
-        format!("it has more than {MAX_BYTES} bytes")
+        format!("it is larger than {MAX_BYTES} bytes")
     } else {
         match tokio::time::timeout(TIMEOUT, read(client, object)).await {
             Ok(Ok(text)) => return Some(text),
             Ok(Err(error)) => error_chain(&error),
-            Err(_) => format!("the source has not sent it within {TIMEOUT:?}"),
+            Err(_) => format!("the request timed out after {TIMEOUT:?}"),
         }
     };
 

@@ -27,7 +27,7 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     let fail = |source| Error::Http { address, source };
     let listener = TcpListener::bind(address).map_err(fail)?;
     let address = listener.local_addr().map_err(fail)?;
-    tracing::info!(event = "status_address_bound", %address, "status server listens for HTTP requests");
+    tracing::info!(event = "status_address_bound", %address, "the status server is listening for HTTP requests");
     Ok(Some(listener))
 }
 

@@ -23,8 +23,8 @@ pub(super) fn warn_of_missing(targets: &Targets) {
         if !process_exists(*pid) {
             tracing::warn!(
                 event = "target_not_found",
-                "--pid {pid}: there is no such process, so no read order is learned from it; name one that `ps` \
-                 shows beside the agent"
+                "--pid {pid}: there is no such process, so no read order is learned from it; hint: use a PID that \
+                 `ps` shows in the agent's PID namespace"
             );
         }
     }
@@ -54,7 +54,7 @@ fn cgroup_problem(path: &Path, mounts: &str) -> Option<String> {
         Some(tree) => format!("name a directory in {}", tree.mount_point),
         None => "that tree is not mounted, so use --pid".to_owned(),
     };
-    Some(format!("this is not in the cgroup v2 tree, so no read order is learned from it; {advice}"))
+    Some(format!("this is not in the cgroup v2 tree, so no read order is learned from it; hint: {advice}"))
 }
 
 /// The named cgroups that exist or can appear, because their paths are in the cgroup v2 tree.

@@ -66,7 +66,7 @@ impl Telemetry {
                     tracing::error!(
                         event = "log_reopen_failed",
                         %error,
-                        "task that reopens the log files failed; new lines may still go to the old files"
+                        "the task that reopens the log files failed; new lines may still go to the old files"
                     );
                 }
             }

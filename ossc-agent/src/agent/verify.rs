@@ -83,15 +83,15 @@ pub struct Report {
 }
 
 pub(super) const ADVICE_LOAD: &str = "run ossc-agent to load it";
-const ADVICE_RESUME: &str = "let ossc-agent continue the load, or run it again";
-const ADVICE_COPY: &str = "wait for its copy, if the disk has room for one";
+const ADVICE_RESUME: &str = "let ossc-agent finish the load, or run it again";
+const ADVICE_COPY: &str = "wait for the disk copy, if the disk has room for one";
 const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the version in the source";
 const ADVICE_COMPARE: &str =
     "run ossc-agent again: it compares the file with the object, and sets it aside if they differ";
 pub(super) const ADVICE_REFETCH: &str = "remove the file, and run ossc-agent to load it again";
 const ADVICE_MARKED: &str = "run ossc-agent again: it fetches the file again";
 const ADVICE_TAKE_OVER: &str =
-    "run ossc-agent: it takes the file over if the bytes match the object; otherwise move the file away";
+    "run ossc-agent: it adopts the file if the bytes match the object; otherwise move the file away";
 const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no longer belongs to the model";
 
 /// Compares the model directory with the bucket. Called by `cli` with validated settings; `deep` is the flag `--deep`.
@@ -142,8 +142,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         };
         let mut file = copy.unwrap_or_else(|| check_metadata(object, found));
         if is_in_memory && file.status == Status::Incomplete {
-            let what =
-                "it is whole in memory, where programs of `run` read it, and not on the disk".to_owned();
+            let what = "it is complete in memory, where the programs of `run` read it, but not on the disk"
+                .to_owned();
             file.findings = vec![Finding { what, advice: ADVICE_COPY }];
         }
 
@@ -257,7 +257,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     let loaded = &found.object;
     if loaded.size != object.size || loaded.etag != object.etag {
         let what = format!(
-            "the file is of version {} with {} bytes; the source has version {} with {} bytes",
+            "the file is version {} with {} bytes, but the source has version {} with {} bytes",
             loaded.etag, loaded.size, object.etag, object.size
         );
         file.add_finding(Status::Different, what, ADVICE_RELOAD);
@@ -268,7 +268,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
             let is_equal = loaded.crc64().is_none_or(|crc64| found.recorded_crc64() == Some(crc64));
             file.checksum_agrees = verified && is_equal;
             if !is_equal {
-                let what = "the checksum of its blocks differs from that of the object";
+                let what = "the checksum of its blocks differs from the object's";
                 file.add_finding(Status::Different, what, ADVICE_REFETCH);
             }
         }
@@ -395,7 +395,7 @@ fn compare(file: &mut FileReport, expected: &Digest, found: &Digest) -> Option<S
 
 /// Describes the wrong digest of a file.
 pub(super) fn mismatch(expected: &Digest, found: &Digest) -> String {
-    format!("its {} is {found}, but that of the object in the source is {expected}", found.algorithm())
+    format!("its {} is {found}, but the source reports {expected}", found.algorithm())
 }
 
 /// The report of a file whose object is not in the bucket.

@@ -74,7 +74,7 @@ impl Warmup {
                 Self { warmer: Some(warmer), has_warned: false }
             }
             Err(error) => {
-                tracing::warn!(event = "warmup_failed", %error, "cannot start to read complete files ahead");
+                tracing::warn!(event = "warmup_failed", %error, "cannot start reading complete files ahead");
                 none
             }
         }
@@ -98,7 +98,7 @@ impl Warmup {
             tracing::warn!(
                 event = "warmup_lacks_memory",
                 left = %ByteSize(progress.left()),
-                "no free memory to read the rest of the model ahead; programs read it from the disk"
+                "no free memory to read the rest of the model ahead; programs will read it from the disk"
             );
         }
     }

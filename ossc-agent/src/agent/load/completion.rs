@@ -126,7 +126,8 @@ impl AgentLoop<'_> {
                 event = "end_postponed",
                 copy_dir = copy_dir.map(|path| tracing::field::display(path.display())),
                 peers_linger_s = self.peers_linger().as_secs(),
-                "the agent ends when the disk copy is written and other nodes had time to fetch blocks; a signal ends it now"
+                "the agent will exit after the disk copy is written and other nodes have had time to fetch blocks; \
+                 hint: send a signal to stop it now"
             );
         }
     }

@@ -78,7 +78,7 @@ impl<'a> AgentLoop<'a> {
                 event = "load_interrupted",
                 incomplete,
                 model_dir,
-                "load stopped before all files were complete; start the agent again to continue it"
+                "load stopped before all files were complete; hint: start the agent again to resume it"
             );
         }
 
@@ -127,7 +127,7 @@ impl<'a> AgentLoop<'a> {
             tracing::error!(
                 event = "fetcher_drain_failed",
                 %error,
-                "task that drains the fetch threads failed; blocks in flight are fetched again"
+                "the task that drains the fetch threads failed; blocks in flight will be fetched again"
             );
         }
 
@@ -169,7 +169,7 @@ impl<'a> AgentLoop<'a> {
             tracing::warn!(
                 event = "shutdown_failed",
                 error = error_chain(&error),
-                "cannot give the incomplete files to the hub's client, which fetches them again"
+                "cannot hand the incomplete files over to the hub's client, which will fetch them again"
             );
         }
 
@@ -250,7 +250,7 @@ impl<'a> AgentLoop<'a> {
     /// Hides incomplete files, then fails their readers, both waiting and future ones.
     fn fail_readers(&self) {
         if let Err(error) = self.load.model.hide_incomplete() {
-            tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; trying again");
+            tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; retrying");
         }
         if let Some(protection) = &self.parts.protection {
             protection.gate().stop();
@@ -290,7 +290,7 @@ impl<'a> AgentLoop<'a> {
             tracing::warn!(
                 event = "progress_save_failed",
                 %error,
-                "cannot save the load progress; the next start fetches more again"
+                "cannot save the load progress; the next start will fetch some blocks again"
             );
         }
     }
@@ -302,7 +302,7 @@ async fn report_order(saving: tokio::task::JoinHandle<()>) {
         tracing::error!(
             event = "order_save_failed",
             %error,
-            "task that saves the order of this load failed; the next load cannot use it"
+            "the task that saves the read order failed; the next load cannot use this order"
         );
     }
 }

@@ -61,7 +61,7 @@ fn warn_if_failed(file: &File, moved: Result<(), Error>) {
             event = "file_hand_over_failed",
             file = %file.name(),
             error = error_chain(&error),
-            "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
+            "cannot move a complete file into the hub cache; retrying at the end of the load"
         );
     }
 }

@@ -189,8 +189,8 @@ impl FileLock {
                 event = "mapping_refused",
                 path = %file.path().display(),
                 program,
-                "a program mapped an incomplete file that it was expected to read, and mmap(2) failed with EAGAIN; start \
-                 it again: from now on its open(2) waits for the whole file"
+                "a program mapped an incomplete file that it was expected to read, and mmap(2) failed with EAGAIN; \
+                 hint: start the program again: from now on, its open(2) waits for the whole file"
             );
             self.programs.on_mapped(&program);
         }
@@ -287,19 +287,19 @@ fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
 fn log_removed(leftovers: &mut Leftovers) {
     for lock in leftovers.removed.drain(..) {
         let lock = lock.display();
-        tracing::info!(event = "kernel_lock_leftover_removed", %lock, "kernel lock of a removed model directory removed");
+        tracing::info!(event = "kernel_lock_leftover_removed", %lock, "removed the kernel lock of a deleted model directory");
     }
 }
 
 fn log_leftover(error: &LockError) {
     let error = error_chain(error);
-    tracing::warn!(event = "kernel_lock_left", error, "a kernel lock is left that should be removed");
+    tracing::warn!(event = "kernel_lock_left", error, "cannot remove a stale kernel lock");
 }
 
 fn log_failure(error: &LockError, file: &File) {
     let file = file.name();
     let error = error_chain(error);
-    tracing::warn!(event = "kernel_lock_failed", %file, error, "kernel lock not changed for a file");
+    tracing::warn!(event = "kernel_lock_failed", %file, error, "cannot update the kernel lock of a file");
 }
 
 /// A file, wrapped for the gate. If the gate holds its opens, the lock refuses reads or mappings until all its bytes

@@ -77,7 +77,7 @@ pub(crate) fn verify_reports_the_progress_of_a_load_slow() -> anyhow::Result<()>
     agent.interrupt()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site)?;
     let text = expect(&site, INCOMPLETE, INCOMPLETE)?;
-    expect_output(&text, &["bytes are loaded", "let ossc-agent continue the load"])?;
+    expect_output(&text, &["bytes are loaded", "let ossc-agent finish the load"])?;
 
     site.origin().server().set_rate(0);
     let agent = site.agent().spawn()?;

@@ -93,5 +93,5 @@ pub(crate) fn signed_manifest_rejects_forged_peer_blocks_slow() -> anyhow::Resul
     file.write_all_at(&[0xa5, 0x5a, 0xa5, 0x5a, 0xa5, 0x5a, 0xa5, 0x5a], 5 * MIB)?;
     verify(&path("manifest"), &public, 7, "bytes 4194304..6291456 differ from the manifest")?;
     let out = path("never");
-    expect(&[&create[..], &["--out", &out]].concat(), exit::LOCAL, "but that of the object in the source is")
+    expect(&[&create[..], &["--out", &out]].concat(), exit::LOCAL, "but the source reports")
 }
