@@ -65,28 +65,28 @@ enum CliCommand {
     /// Start a program while its model downloads, as any user
     ///
     /// The program runs as you, with your environment. Known engines and clients of Hugging Face start at once. Other
-    /// programs do with `--ld-preload on`, as root or with --sudo, and otherwise after the download.
+    /// programs start at once with `--ld-preload on`, as root or with --sudo; otherwise they start after the download.
     ///
     /// For example: ossc-agent run vllm serve s3://my-bucket/qwen3
     Run(Box<run::Run>),
     /// Only download a model or one object, as any user
     ///
-    /// A file appears under its name when it is complete and its checksum is right. Files that are there already are
-    /// compared, not fetched again, and an interrupted download continues where it was. An agent that is started later
+    /// A file appears under its name when it is complete and its checksum matches. Existing files are compared
+    /// instead of fetched again, and an interrupted download resumes. An agent that is started later
     /// for the same directory uses the files as they are.
     Download(Box<download::Download>),
-    /// List and remove the models that `run` keeps for URLs of stores
+    /// List and remove the models that `run` has cached from object stores
     ///
-    /// OSSC_CACHE_DIR moves the cache. Models of hubs are in the caches of their clients: see `hf cache`.
+    /// OSSC_CACHE_DIR sets the location of the cache. Models from a hub are in the cache of its client: see `hf cache`.
     #[command(subcommand)]
     Cache(cache::Cache),
-    /// Provide the library for the command line of the OSS Connector
+    /// Install or remove the library that replaces the OSS Connector
     ///
     /// A program with LD_PRELOAD=/usr/local/lib/libossc_preload.so, ENABLE_CONNECTOR=1, OSS_PATH and MODEL_DIR then
     /// starts as with `ossc-agent run --in-memory`. The packages run these commands.
     #[command(subcommand)]
     Connector(connector::Connector),
-    /// Copy this program into a folder, as the init container of a pod does for its engine
+    /// Copy this program into a directory, for example from a pod's init container
     Install(install::Install),
     /// Explain why a start is slow, and show which bytes a program reads
     Trace(trace::Trace),
@@ -105,9 +105,9 @@ enum CliCommand {
     /// Sign and check the hashes with which peers verify blocks
     #[command(subcommand)]
     Manifest(manifest::Manifest),
-    /// Show the progress of a load and the readers that wait
+    /// Show the progress of a load and its waiting readers
     Status(status::Status),
-    /// End a load; waiting readers get errors, fetched bytes are kept
+    /// Stop a load; waiting readers get errors, fetched bytes are kept
     Cancel(status::Cancel),
     /// Move files to the front of a running load
     Prefetch(status::FileSelector),
@@ -117,11 +117,11 @@ enum CliCommand {
     Hide(hide::Hide),
     /// Read any files from the disk into the page cache
     Warm(warm::Warm),
-    /// Run the agent, and restart it when it dies; for use as process 1 of a container
+    /// Run the agent, and restart it when it dies; for use as PID 1 of a container
     Supervise(supervise::Supervise),
     /// Hold the readers of a node while containers with agents are replaced; for use as a service of its own
     Keeper(keeper::Keeper),
-    /// Provide models as volumes on a node of Kubernetes; the Helm chart runs these commands
+    /// Provide models as volumes on a Kubernetes node; the Helm chart runs these commands
     Csi(csi::Csi),
     /// Write the manual pages and the shell completions, for packages
     Manual(manual::Manual),
@@ -174,7 +174,7 @@ pub fn run() -> Exit {
     let has_keys =
         matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));
     if has_keys && let Err(source) = privileges::set_nondumpable() {
-        return exit::of_system("keep memory out of core files", source, false);
+        return exit::of_system("exclude memory from core dumps", source, false);
     }
     if let Some(task) = cli.task {
         return task.run();
@@ -184,7 +184,7 @@ pub fn run() -> Exit {
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
-        return exit::of_system("keep memory out of core files", source, false);
+        return exit::of_system("exclude memory from core dumps", source, false);
     }
 
     let report = |error: &agent::Error, log_on_stderr| {

@@ -42,7 +42,7 @@ pub(super) enum Cache {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Print the folder that gets new models
+    /// Print the directory in which new models are cached
     Dir,
 }
 

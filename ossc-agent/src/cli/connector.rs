@@ -16,13 +16,13 @@ use ossc_config::Log;
 /// The subcommands of `ossc-agent connector`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Connector {
-    /// Write the library, unless another library has its path
+    /// Write the library, unless a different library is at its path
     Install {
         /// The path that LD_PRELOAD names
         #[arg(default_value = LIBRARY_PATH)]
         path: PathBuf,
     },
-    /// Remove the library, unless it is another one
+    /// Remove the library, unless the file is a different library
     Uninstall {
         /// The path that LD_PRELOAD names
         #[arg(default_value = LIBRARY_PATH)]
@@ -40,7 +40,7 @@ impl Connector {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         let cannot_load =
-            |source| exit::of_system("start the load of the Connector's variables", source, false);
+            |source| exit::of_system("start the load that the Connector's variables describe", source, false);
         match self {
             Self::Install { path } => install(&path),
             Self::Uninstall { path } => uninstall(&path),
@@ -58,7 +58,7 @@ fn install(path: &Path) -> Exit {
         Ok(false) => {
             let path = path.display();
             let message = format_args!(
-                "{path} is another library; remove the OSS Connector first, or name another path"
+                "{path} is another library; hint: remove the OSS Connector first, or choose another path"
             );
             return exit::with_message(message, Exit::LOCAL);
         }

@@ -26,11 +26,11 @@ enum Task {
     Node,
     /// Show all models of this node
     Status,
-    /// Delete all models of the driver from this node, when the driver has ended
+    /// Delete all of the driver's models from this node, after the driver has exited
     CleanUp,
     /// Wait until no pod uses a volume of the driver; fail after 30 s
     AwaitUnused,
-    /// Wait at most 90 s until all nodes have run clean-up, and name the others
+    /// Wait at most 90 s until all nodes have run clean-up, and list those that have not
     AwaitCleanUp,
 }
 

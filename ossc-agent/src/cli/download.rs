@@ -47,8 +47,8 @@ pub(super) struct Download {
     /// hf://ORG/NAME, ms://ORG/NAME, s3://BUCKET/PREFIX/, oss://..., gs://..., az://..., oci://..., the path of a directory, or one object
     source: String,
 
-    /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in
-    /// SOURCE, with its tag]. One object also takes a file name with its extension
+    /// Directory for the files [default: for a hub its cache, for one object the current directory, otherwise the
+    /// last name in SOURCE, with its tag]. For one object, this may also be a file name with its extension
     dir: Option<PathBuf>,
 
     /// Download into the cache in which `ossc-agent run vllm serve SOURCE` finds the model
@@ -59,11 +59,11 @@ pub(super) struct Download {
     #[arg(long = "all-files", requires = "cache")]
     has_all_files: bool,
 
-    /// The same, but if those files cannot be loaded, warn and load the model without them
+    /// Like --all-files, but if those files cannot be loaded, warn and load the model without them
     #[arg(long = "try-all-files", requires = "cache")]
     tries_all_files: bool,
 
-    /// Print the progress and the result as lines of JSON
+    /// Print the progress and the result as JSON lines
     #[arg(long, conflicts_with = "dry_run")]
     json: bool,
 
@@ -71,11 +71,11 @@ pub(super) struct Download {
     #[arg(long)]
     dry_run: bool,
 
-    /// The same as --credentials anonymous
+    /// Same as --credentials anonymous
     #[arg(long, conflicts_with = "credentials")]
     no_sign_request: bool,
 
-    /// Accepted for users of `aws s3 cp`; a folder is always downloaded with all that is below it
+    /// Accepted for users of `aws s3 cp`; a folder is always downloaded recursively
     #[arg(long = "recursive", hide = true)]
     _recursive: bool,
 
@@ -132,7 +132,7 @@ impl Download {
             Err(exit) => return exit,
         };
         for (option, advice) in ignored {
-            tracing::warn!(event = "option_ignored", "{option} has no effect on a download; {advice}");
+            tracing::warn!(event = "option_ignored", "{option} has no effect on a download; hint: {advice}");
         }
 
         // The config holds the secrets from here on.
@@ -232,7 +232,7 @@ fn print_json(progress: &LoadProgress, model_dir: Option<&str>) {
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {
     let Downloaded { model_dir, progress, unverified, .. } = downloaded;
     if outcome != Outcome::Complete {
-        return print_message("interrupted; the same command continues the download");
+        return print_message("interrupted; hint: run the same command again to resume the download");
     }
 
     let dir = model_dir.display();

@@ -16,14 +16,14 @@ use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 /// The exit statuses in the output of `--help`.
 pub(super) const HELP: &str = "\
 Exit status:
-  0  ended by SIGTERM or SIGINT while it served readers; --exit-when-complete, download: complete
+  0  stopped by SIGTERM or SIGINT while serving readers; --exit-when-complete, download: complete
   1  an internal error
-  2  the command line, the environment or the configuration file is wrong
+  2  the command line, the environment or the configuration file is invalid
   3  the object store refused a request: credentials, permission, bucket or prefix
   4  the files cannot be stored in the model directory: space, file system, or other files there;
      cache rm, cache prune: a model is in use, or cannot be removed
   5  the kernel or the privileges do not allow reads to wait in the kernel
-  6  the object store cannot be reached: name, connection, TLS, or no response in time
+  6  the object store cannot be reached: DNS, connection, TLS, or a timeout
   7  verify: a file differs from the bucket, or from what was loaded
   8  verify: a file is incomplete, but no file differs
   9  status, cancel, prefetch, evict: no agent serves the model directory, or it refuses;
@@ -32,7 +32,7 @@ Exit status:
      the message names them and the reasons
 130  --exit-when-complete, download: stopped by SIGINT or `ossc-agent cancel` before the end
 143  --exit-when-complete, download: stopped by SIGTERM before the end
-  N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started;
+  N  with a PROGRAM: its own status; 128 + signal if a signal killed it; 127 if it cannot be started;
      run: 126 if it exists but cannot be executed";
 
 /// Exits the process when tokio cannot spawn a thread. Tokio reports that by a panic in one task, for which a load

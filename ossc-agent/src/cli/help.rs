@@ -78,7 +78,7 @@ const USAGE: &str = "\
 ossc-agent run [OPTIONS] PROGRAM [ARGS]...
        ossc-agent [OPTIONS] [-- PROGRAM [ARGS]...]
        ossc-agent COMMAND [OPTIONS]";
-const MORE: &str = "`ossc-agent help` has more: the cache, learned orders, peers, exit statuses.";
+const MORE: &str = "`ossc-agent help` shows more: the cache, learned orders, peers, exit statuses.";
 const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md.";
 
 /// Whether the command takes the options of a load.

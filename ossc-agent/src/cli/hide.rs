@@ -18,14 +18,14 @@ use ossc_modeldir::STATE_DIR;
 /// Arguments of the command.
 #[derive(Debug, Args)]
 pub(super) struct Hide {
-    /// Model directories; without them, all directories on disks that agents of this machine have used
+    /// Model directories [default: all directories on disks that agents on this machine have used]
     model_dirs: Vec<PathBuf>,
 
-    /// State directory, which has the list of these directories [env: OSSC_STATE_DIR] [default: /var/lib/ossc]
+    /// State directory, which lists these directories [env: OSSC_STATE_DIR] [default: /var/lib/ossc]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
 
-    /// JSON configuration that may name the state directory
+    /// JSON configuration file to read the state directory from
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -71,7 +71,10 @@ fn remove_leftover_locks() {
     match Leftovers::remove_unneeded(STATE_DIR) {
         Ok(leftovers) => {
             for lock in leftovers.removed {
-                print_message(format_args!("{}: kernel lock removed; its files are gone", lock.display()));
+                print_message(format_args!(
+                    "{}: removed a kernel lock whose files no longer exist",
+                    lock.display()
+                ));
             }
         }
         Err(error) => print_message(error_chain(&error)),
@@ -91,7 +94,7 @@ fn hide(model_dir: &Path) -> Exit {
         }
         Ok(HideOutcome::NotFound) => {
             print_message(format_args!(
-                "{path}: no model here; removed, or on a file system that is not mounted yet"
+                "{path}: no model found; it was removed, or its file system is not mounted yet"
             ));
         }
         Err(error) => return exit::report(&error, false),

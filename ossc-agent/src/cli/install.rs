@@ -9,7 +9,7 @@ use super::exit::{self, Exit};
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(super) struct Install {
-    /// The folder that gets the file `ossc-agent`
+    /// Directory to copy `ossc-agent` into
     folder: PathBuf,
 }
 
@@ -24,7 +24,7 @@ impl Install {
             Ok(()) => Exit::SUCCESS,
             Err(error) => exit::with_message(
                 format_args!(
-                    "cannot write {}: {error}; name a writable folder, such as an emptyDir",
+                    "cannot write {}: {error}; hint: choose a writable directory, such as an emptyDir",
                     path.display()
                 ),
                 Exit::LOCAL,

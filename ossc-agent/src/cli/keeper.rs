@@ -22,7 +22,7 @@ pub(super) struct Keeper {
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     linger: u16,
 
-    /// Lowest level that is logged
+    /// Minimum level to log
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log_level: LogLevel,
 
@@ -34,15 +34,15 @@ pub(super) struct Keeper {
     #[arg(long, value_name = "FILE")]
     log_path: Option<PathBuf>,
 
-    /// Serves the agent that started this process, for this model directory
+    /// Serve the agent that started this process, for this model directory
     #[arg(long, hide = true)]
     model_dir: Option<PathBuf>,
 
-    /// Serves an agent that the service has accepted
+    /// Serve an agent that the service has accepted
     #[arg(long, hide = true, conflicts_with = "model_dir")]
     accepted: bool,
 
-    /// Exits when a service starts, so that the agent gets a keeper from it
+    /// Exit when a service starts, so that the service provides the keeper
     #[arg(long, hide = true, requires = "model_dir")]
     await_service: bool,
 }

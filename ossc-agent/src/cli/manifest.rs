@@ -15,10 +15,10 @@ use ossc_peer::manifest;
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub(super) enum Manifest {
-    /// Create a pair of keys: manifest-key.pem signs manifests and stays with the publisher of the model,
+    /// Create a key pair: manifest-key.pem signs manifests and stays with the publisher of the model,
     /// manifest-public.pem goes to every node
     NewKey {
-        /// Directory for the files
+        /// Output directory
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
@@ -49,7 +49,7 @@ pub(super) struct Create {
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
 
-    /// File for the manifest
+    /// Output file for the manifest
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
 

@@ -14,7 +14,7 @@ const PROGRAM: &str = "ossc-agent";
 /// Arguments of `ossc-agent manual`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Manual {
-    /// Existing directory for the files
+    /// Output directory, which must exist
     directory: PathBuf,
 }
 

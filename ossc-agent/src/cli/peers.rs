@@ -26,10 +26,10 @@ pub(super) enum Peers {
         /// Name of the node, as in --peers-node
         #[arg(long, value_name = "NAME")]
         node: Name,
-        /// Directory of the authority
+        /// Directory of the certificate authority
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Directory for the files
+        /// Output directory
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Days until the certificate expires; agents load a new one without a restart

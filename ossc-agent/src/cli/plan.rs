@@ -30,15 +30,16 @@ pub(super) struct Plan {
     #[command(subcommand)]
     task: PlanCommand,
 
-    /// Use this user's records of what the programs of `run` read while they start; MODEL is then an id or the end of a command, such as 'vllm serve'
+    /// Use this user's records of what the programs of `run` read at startup; MODEL is then an ID or the end of a
+    /// command, such as 'vllm serve'
     #[arg(long, global = true, conflicts_with_all = ["state_dir", "config"])]
     starts: bool,
 
-    /// State directory, which has the learned orders [env: OSSC_STATE_DIR] [default: /var/lib/ossc]
+    /// State directory, which holds the learned orders [env: OSSC_STATE_DIR] [default: /var/lib/ossc]
     #[arg(long, value_name = "DIR", global = true)]
     state_dir: Option<PathBuf>,
 
-    /// JSON configuration that may name the state directory
+    /// JSON configuration file to read the state directory from
     #[arg(long, value_name = "FILE", global = true)]
     config: Option<PathBuf>,
 }
@@ -47,7 +48,7 @@ pub(super) struct Plan {
 enum PlanCommand {
     /// List the models and commands with a learned order; with MODEL, also show the order that the next load will use
     Show {
-        /// Id of the model, the beginning of its id, or oss://BUCKET/PREFIX/
+        /// ID of the model, a prefix of its ID, or oss://BUCKET/PREFIX/
         model: Option<String>,
         /// Print JSON
         #[arg(long)]
@@ -55,9 +56,9 @@ enum PlanCommand {
     },
     /// Write the learned orders of a model to a file, for `import` on another node
     Export {
-        /// Id of the model, the beginning of its id, or oss://BUCKET/PREFIX/
+        /// ID of the model, a prefix of its ID, or oss://BUCKET/PREFIX/
         model: String,
-        /// File for the orders; - is standard output
+        /// Output file; - is standard output
         #[arg(default_value = STANDARD)]
         file: PathBuf,
     },
@@ -68,7 +69,7 @@ enum PlanCommand {
     },
     /// Forget the learned orders of a model
     Forget {
-        /// Id of the model, the beginning of its id, or oss://BUCKET/PREFIX/
+        /// ID of the model, a prefix of its ID, or oss://BUCKET/PREFIX/
         #[arg(required_unless_present = "all")]
         model: Option<String>,
         /// Forget only the order of this command, as `show` names it
@@ -89,10 +90,11 @@ enum Error {
     PlanStore(#[from] ossc_order::Error),
     #[error("there is no learned order for '{0}'; hint: `ossc-agent plan show` lists the learned orders")]
     Unknown(String),
-    #[error("'{0}' matches several models; hint: use an id that `ossc-agent plan show` lists")]
+    #[error("'{0}' matches several models; hint: use an ID that `ossc-agent plan show` lists")]
     Ambiguous(String),
     #[error(
-        "there is no place for this user's records; hint: set HOME or XDG_STATE_HOME to a folder of this user"
+        "cannot find a directory for this user's records; hint: set HOME or XDG_STATE_HOME to a directory that this \
+         user owns"
     )]
     NoHome,
     #[error("cannot {what} {}", path.display())]

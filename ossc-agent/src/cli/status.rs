@@ -13,6 +13,7 @@ use super::cache;
 use super::exit::{self, Exit};
 use super::message::print_message;
 use crate::agent;
+use ossc_base::hint::Message;
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Environment, Flags};
 use ossc_load::other_users::is_unfinished;
@@ -39,7 +40,7 @@ pub(super) struct AgentSelector {
     #[arg(long, value_name = "DIR")]
     model_dir: Option<PathBuf>,
 
-    /// JSON configuration [default: /etc/oss-connector/config.json if there is one]
+    /// JSON configuration file [default: /etc/oss-connector/config.json if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -47,7 +48,7 @@ pub(super) struct AgentSelector {
 /// Arguments of `ossc-agent status`.
 #[derive(Debug, Args)]
 pub(super) struct Status {
-    /// The URL of the model, in place of --model-dir [default: all loads of this user]
+    /// The URL of the model, instead of --model-dir [default: all loads of this user]
     #[arg(conflicts_with = "model_dir")]
     url: Option<PathBuf>,
 
@@ -58,7 +59,7 @@ pub(super) struct Status {
     #[arg(long)]
     json: bool,
 
-    /// Repeat this every second, until the load ends
+    /// Refresh every second until the load ends
     #[arg(long)]
     watch: bool,
 
@@ -66,12 +67,12 @@ pub(super) struct Status {
     #[arg(long)]
     all: bool,
 
-    /// For readiness probes: exit with 0 if the load is in this state, else with 9
+    /// For readiness probes: exit with status 0 if the load is in this state, otherwise with 9
     #[arg(long, value_name = "HOW_FAR", conflicts_with_all = ["json", "watch", "all"])]
     ready: Option<ReadyCondition>,
 
-    /// With --ready: wait until the load is in this state, even if its agent has not started yet. Says what it waits for,
-    /// and ends with status 10 when only files that cannot be loaded are missing
+    /// With --ready: wait until the load is in this state, even if its agent has not started yet. Prints what it is
+    /// waiting for, and exits with status 10 if the only missing files cannot be loaded
     #[arg(long, requires = "ready")]
     wait: bool,
 }
@@ -79,7 +80,7 @@ pub(super) struct Status {
 /// Arguments of `ossc-agent cancel`.
 #[derive(Debug, Args)]
 pub(super) struct Cancel {
-    /// The URL of the model, in place of --model-dir
+    /// The URL of the model, instead of --model-dir
     #[arg(conflicts_with = "model_dir")]
     url: Option<PathBuf>,
 
@@ -151,7 +152,7 @@ impl Status {
                 }
                 // An agent removes its socket only if it exits cleanly.
                 Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
-                    return exit::with_message("the agent has ended", Exit::SUCCESS);
+                    return exit::with_message("the agent has exited", Exit::SUCCESS);
                 }
                 Err(error) => return report_unanswered(&error),
             }
@@ -172,7 +173,8 @@ impl Status {
             }
 
             if texts.is_empty() && is_first {
-                let text = "this user has no running load; --model-dir names another one, and `ossc-agent cache ls` lists loaded models";
+                let text = "this user has no running load; hint: --model-dir names another one, and `ossc-agent cache ls` \
+                     lists loaded models";
                 return exit::with_message(text, Exit::NOT_YET);
             }
             if texts.is_empty() {
@@ -293,7 +295,7 @@ fn report_unanswered(error: &ossc_status::Error) -> Exit {
     match error {
         ossc_status::Error::NoAgent(dir) if agent::is_loaded(dir) => {
             let text = format!(
-                "the last load into {} is complete; a new one answers when its files are laid out",
+                "the last load into {} is complete; a new one answers once its files are laid out",
                 dir.display()
             );
             exit::with_message(text, Exit::NOT_YET)
@@ -306,12 +308,12 @@ fn report_unanswered(error: &ossc_status::Error) -> Exit {
 fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> {
     let Snapshot { bytes, displaced, refused, .. } = snapshot;
     if snapshot.gate_broken {
-        return Some("the gate is broken: start the agent again".to_owned());
+        return Some("the gate is broken; hint: start the agent again".to_owned());
     }
     if !displaced.is_empty() {
         let named: Vec<_> = displaced.iter().map(|file| format!("{} was {}", file.name, file.what)).collect();
         return Some(format!(
-            "{} by another program: start the agent again to load it again",
+            "{} by another program; hint: start the agent again to reload it",
             named.join(", ")
         ));
     }
@@ -331,15 +333,17 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         return None;
     }
 
-    let mut why = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));
+    let problem = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));
+    let mut why = Message { problem, hints: Vec::new() };
     for file in refused.iter().take(MAX_REFUSED) {
-        why.push_str(&format!("; {} cannot be fetched: {}", file.name, file.why));
+        let cause = why.take_hints(&file.why);
+        why.problem.push_str(&format!("; {} cannot be fetched: {cause}", file.name));
     }
     let more = refused.len().saturating_sub(MAX_REFUSED);
     if more > 0 {
-        why.push_str(&format!("; and {more} more files"));
+        why.problem.push_str(&format!("; and {more} more files"));
     }
-    Some(why)
+    Some(why.to_string())
 }
 
 /// Whether every missing file is one that cannot be fetched.
@@ -375,8 +379,11 @@ impl AgentSelector {
                 return Ok(status.model_dir.into());
             }
             if !is_of_hub {
-                let absent =
-                    || format!("this user has no running load of {url}; `ossc-agent status` shows all loads");
+                let absent = || {
+                    format!(
+                        "this user has no running load of {url}; hint: `ossc-agent status` shows all loads"
+                    )
+                };
                 return cache::model_dir_of(url).ok_or_else(|| (absent(), Exit::NOT_YET));
             }
         }
@@ -395,7 +402,7 @@ impl Cancel {
             while client.status().await.is_ok_and(|snapshot| snapshot.agent.pid == pid) {
                 polls += 1;
                 if polls == 2 {
-                    print_message("waiting: the load stores on the disk what it has fetched");
+                    print_message("waiting: the load is writing the fetched data to the disk");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

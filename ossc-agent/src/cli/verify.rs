@@ -9,7 +9,7 @@ use clap::Args;
 use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::{one_line, print_all, print_message};
+use super::message::{HINT_PREFIX, one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
 use crate::run::cached_model;
 use ossc_base::{ByteSize, Object};
@@ -18,7 +18,7 @@ use ossc_config::{AccessFlags, Config, Environment, Flags, LoadSpec, LogLevel, V
 /// Arguments of `ossc-agent verify`.
 #[derive(Debug, Args)]
 pub(super) struct Verify {
-    /// The URL of a model in the cache, in place of --from and --model-dir
+    /// The URL of a model in the cache, instead of --from and --model-dir
     #[arg(conflicts_with = "from")]
     url: Option<String>,
 
@@ -74,7 +74,7 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
     ];
     let others = others.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
     for option in agent_options(&flags).chain(others) {
-        print_message(format_args!("{option} is for a load, and has no effect here"));
+        print_message(format_args!("{option} applies only to a load, and has no effect here"));
     }
 
     let log_level = flags.log_level.or(Some(LogLevel::Error));
@@ -122,7 +122,8 @@ fn as_table(report: &Report) -> String {
         let status = status_name(file.status);
         line(format!("{:<width$}  {status:<10}  {size:>10}  {ready:>10}  {checksum}", file.name));
         for finding in &file.findings {
-            line(format!("    {}; {}", finding.what, finding.advice));
+            line(format!("    {}", finding.what));
+            line(format!("    {HINT_PREFIX}{}", finding.advice));
         }
     }
 
@@ -131,7 +132,8 @@ fn as_table(report: &Report) -> String {
     }
     if let Some(first) = report.left_out.first() {
         line(format!(
-            "files that the load has left out: {}, such as {first:?}; to expect them, name them with --include",
+            "files that the load has left out: {}, such as {first:?}; hint: to verify them too, select them with \
+             --include",
             report.left_out.len()
         ));
     }
@@ -142,7 +144,7 @@ fn as_table(report: &Report) -> String {
     let note = ossc_load::unverified_note(report.files.iter().filter(is_unverified).count());
     let how = if report.deep { "every byte was read again" } else { "by size, version and record" };
     line(format!(
-        "{} of {} files in {} are as in {} ({how}){note}",
+        "{} of {} files in {} match {} ({how}){note}",
         report.files.len() - bad,
         report.files.len(),
         report.model_dir.display(),

@@ -26,7 +26,7 @@ pub(super) struct Warm {
     /// Evict other files from the page cache if there is too little unused memory
     #[arg(long)]
     reclaim: bool,
-    /// Files, and directories whose files are read, with those of all directories below, but without hidden ones
+    /// Files and directories to read; directories are read recursively, without hidden entries
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
 }
@@ -59,13 +59,14 @@ impl Warm {
         ));
 
         if progress.left() > 0 {
-            let advice = if self.reclaim { "" } else { "; --reclaim evicts other files from the page cache" };
+            let advice =
+                if self.reclaim { "" } else { "; hint: --reclaim evicts other files from the page cache" };
             let left = ByteSize(progress.left());
             print_message(format_args!("{left} not read: there is no free memory for them{advice}"));
         }
         if progress.failed > 0 {
             print_error(format_args!(
-                "{} cannot be read from the disk; the kernel's log says more",
+                "{} cannot be read from the disk; hint: see the kernel log",
                 ByteSize(progress.failed)
             ));
             return Exit::INTERNAL;

@@ -109,7 +109,7 @@ impl Variables for Environment {
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
         let Some(text) = given.to_str() else { return Ok(given.to_owned()) };
         let refuse = |problem: &str| {
-            let wanted = format!("{problem}; write a path such as /models/qwen");
+            let wanted = format!("{problem}; hint: write a path such as /models/qwen");
             Err(SettingError::InvalidValue { name, value: escape_control(text), wanted })
         };
 

@@ -9,15 +9,15 @@ use ossc_origin::SettingError;
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
     /// The file is missing or unreadable.
-    #[error("cannot read the configuration file {}; check the path and its permissions", path.display())]
+    #[error("cannot read the configuration file {}; hint: check the path and its permissions", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     /// The file is too large for a configuration.
-    #[error("the configuration file {} is too large: {size} bytes, at most 1 MiB is allowed", path.display())]
+    #[error("the configuration file {} is too large: {size} bytes, and the limit is 1 MiB", path.display())]
     TooLarge { path: PathBuf, size: u64 },
     /// Another user can change the file.
     #[error(
-        "the configuration file {} cannot be trusted: {problem}; make root its owner, and remove the write permission \
-         of others",
+        "the configuration file {} cannot be trusted: {problem}; hint: make root its owner, and remove write \
+         permission for others",
         path.display()
     )]
     Untrusted { path: PathBuf, problem: &'static str },
@@ -28,40 +28,45 @@ pub enum Error {
     #[error(transparent)]
     Setting(#[from] SettingError),
     /// No setting names a model, and the PROGRAM names none that can be loaded.
-    #[error("no model to load: {reason}; {advice}")]
+    #[error("no model to load: {reason}; hint: {advice}")]
     NoModel { reason: String, advice: &'static str },
+    /// The PROGRAM is an engine that reads its URL itself, and no setting could change that.
+    #[error("no model to load: {reason}; the engine reads its URL itself")]
+    LeftToEngine { reason: String },
     /// A model name lacks the scheme of its hub.
     #[error(
-        "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}` or \
-         `ossc-agent run --from hf://{name} PROGRAM`, or ms://{name} for ModelScope; a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
+        "'{name}' does not name its hub; hint: write hf://{name} for Hugging Face, as in `ossc-agent download \
+         hf://{name}` or `ossc-agent run --from hf://{name} PROGRAM`, or ms://{name} for ModelScope; a bucket is \
+         oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
     )]
     NoScheme { name: String },
     /// A setting is missing, and sudo removed the environment variables.
     #[error(
-        "{0}. If it is set in your shell: sudo removes variables; keep them with `sudo -E ossc-agent`, or with `sudo \
-         --preserve-env=NAME,... ossc-agent`"
+        "{0}; hint: if it is set in your shell: sudo removes variables; keep them with `sudo -E ossc-agent`, or \
+         with `sudo --preserve-env=NAME,... ossc-agent`"
     )]
     MissingUnderSudo(Box<Self>),
     /// The URL of the model cannot be used.
     #[error(
-        "'{text}' is not {kind}: {why}; write oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/ or hf://ORG/NAME"
+        "'{text}' is not {kind}: {why}; hint: write oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/ or hf://ORG/NAME"
     )]
     OssPath { text: String, kind: &'static str, why: &'static str },
     /// Sharing blocks without authentication, and without `--insecure-peers`.
     #[error(
-        "everyone who can reach {listen} could read the model and send blocks: set --peers-ca, --peers-cert and \
-         --peers-key (ossc-agent peers init-ca makes them), or --peers-psk-file, or accept this with --insecure-peers"
+        "anyone who can reach {listen} could read the model and send blocks; hint: set --peers-ca, --peers-cert and \
+         --peers-key (ossc-agent peers init-ca creates them), or --peers-psk-file, or accept this with \
+         --insecure-peers"
     )]
     InsecurePeers { listen: std::net::SocketAddr },
 }
 
 impl Error {
-    /// Whether there is a PROGRAM, but nothing to load for it. The message is one line with the reason.
+    /// Whether there is a PROGRAM, but nothing to load for it. The message states the reason.
     #[must_use]
     pub fn is_no_model(&self) -> bool {
         match self {
             Self::MissingUnderSudo(error) => error.is_no_model(),
-            error => matches!(error, Self::NoModel { .. }),
+            error => matches!(error, Self::NoModel { .. } | Self::LeftToEngine { .. }),
         }
     }
 

@@ -61,13 +61,13 @@ pub struct Flags {
     #[serde(skip)]
     pub pids: Vec<u32>,
 
-    /// Observe every process of this cgroup v2 directory and of those below it (repeatable)
+    /// Observe every process in this cgroup v2 directory and its descendants (repeatable)
     #[arg(long = "cgroup", value_name = "PATH")]
     #[serde(skip)]
     pub cgroups: Vec<PathBuf>,
 
-    /// Do not observe file accesses: reads have no overhead from eBPF probes, but the agent learns no order of reads
-    /// and prefetches file by file
+    /// Do not observe file accesses: this avoids the overhead of eBPF probes, but the agent learns no read order and
+    /// prefetches file by file
     #[arg(long, conflicts_with_all = ["pids", "cgroups"])]
     #[serde(rename = "observe", deserialize_with = "lenient::is_off")]
     pub no_observe: bool,
@@ -89,7 +89,7 @@ pub struct Flags {
     #[arg(long, alias = "oss-endpoint", value_name = "URL")]
     pub endpoint: Option<String>,
 
-    /// Region id such as cn-hangzhou or eu-west-1. Also --oss-region [default: from the endpoint, else requested from the store]
+    /// Region ID such as cn-hangzhou or eu-west-1. Also --oss-region [default: from the endpoint, otherwise requested from the store]
     #[arg(long, alias = "oss-region", value_name = "ID")]
     pub region: Option<String>,
 
@@ -120,13 +120,13 @@ pub struct Flags {
     #[serde(deserialize_with = "patterns")]
     pub include: Vec<String>,
 
-    /// Leave out files whose path below the URL matches this pattern (repeatable)
+    /// Skip files whose path below the URL matches this pattern (repeatable)
     #[arg(long, value_name = "GLOB")]
     #[serde(deserialize_with = "patterns")]
     pub exclude: Vec<String>,
 
-    /// HTTP proxy for requests to the store, http://HOST:PORT; set one with user and password in the environment or the
-    /// configuration file
+    /// HTTP proxy for requests to the store, http://HOST:PORT; set a proxy that needs a password in the environment or
+    /// the configuration file
     #[arg(long, value_name = "URL")]
     pub origin_proxy: Option<String>,
 
@@ -142,7 +142,7 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
 
-    /// Profile in the shared files of the AWS command line [default: default]
+    /// Profile in the AWS CLI's shared config and credentials files [default: default]
     #[arg(long, value_name = "NAME")]
     pub profile: Option<String>,
 
@@ -158,7 +158,7 @@ pub struct Flags {
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
 
-    /// NICs for the connections, each given by one of its addresses or by its name, comma-separated
+    /// Network interfaces to connect through, by IP address or name, comma-separated
     #[arg(long = "source", value_name = "IP|NAME", value_delimiter = ',')]
     pub sources: Vec<Nic>,
 
@@ -182,21 +182,21 @@ pub struct Flags {
     #[serde(deserialize_with = "size")]
     pub block_size: Option<ByteSize>,
 
-    /// Seconds without data after which a request is cancelled and sent again [default: 20]
+    /// Seconds without data after which a request is cancelled and retried [default: 20]
     #[arg(long = "request-timeout", value_name = "SECONDS")]
     pub request_timeout_sec: Option<u32>,
 
-    /// How long a reader waits for bytes that do not arrive before it gets an error; a hub's client behind `run` waits
+    /// How long a reader waits for missing bytes before its read fails; a hub's client behind `run` waits
     /// 20 seconds, or 120 seconds in the middle of a file [default: 3600]
     #[arg(long = "reader-timeout", value_name = "SECONDS")]
     pub reader_timeout_sec: Option<u32>,
 
-    /// Tries of a request before prefetch pauses for its file. If this is set and --reader-timeout is not, readers that
-    /// wait for its bytes get an error after the last try [default: 8]
+    /// Attempts per request before prefetch pauses for its file. If this is set and --reader-timeout is not, readers that
+    /// wait for its bytes get an error after the last attempt [default: 8]
     #[arg(long, value_name = "N")]
     pub request_tries: Option<u32>,
 
-    /// Seconds without prefetch from a file after all tries of a request have failed [default: 30]
+    /// Seconds to pause the prefetch of a file after all attempts of a request have failed [default: 30]
     #[arg(long = "retry-pause", value_name = "SECONDS")]
     pub retry_pause_sec: Option<u32>,
 
@@ -257,11 +257,11 @@ pub struct Flags {
     #[serde(skip)]
     pub exit_when_complete: bool,
 
-    /// Before the agent exits, wait until the disk has stored all complete files
+    /// Before the agent exits, flush all complete files to the disk
     #[arg(long)]
     pub fsync: bool,
 
-    /// Lowest level that is logged [default: info]
+    /// Minimum level to log [default: info]
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<LogLevel>,
 
@@ -286,13 +286,13 @@ pub struct Flags {
     #[arg(long, value_name = "[ADDR:]PORT")]
     pub http: Option<String>,
 
-    /// Allow an address for --http that other machines can reach; everyone who reaches it sees names of files and
+    /// Allow an address for --http that other machines can reach; anyone who reaches it can see the names of files and
     /// programs
     #[arg(long)]
     pub http_remote: bool,
 
-    /// Further host name under which programs may ask for the page of --http, such as that of a service (repeatable).
-    /// Names of this machine are known
+    /// Additional host name that --http accepts in requests, such as that of a service (repeatable). This machine's
+    /// own names are always accepted
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     #[serde(deserialize_with = "patterns")]
     pub http_host: Vec<String>,
@@ -301,7 +301,7 @@ pub struct Flags {
     #[command(flatten)]
     pub peers: super::peers::PeerFlags,
 
-    /// Program to start when the files are visible; the agent exits when it ends, with its status
+    /// Program to start when the files are visible; when it exits, the agent exits with its status
     #[arg(last = true, value_name = "PROGRAM")]
     #[serde(skip)]
     pub command: Vec<OsString>,
@@ -406,7 +406,7 @@ impl clap::Args for AccessFlags {
     fn augment_args(command: clap::Command) -> clap::Command {
         let flags = Flags::augment_args(clap::Command::new(""));
         let select = |flag: &clap::Arg| flag.clone().hide(!SHOWN.contains(&flag.get_id().as_str()));
-        let log_level = "Lowest level that is logged, to standard error";
+        let log_level = "Minimum level of the log lines on standard error";
         command.args(flags.get_arguments().map(select)).mut_arg("log_level", |flag| flag.help(log_level))
     }
 

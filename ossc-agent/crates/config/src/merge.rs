@@ -130,9 +130,12 @@ impl Merged {
         has_model_dir: bool,
     ) -> Result<Vec<String>, Error> {
         if urls.is_empty() && !flags.command.is_empty() {
-            let named = named.map_err(|NoModel { reason, is_final, .. }| Error::NoModel {
-                reason,
-                advice: if is_final { "the engine reads its URL itself" } else { advice_for(&flags.command) },
+            let named = named.map_err(|NoModel { reason, is_final, .. }| {
+                if is_final {
+                    Error::LeftToEngine { reason }
+                } else {
+                    Error::NoModel { reason, advice: advice_for(&flags.command) }
+                }
             })?;
             self.model_count = named.len();
 
@@ -186,7 +189,7 @@ fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bo
 /// The model at `flags.model_index`. An engine's `--config` file may have changed since its models were counted.
 fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
-        reason: "the command names fewer models than at its start".to_owned(),
+        reason: "the command names fewer models than when it started".to_owned(),
         advice: "start it again",
     })
 }
@@ -198,7 +201,7 @@ fn advice_for(command: &[OsString]) -> &'static str {
     if has("--from") {
         "write --from before the program: ossc-agent run --from URL PROGRAM"
     } else if has("--local-dir") {
-        "this loads a model into a folder: ossc-agent download hf://ORG/NAME FOLDER"
+        "to load a model into a folder, use: ossc-agent download hf://ORG/NAME FOLDER"
     } else {
         "name one with --from hf://ORG/NAME, or with --from URL --model-dir FOLDER for a program that reads FOLDER"
     }

@@ -39,7 +39,7 @@ pub struct PeerFlags {
     #[arg(long, value_name = "HOW")]
     pub peers_discovery: Option<Discovery>,
 
-    /// Address at which other nodes reach this one, if it is not the one of --peers-listen; IP alone means the port on
+    /// Address at which other nodes reach this one, if it differs from --peers-listen; IP alone means the port on
     /// which it listens [JSON: peers.advertise]
     #[arg(long, value_name = "IP:PORT")]
     pub peers_advertise: Option<String>,
@@ -67,8 +67,8 @@ pub struct PeerFlags {
     #[serde(deserialize_with = "size")]
     pub peers_serve_rate: Option<ByteSize>,
 
-    /// Upload slots: most blocks sent to other nodes at a time. A few more are reserved for blocks that readers wait
-    /// for [JSON: peers.serveSlots] [default: 16, or a third of the processors if that is more]
+    /// Upload slots: the maximum number of blocks sent to other nodes at a time. A few more are reserved for blocks that readers wait
+    /// for [JSON: peers.serveSlots] [default: 16, or a third of the CPUs if that is more]
     #[arg(long, value_name = "N")]
     pub peers_serve_slots: Option<NonZeroU32>,
 
@@ -77,7 +77,7 @@ pub struct PeerFlags {
     #[arg(long = "peers-linger", value_name = "SECONDS")]
     pub peers_linger_sec: Option<u32>,
 
-    /// Signed manifest that blocks of other nodes must match, made by `ossc-agent manifest create` [JSON:
+    /// Signed manifest that blocks of other nodes must match, created by `ossc-agent manifest create` [JSON:
     /// peers.manifest]
     #[arg(long, value_name = "FILE")]
     pub peers_manifest: Option<PathBuf>,
@@ -103,7 +103,7 @@ pub struct PeerFlags {
     #[arg(long, value_name = "FILE")]
     pub peers_psk_file: Option<PathBuf>,
 
-    /// Share blocks without authentication, with everyone who can reach the port
+    /// Share blocks without authentication, with anyone who can reach the port
     #[arg(long = "insecure-peers")]
     pub insecure: bool,
 }
@@ -239,7 +239,7 @@ fn manifest(settings: &PeerFlags) -> Result<Option<ManifestFiles>, Error> {
         _ => Err(Error::invalid_value(
             "peers",
             "manifest",
-            "--peers-manifest and --peers-manifest-key belong together; give both",
+            "--peers-manifest and --peers-manifest-key must be used together; hint: set both",
         )),
     }
 }
@@ -274,12 +274,14 @@ fn security(settings: &PeerFlags) -> Result<Option<Security>, Error> {
         ((None, None, None), Some(file), false) => Ok(Some(Security::Psk(file))),
         ((None, None, None), None, true) => Ok(Some(Security::Insecure)),
         ((None, None, None), None, false) => Ok(None),
-        (_, None, false) => {
-            fail("certificates", "--peers-ca, --peers-cert and --peers-key belong together; give all three")
-        }
-        _ => {
-            fail("security", "certificates, a shared key and --insecure-peers exclude each other; choose one")
-        }
+        (_, None, false) => fail(
+            "certificates",
+            "--peers-ca, --peers-cert and --peers-key must be used together; hint: set all three",
+        ),
+        _ => fail(
+            "security",
+            "certificates, a shared key and --insecure-peers are mutually exclusive; hint: choose one",
+        ),
     }
 }
 

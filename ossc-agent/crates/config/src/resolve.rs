@@ -74,7 +74,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
             && flags.from.is_empty()
             && env.get("OSSC_FROM").is_none()
         {
-            let why = "it does not begin with oss://, s3:// or gs://; name a directory with --from";
+            let why = "it does not begin with oss://, s3:// or gs://; hint: name a directory with --from";
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
 
@@ -84,7 +84,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         let mut written = [&model_dir].into_iter().chain(&spec.copy_dir);
         if let Some(written) = written.find(|it| !source.keep_apart(it)) {
             let wanted = format!(
-                "the load would write into its source {}; name a directory outside of it",
+                "the load would write into its source {}; hint: choose a directory outside of it",
                 path.display()
             );
             return Err(Error::invalid_value("model directory", written.to_string_lossy(), wanted));
@@ -102,7 +102,9 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
 /// Adds to the error of a missing setting that sudo may have removed its variable.
 fn explain_missing(error: Error, env: &Environment) -> Error {
     match error {
-        Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } if env.is_from_sudo() => {
+        Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } | Error::LeftToEngine { .. }
+            if env.is_from_sudo() =>
+        {
             Error::MissingUnderSudo(Box::new(error))
         }
         error => error,
@@ -371,8 +373,8 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
 
     if env.is_from_sudo() && wants_keys && sources.iter().any(has_no_keys) {
         warnings.push(
-            "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`, \
-             or use `ossc-agent run --sudo`"
+            "no credentials found, so requests are anonymous; hint: sudo removes variables: keep them with `sudo -E \
+             ossc-agent`, or use `ossc-agent run --sudo`"
                 .to_owned(),
         );
     }
@@ -382,8 +384,8 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
         if is_anonymous(other) && !is_anonymous(&merged.settings) {
             let url = source.url();
             warnings.push(format!(
-                "requests to {url} are anonymous, because the credentials are for another store: put those of this one \
-                 into a profile, and write {}",
+                "requests to {url} are anonymous, because the credentials are for another store; hint: put this \
+                 store's credentials into a profile, and write {}",
                 url.replacen("://", "://PROFILE@", 1)
             ));
         }
@@ -520,8 +522,8 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
     let is_preloaded = env.get("LD_PRELOAD").is_some_and(|list| list.contains("libossc_preload"));
     if is_preloaded || env.get("ENABLE_CONNECTOR").is_some() {
         warnings.push(
-            "LD_PRELOAD and ENABLE_CONNECTOR of the OSS Connector are not needed: unset them for the program that \
-             reads the model, or it starts a second load by itself"
+            "LD_PRELOAD and ENABLE_CONNECTOR of the OSS Connector are not needed; hint: unset them for the program \
+             that reads the model, or it starts a second load by itself"
                 .to_owned(),
         );
     }
@@ -529,7 +531,7 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
     for name in ["OSS_PATH", "MODEL_DIR"] {
         if let Some(value) = env.get_raw(name).filter(|value| value.contains(" #")) {
             warnings.push(format!(
-                "{name} = '{}' contains ' #': if a comment begins there, write it on a line of its own",
+                "{name} = '{}' contains ' #'; hint: if a comment begins there, write it on a line of its own",
                 escape_control(value)
             ));
         }
@@ -537,12 +539,12 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
 
     warnings.extend(unknown.iter().map(|key| match &*normalize_key(key) {
         "fastlist" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
-        _ => format!("unknown configuration key '{}' ignored; check its spelling", escape_control(key)),
+        _ => format!("unknown configuration key '{}' ignored; hint: check its spelling", escape_control(key)),
     }));
 
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
-            "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
+            "--exit-when-complete has no effect with a PROGRAM: the agent exits when the program exits"
                 .to_owned(),
         );
     }
@@ -602,7 +604,7 @@ fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
     Err(Error::invalid_value(
         "--origin-proxy",
         "***",
-        "every user can see a password on the command line: set the address in OSSC_ORIGIN_PROXY, or as \
+        "every user can see a password on the command line; hint: set the address in OSSC_ORIGIN_PROXY, or as \
          \"originProxy\" in the configuration file",
     ))
 }
@@ -673,8 +675,7 @@ fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
     let address = listen_address(text, is_remote)
         .ok_or_else(|| fail(text, "write a port, or an IP address and a port, such as 127.0.0.1:9464"))?;
     if !address.ip().is_loopback() && !is_remote {
-        let wanted =
-            "other machines can reach it: use a loopback address such as 127.0.0.1, or set --http-remote";
+        let wanted = "other machines can reach it; hint: use a loopback address such as 127.0.0.1, or set --http-remote";
         return Err(fail(&address.to_string(), wanted));
     }
     Ok(Some(address))

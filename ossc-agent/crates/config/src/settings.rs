@@ -160,7 +160,7 @@ pub enum DiskCopy {
     Off,
 }
 
-/// Where requests have the name of the bucket.
+/// Where requests put the name of the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Addressing {

@@ -57,8 +57,8 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
         }
         None if is_address(text) => Err(fail(
             "the URL of a model",
-            "its host is that of no known store or hub; for another server, name it with --endpoint, and the model as \
-             s3://BUCKET/PREFIX/",
+            "its host is not a known store or hub; hint: for another server, name it with --endpoint, and the model \
+             as s3://BUCKET/PREFIX/",
         )),
         None if text.contains('/') && is_repository(text) => Err(Error::NoScheme { name: text.to_owned() }),
         None => Err(fail(

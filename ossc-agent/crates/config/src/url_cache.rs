@@ -60,7 +60,11 @@ impl UrlCache {
         // Processes of `run` change their working directory.
         let roots: Vec<_> = named_root.into_iter().chain(roots).flat_map(std::path::absolute).collect();
         if roots.is_empty() {
-            return Err(Error::invalid_value(VARIABLE, "", "this user has no home directory; name a folder"));
+            return Err(Error::invalid_value(
+                VARIABLE,
+                "",
+                "this user has no home directory; hint: name a folder",
+            ));
         }
         Ok(roots)
     }

@@ -91,7 +91,7 @@ impl Api {
     pub fn in_cluster() -> Result<Self, ApiError> {
         let failed = |reason| ApiError { target: "the pod".to_owned(), reason, status: None };
         let variable = |name| {
-            env::var(name).map_err(|_| failed(format!("{name} is not set; run this command in a pod")))
+            env::var(name).map_err(|_| failed(format!("{name} is not set; hint: run this command in a pod")))
         };
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let port = variable("KUBERNETES_SERVICE_PORT")?;

@@ -145,7 +145,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
                         call(plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted), method, message)
                     };
                     if let Err(error) = grpc::serve_connection(socket, call).await {
-                        tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
+                        tracing::debug!(event = "kubelet_connection_failed", %error, "the connection from the kubelet failed");
                     }
                 });
             }
@@ -186,7 +186,7 @@ async fn call(
                     event = "driver_refused",
                     driver = name,
                     error,
-                    "the kubelet refuses the driver; trying again"
+                    "the kubelet refuses the driver; retrying"
                 );
                 service.on_registration(false);
                 is_accepted.set(false);

@@ -77,7 +77,7 @@ fn privileges() -> Check {
 fn mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
     if !ossc_gate::drops_events_on_unmark(dir).ok()? {
-        return Some(Check::ok(name, "readers wait also after other programs have removed theirs"));
+        return Some(Check::ok(name, "readers keep waiting after other programs remove their marks"));
     }
 
     Some(Check::warn(

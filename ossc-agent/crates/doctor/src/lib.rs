@@ -121,7 +121,7 @@ async fn check_unique_names(config: &Config) -> Check {
 
     match listed {
         Ok(()) => Check::ok("names", "each file of the model is in one source only"),
-        Err(error) => Check::fail("names", error_chain(&error), "the message above says what to do"),
+        Err(error) => Check::fail("names", error_chain(&error), "correct the cause that the message names"),
     }
 }
 

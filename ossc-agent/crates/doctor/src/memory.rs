@@ -45,7 +45,7 @@ fn dirty_limit(limit: u64, model: Option<u64>) -> Check {
         return Check::warn(
             "dirty limit",
             seen,
-            "raise vm.dirty_bytes: a disk slower than the network will hold up the load",
+            "raise vm.dirty_bytes: a disk slower than the network will delay the load",
         );
     }
     Check::ok("dirty limit", seen)

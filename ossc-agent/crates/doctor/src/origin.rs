@@ -141,7 +141,7 @@ fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
 
     let store = kind.noun;
     let seen = match ahead {
-        0 => format!("the same as {store}"),
+        0 => format!("in sync with {store}"),
         1.. => format!("{ahead} s behind {store}"),
         _ => format!("{} s ahead of {store}", ahead.unsigned_abs()),
     };
@@ -236,8 +236,8 @@ async fn check_read(client: &Client, source: &ossc_origin::Config, object: &Obje
     match read_first_bytes(client, object).await {
         Ok(()) => Check::ok("read", format!("{} can be read", object.key)),
         Err(error @ Error::NoRanges { .. }) => {
-            let advice =
-                "each file arrives in order, over one connection: let the server or its proxy pass ranges on";
+            let advice = "each file arrives in order, over one connection: let the server or its proxy forward the Range \
+                 header";
             Check::warn("read", error_chain(&error), advice)
         }
         Err(error) => {
@@ -263,7 +263,7 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
 /// What to do about the error of a listing or of a read.
 fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> String {
     (source.kind.advice)(error, source, is_listing)
-        .unwrap_or_else(|| "correct the cause of this error, then run the doctor again".to_owned())
+        .unwrap_or_else(|| "correct the cause of this error, then run doctor again".to_owned())
 }
 
 /// Measures the throughput of each source, or of the default route. Sources are measured one after another, so that

@@ -150,7 +150,7 @@ fn leftover_locks() -> Check {
         _ => Check::warn(
             LEFTOVER_LOCKS,
             format!("kernel locks of killed agents refuse incomplete files: {}", kept.join(", ")),
-            "start these agents again, or end the readers and run `ossc-agent hide` as root on the node",
+            "start these agents again, or stop the readers and run `ossc-agent hide` as root on the node",
         ),
     }
 }

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use ossc_base::hint::Message;
 use ossc_base::text::escape_control;
 
 /// Version of the JSON form.
@@ -125,8 +126,9 @@ impl fmt::Display for Report {
             writeln!(f, "{group}")?;
             for check in checks.iter().filter(|check| !check.is_only_in_json) {
                 let Check { name, verdict, seen, advice, .. } = check;
-                writeln!(f, "  {verdict:<4}  {name:<width$}  {}", escape_control(seen))?;
-                if let Some(advice) = advice {
+                let seen = Message::parse(seen);
+                writeln!(f, "  {verdict:<4}  {name:<width$}  {}", escape_control(&seen.problem))?;
+                for advice in seen.hints.iter().chain(advice) {
                     writeln!(f, "  {:<4}  {:<width$}  -> {}", "", "", escape_control(advice))?;
                 }
             }

@@ -45,7 +45,7 @@ fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
         Ok(interface) => check_interface(name, &owner, &interface, &link_speed(&owner)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Check::warn(
             name,
-            format!("the way to {target} is not checked, because the program `ip` is not installed"),
+            format!("the route to {target} is not checked, because the program `ip` is not installed"),
             format!("run `ip route get {target} from {source}` on this machine: it must name {owner}"),
         ),
         Err(error) => Check::fail(

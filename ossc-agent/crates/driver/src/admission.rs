@@ -91,7 +91,7 @@ impl Admission {
                 event = "present_version_used",
                 from = url,
                 error = error_chain(&error),
-                "the store is not available; using the version that the node has"
+                "the store is not available; using the node's cached version"
             );
         }
 

@@ -132,7 +132,8 @@ impl AgentSpec {
         // A source without a secret counts as public, and everybody who may list pods would see the SAS.
         let has_sas = |from: &Value| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig="));
         if self.config.get("from").is_some_and(has_sas) {
-            let advice = "the URL has a SAS: put that into a secret, as its entry AZURE_STORAGE_SAS_TOKEN";
+            let advice =
+                "the URL contains a SAS; hint: put it into a secret, as the entry AZURE_STORAGE_SAS_TOKEN";
             return Err(Error::Volume(advice.to_owned()));
         }
 

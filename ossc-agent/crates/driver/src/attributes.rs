@@ -86,7 +86,7 @@ impl Volume {
         {
             let invalid = |wanted| {
                 Error::Volume(format!(
-                    "volume attribute {}: '{}': {wanted}",
+                    "volume attribute {}: '{}' is invalid; hint: {wanted}",
                     escape_control(name),
                     escape_control(value)
                 ))
@@ -105,7 +105,8 @@ impl Volume {
                 (name, value) => {
                     let unknown = || {
                         invalid(
-                            "unknown; there are from, endpoint, region, include, exclude, identity, inMemory, layout and ready",
+                            "use only the attributes from, endpoint, region, include, exclude, identity, inMemory, \
+                             layout and ready",
                         )
                     };
                     let (_, variable) =
@@ -120,15 +121,15 @@ impl Volume {
             && settings.memory_namespaces.as_ref().is_some_and(|list| !list.iter().any(is_allowed))
         {
             return Err(Error::Forbidden(
-                "pods of this namespace may not keep models in memory: remove the attribute inMemory, or ask an administrator to \
-                 add the namespace to volumes.memoryNamespaces in the values of the chart"
+                "pods of this namespace may not keep models in memory; hint: remove the attribute inMemory, or ask \
+                 an administrator to add the namespace to volumes.memoryNamespaces in the chart's values"
                     .to_owned(),
             ));
         }
 
         let Some(from) = inline.source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
             return Err(Error::Volume(
-                "the volume has no source: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
+                "the volume has no source; hint: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
             ));
         };
         if is_hub_cache {
@@ -178,9 +179,9 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
 
     if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {
         return Err(Error::Volume(
-            "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
-             AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, AZURE_STORAGE_SAS_TOKEN, \
-             AZURE_STORAGE_KEY, HF_TOKEN, MODELSCOPE_API_TOKEN or .dockerconfigjson"
+            "the volume's secret has no key for a store; hint: name its entries OSS_ACCESS_KEY_ID and \
+             OSS_ACCESS_KEY_SECRET, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, \
+             AZURE_STORAGE_SAS_TOKEN, AZURE_STORAGE_KEY, HF_TOKEN, MODELSCOPE_API_TOKEN or .dockerconfigjson"
                 .to_owned(),
         ));
     }
@@ -239,7 +240,8 @@ impl Inline {
             .find(|server| !server.starts_with("file:") && !is_public(server) && !allowed.contains(server))
         {
             Some(server) => Err(Error::Forbidden(format!(
-                "pods may not read from {server}: an administrator can add it to volumes.endpoints in the values of the chart"
+                "pods may not read from {server}; hint: an administrator can add it to volumes.endpoints in the \
+                 chart's values"
             ))),
             None => Ok(connected),
         }
@@ -408,7 +410,7 @@ mod tests {
             (&[("from", "/etc")], &[], "volumes.directories"),
             (&[("from", "s3://bucket/m/ file:///etc")], &KEY, "volumes.directories"),
             (&[("model", "qwen3")], &[], "attribute model"),
-            (&[from, ("inmemory", "true")], &[], "unknown; there are"),
+            (&[from, ("inmemory", "true")], &[], "use only the attributes"),
             (&[from, ("ready", "soon")], &[], "write visible or complete"),
             (&[], &[], "has no source"),
             (&[from, ("layout", "hub")], &[], "write files or hub-cache"),

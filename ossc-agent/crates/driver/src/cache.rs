@@ -278,7 +278,7 @@ impl Cache {
             in_memory: wanted.in_memory,
             ..Record::default()
         };
-        tracing::info!(event = "copy_created", from = record.url, model_dir = %record.dir.display(), "new copy of a model");
+        tracing::info!(event = "copy_created", from = record.url, model_dir = %record.dir.display(), "creating a new copy of a model");
         Ok(Lease::new(&self.add(&id, record)?))
     }
 
@@ -602,7 +602,7 @@ impl Cache {
 
             self.entries.borrow_mut().retain(|other| !Rc::ptr_eq(other, entry));
             self.evictions.inc();
-            tracing::info!(event = "copy_evicted", from = record.url, bytes = %ByteSize(record.content.bytes), "unused copy deleted");
+            tracing::info!(event = "copy_evicted", from = record.url, bytes = %ByteSize(record.content.bytes), "deleted an unused copy");
         }
         Ok(())
     }

@@ -19,11 +19,11 @@ pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Error {
     #[error("cannot {action} {}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} is invalid; correct the values of the chart", .0.display())]
+    #[error("{} is invalid; hint: correct the chart's values", .0.display())]
     Settings(PathBuf, #[source] serde_json::Error),
     #[error("{0} in the values of the chart is invalid")]
     Value(&'static str, #[source] Box<Self>),
-    #[error("{0} is not set or invalid; the chart sets it for the driver's pod")]
+    #[error("{0} is not set or invalid; hint: the chart sets it for the driver's pod")]
     Variable(&'static str),
     #[error(transparent)]
     Api(#[from] ossc_csi::ApiError),
@@ -38,18 +38,19 @@ pub enum Error {
     #[error(transparent)]
     Source(#[from] ossc_load::Error),
     #[error(
-        "{url} needs {needed} of {place}, but the driver can make room for only {room}: delete pods that use other models, \
-         free space, or {remedy} in the values of the chart"
+        "{url} needs {needed} of {place}, but the driver can make room for only {room}; hint: delete pods that use \
+         other models, free space, or {remedy} in the chart's values"
     )]
     NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
     #[error(
-        "{url} needs {needed} of disk, but the pod's namespace has only {room} left on this node: check that the URL names one \
-         model, delete pods that use others, or raise volumes.namespaceBudgets in the values of the chart"
+        "{url} needs {needed} of disk, but the pod's namespace has only {room} left on this node; hint: check that \
+         the URL names one model, delete pods that use others, or raise volumes.namespaceBudgets in the chart's \
+         values"
     )]
     OverBudget { url: String, needed: ByteSize, room: ByteSize },
     #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
     NoAnswer { url: String },
-    #[error("the directory {} of the node does not answer: check its server, its mount and the log of the driver", .0.display())]
+    #[error("the directory {} of the node does not answer; hint: check its server, its mount and the driver's log", .0.display())]
     Share(PathBuf),
     /// The fatal error of an agent, or the state of its load.
     #[error("{url}: {reason}")]
@@ -57,16 +58,18 @@ pub enum Error {
     /// The last failure of a model of the chart.
     #[error("model {0}")]
     Model(String, #[source] Arc<Self>),
-    #[error("the volume waits: {0}")]
+    #[error("the volume is waiting: {0}")]
     Waiting(String),
-    #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]
+    #[error(
+        "pods still use volumes of the driver, and cannot terminate without it: {0}; hint: delete them first"
+    )]
     InUse(String),
     #[error(
-        "no model is deleted, because the driver is installed. If the chart is rendered and applied without Helm, set cleanUp to \
-         false, and delete the objects named clean-up"
+        "no model is deleted, because the driver is installed; hint: if the chart is rendered and applied without \
+         Helm, set cleanUp to false, and delete the objects named clean-up"
     )]
     Installed,
-    #[error("no model is deleted, because a container mounts {}: delete its pod first", .0.display())]
+    #[error("no model is deleted, because a container mounts {}; hint: delete its pod first", .0.display())]
     Mounted(PathBuf),
 }
 

@@ -18,7 +18,7 @@ impl HubLayout {
         match parse_url(from) {
             Some((kind, Ok(url))) if *kind == HUGGING_FACE && url.prefix.is_empty() => Ok(Self(url)),
             _ => Err(Error::Volume(
-                "the layout hub-cache is for one repository of Hugging Face: write from: hf://ORG/NAME or \
+                "the layout hub-cache is for one repository of Hugging Face; hint: write from: hf://ORG/NAME or \
                  hf://ORG/NAME@REVISION, and choose files with `include`"
                     .to_owned(),
             )),
@@ -28,8 +28,9 @@ impl HubLayout {
     /// Writes the folder of the repository. `main` always names the commit, so that an engine needs no `--revision`.
     pub(super) fn write(&self, top: &Path, commit: Option<&str>) -> io::Result<()> {
         let commit = commit.filter(|commit| ossc_config::is_commit(commit));
-        let commit =
-            commit.ok_or_else(|| io::Error::other("the hub names no commit; remove the attribute layout"))?;
+        let commit = commit.ok_or_else(|| {
+            io::Error::other("the hub reports no commit; hint: remove the attribute layout")
+        })?;
 
         let name = format!("models--{}", self.0.bucket.replace('/', "--"));
         let folder = top.join(&name);

@@ -38,7 +38,7 @@ impl Identity {
     pub(super) fn of(from: &str, request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
         let (kind, cloud) = from.split([',', ' ', '\n']).find_map(cloud_of).ok_or_else(|| {
             Error::Volume(
-                "the identity of a pod is for s3://, oss://, gs:// and az://: remove the attribute identity"
+                "the identity of a pod is for s3://, oss://, gs:// and az://; hint: remove the attribute identity"
                     .to_owned(),
             )
         })?;
@@ -60,8 +60,8 @@ impl Identity {
 
         find().ok_or_else(|| {
             Error::Forbidden(format!(
-                "the driver gets no token of the pod for this store: an administrator can set volumes.podIdentity.{cloud} in the \
-                 values of the chart"
+                "the driver receives no pod token for this store; hint: an administrator can set \
+                 volumes.podIdentity.{cloud} in the chart's values"
             ))
         })
     }
@@ -78,7 +78,7 @@ impl Identity {
         let annotation = |key| {
             annotations.get(key).cloned().ok_or_else(|| {
                 Error::Volume(format!(
-                    "the service account {namespace}/{name} names no role: give it the annotation {key}"
+                    "the service account {namespace}/{name} names no role; hint: give it the annotation {key}"
                 ))
             })
         };

@@ -61,7 +61,7 @@ const READINESS_PORT: u16 = 9465;
 pub async fn run(mut settings: Settings) -> Result<(), Error> {
     // The settings of the agents contain keys.
     ossc_sys::privileges::set_nondumpable()
-        .map_err(Error::io("keep keys out of core files of", "the driver"))?;
+        .map_err(Error::io("exclude keys from core dumps of", "the driver"))?;
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
     let is_valid = check_or_restore(&mut settings)?;
@@ -77,7 +77,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     tokio::task::spawn_local(async move {
         // A driver that is not ready stops an upgrade.
         if is_valid && let Err(error) = probe.await {
-            tracing::error!(event = "readiness_port_failed", %error, "cannot listen at the port of the readiness probe");
+            tracing::error!(event = "readiness_port_failed", %error, "cannot listen on the port of the readiness probe");
         }
     });
 
@@ -124,7 +124,7 @@ fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     tracing::error!(
         event = "earlier_settings_used",
         error = error_chain(&error),
-        "using the earlier settings of this node; the driver is not ready until the values of the chart are corrected"
+        "using this node's previous settings; the driver is not ready until the chart's values are corrected"
     );
     *settings = saved;
     settings.install_ca_bundle()?;
@@ -139,7 +139,8 @@ fn save_settings(settings: &Settings) {
             event = "settings_not_saved",
             path = %saved.display(),
             %error,
-            "cannot save the settings, which would replace wrong values after a reboot; check the disk, and restart the driver"
+            "cannot save the settings that are the fallback for invalid values after a reboot; hint: check the \
+             disk, and restart the driver"
         );
     }
 }
@@ -162,7 +163,7 @@ async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error
         return Ok(folder);
     }
 
-    tracing::info!(event = "driver_awaited", "waiting for the earlier driver of this node to end");
+    tracing::info!(event = "driver_awaited", "waiting for this node's previous driver to exit");
     on_wait();
     let locked = tokio::task::spawn_blocking(move || folder.lock().map(|()| folder)).await;
     locked.map_err(std::io::Error::from).flatten().map_err(Error::io("lock", settings.run_dir()))

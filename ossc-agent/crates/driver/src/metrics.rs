@@ -63,7 +63,7 @@ fn text(cache: &Cache, mounts: &Mounts) -> String {
     for result in ["mounted", "mounted_in_outage", "waiting", "failed"] {
         drop(mounts.0.get_or_create(&[("result", result)]));
     }
-    registry.register("mounts", "Calls of the kubelet for a new volume", mounts.0.clone());
+    registry.register("mounts", "Calls from the kubelet to publish a new volume", mounts.0.clone());
     registry.register("evicted_copies", "Unused copies that were deleted", cache.evictions().clone());
 
     let [used, unused, budget] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());

@@ -105,7 +105,7 @@ impl ModelCopy {
                     event = "copy_record_damaged",
                     path = %path.display(),
                     %error,
-                    "cannot read the record of a copy; remove it, and the directory of its name in .copies"
+                    "cannot read the record of a copy; hint: remove it, and the directory with its name in .copies"
                 ),
             }
         }

@@ -112,7 +112,7 @@ impl Preloader {
                     event = "preload_failed",
                     model = name,
                     error = error_chain(error),
-                    "cannot load the model; trying again"
+                    "cannot load the model; retrying"
                 );
             }
             let pause = earlier.map_or(FIRST_PAUSE, |earlier| LONGEST_PAUSE.min(earlier.pause * 2));
@@ -157,7 +157,7 @@ impl Preloader {
                     event = "present_version_used",
                     model = model.name,
                     error = error_chain(&error),
-                    "using the version that the node has; restart the driver to load a newer one"
+                    "using the node's cached version; hint: restart the driver to load a newer one"
                 );
                 acquire(&content).await?
             }

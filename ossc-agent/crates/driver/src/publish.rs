@@ -213,7 +213,7 @@ impl Publisher {
             Volume::Inline(_) => Ready::Loading,
             Volume::Claim(_) => Ready::Visible,
         };
-        state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
+        state.replace("the agent has not made the files visible yet; hint: see the driver's log".to_owned());
         await_files(&lease, target, ready, state).await?;
 
         let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
@@ -255,8 +255,10 @@ impl Publisher {
 
         if !content.unmatched.is_empty() {
             let patterns = content.unmatched.join(", ");
-            let message =
-                format!("`include` chooses no file of {} with {patterns}: check the spelling", record.url);
+            let message = format!(
+                "`include` matches no file of {} with {patterns}; hint: check the spelling",
+                record.url
+            );
             report("Warning", "PatternUnmatched", message);
         }
     }

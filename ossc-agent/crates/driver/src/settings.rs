@@ -111,7 +111,9 @@ impl Settings {
     /// The model of a claim.
     pub(super) fn model(&self, name: &str) -> Result<&Model, Error> {
         self.models.iter().find(|model| model.name == name).ok_or_else(|| {
-            Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
+            Error::Volume(format!(
+                "the chart lists no model {name}; hint: add it to `models`, or delete its claim"
+            ))
         })
     }
 

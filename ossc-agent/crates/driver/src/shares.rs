@@ -31,7 +31,7 @@ impl Share {
         let Self { path, is_mounted } = self.clone();
         let mount = move || {
             while let Err(error) = ossc_sys::bind_mount::mount_from_host(&path) {
-                tracing::warn!(event = "share_not_mounted", path = %path.display(), %error, "cannot mount a directory of the node; trying again");
+                tracing::warn!(event = "share_not_mounted", path = %path.display(), %error, "cannot mount a directory of the node; retrying");
                 thread::sleep(RETRY_INTERVAL);
             }
             is_mounted.store(true, Ordering::Release);

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub enum Error {
     /// `fanotify_init` failed with EPERM.
     #[error(
-        "cannot hold readers without the capability CAP_SYS_ADMIN: run as root, or grant it to the service"
+        "cannot hold readers without the capability CAP_SYS_ADMIN; hint: run as root, or grant it to the service"
     )]
     NotPrivileged,
     /// `fanotify_init` failed with ENOSYS or EINVAL.
@@ -20,14 +20,14 @@ pub enum Error {
     UnsupportedKernel(#[source] io::Error),
     /// `fanotify_init` failed with another error, such as EMFILE: this user has too many groups.
     #[error(
-        "cannot create a fanotify group, which holds readers; if there are too many groups, raise \
+        "cannot create a fanotify group, which holds readers; hint: if there are too many groups, raise \
          fs.fanotify.max_user_groups"
     )]
     Group(#[source] io::Error),
     /// The file system rejects both kinds of marks.
     #[error(
         "cannot hold readers in {dir}: its file system accepts neither FAN_PRE_ACCESS nor FAN_OPEN_PERM marks; \
-         put the model on ext4, xfs, btrfs or tmpfs"
+         hint: put the model on ext4, xfs, btrfs or tmpfs"
     )]
     UnsupportedFileSystem { dir: PathBuf, source: io::Error },
     /// The scratch file of the probe could not be created or mapped.
@@ -40,8 +40,8 @@ pub enum Error {
     Mark { path: PathBuf, source: io::Error },
     /// Too few free descriptors: each held reader needs one.
     #[error(
-        "the limit of {limit} open files leaves too few for held readers ({open} are open): \
-         raise LimitNOFILE or ulimit -n"
+        "the limit of {limit} open files leaves too few for held readers ({open} are open); hint: raise LimitNOFILE \
+         or ulimit -n"
     )]
     TooFewDescriptors {
         /// `RLIMIT_NOFILE`, hard.

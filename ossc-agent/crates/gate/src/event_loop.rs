@@ -249,8 +249,8 @@ impl GateThread {
                 tracing::error!(
                     event = "gate_read_failed",
                     %error,
-                    "cannot read fanotify events; the gate stops, and readers of incomplete files wait: restart the \
-                     agent"
+                    "cannot read fanotify events; the gate stops, and readers of incomplete files wait; hint: \
+                     restart the agent"
                 );
                 self.stop_listening();
                 false
@@ -364,7 +364,7 @@ impl GateThread {
                     event = "unknown_file_denied",
                     ?inode,
                     pid = event.pid,
-                    "reader of a marked file that the gate does not know; its call fails"
+                    "a reader accessed a marked file that the gate does not know; its call fails"
                 );
                 self.held.answer(&event, Err(Errno::EIO));
             }

@@ -111,7 +111,7 @@ impl HeldReaders {
             pid = event.pid,
             %range,
             files = files.len() + 1,
-            "reader of an unknown file held until all incomplete files have its range"
+            "holding a reader of an unknown file until all incomplete files have its range"
         );
         self.start_wait(event, file, files, range, false);
     }
@@ -291,7 +291,7 @@ impl HeldReaders {
                 event = "reader_already_answered",
                 %error,
                 number,
-                "a reader of an earlier agent was answered already"
+                "a reader of an earlier agent was already answered"
             );
         }
         self.shared.record.remove(number);
@@ -315,14 +315,14 @@ impl HeldReaders {
                 tracing::debug!(
                     event = "reader_already_answered",
                     pid = event.pid,
-                    "a reader was answered already"
+                    "a reader was already answered"
                 );
             }
             Err(error) => tracing::error!(
                 event = "reader_answer_failed",
                 %error,
                 pid = event.pid,
-                "cannot answer a reader, which stays held; end it with SIGKILL"
+                "cannot answer a reader, which stays held; hint: kill it with SIGKILL"
             ),
         }
     }

@@ -77,7 +77,7 @@ pub fn probe(dir: &Path) -> Result<Mode, Error> {
             tracing::warn!(
                 event = "readers_hidden",
                 reason = %hidden,
-                "open(2) waits for the whole file: {}",
+                "open(2) waits for the whole file; hint: {}",
                 hidden.advice()
             );
             Ok(Mode::Open)
@@ -115,7 +115,7 @@ fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> 
     let Some(ranges) = range_accuracy(&spans) else {
         tracing::warn!(
             event = "pre_content_unusable",
-            "mmap(2) sends no events in spite of a FAN_PRE_ACCESS mark; trying to hold readers in open(2)"
+            "mmap(2) sends no events despite a FAN_PRE_ACCESS mark; trying to hold readers in open(2)"
         );
         return Ok(None);
     };

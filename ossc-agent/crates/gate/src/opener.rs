@@ -102,7 +102,7 @@ impl OpenPolicy {
         tracing::warn!(
             event = "reader_hidden",
             error,
-            "open(2) of some programs waits for the whole file: {advice}"
+            "open(2) of some programs waits for the whole file; hint: {advice}"
         );
     }
 }

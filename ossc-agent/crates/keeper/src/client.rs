@@ -227,7 +227,10 @@ impl Keeper {
         }
 
         if last && !unix_socket::wait_closed(self.socket(), KEEPER_EXIT_TIMEOUT) {
-            tracing::warn!(event = "keeper_exit_timed_out", "the keeper has not ended in time; see its log");
+            tracing::warn!(
+                event = "keeper_exit_timed_out",
+                "the keeper did not exit in time; hint: see its log"
+            );
         }
     }
 
@@ -271,8 +274,8 @@ fn log_unreachable(error: &io::Error) {
     tracing::error!(
         event = "keeper_unreachable",
         %error,
-        "the keeper was killed while the agent exited: programs that have incomplete files open may read zeros; restart \
-         them"
+        "the keeper was killed while the agent exited: programs that have incomplete files open may read zeros; \
+         hint: restart them"
     );
 }
 

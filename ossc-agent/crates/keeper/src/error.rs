@@ -16,28 +16,28 @@ pub enum Error {
     Io { what: &'static str, model_dir: PathBuf, source: io::Error },
     /// The keeper closed the connection or sent an unexpected message.
     #[error(
-        "unexpected answer of the keeper of {}: end the programs that read the model, or wait until the keeper's \
-         deadline has passed and they got EIO, then start the agent again",
+        "unexpected answer from the keeper of {}; hint: stop the programs that read the model, or wait until the \
+         keeper's deadline has passed and they got EIO, then start the agent again",
         model_dir.display()
     )]
     UnexpectedReply { model_dir: PathBuf },
     /// The keeper closes each connection.
     #[error(
-        "the keeper of {} refuses this agent: another agent is starting for this directory, or this one may not write \
-         there; the log of the keeper has the cause",
+        "the keeper of {} refuses this agent: another agent is starting for this directory, or this one may not \
+         write there; hint: the keeper's log names the cause",
         model_dir.display()
     )]
     Refused { model_dir: PathBuf },
     /// Agent and keeper are of incompatible versions.
     #[error(
-        "the keeper of {} was started by another version of ossc-agent (protocol {theirs}, this agent has {ours}): \
-         start that version again, or wait until the keeper's deadline has passed and its readers got EIO",
+        "the keeper of {} was started by another version of ossc-agent (protocol {theirs}, this agent has {ours}); \
+         hint: start that version again, or wait until the keeper's deadline has passed and its readers got EIO",
         model_dir.display()
     )]
     VersionMismatch { model_dir: PathBuf, theirs: u64, ours: u64 },
     /// Another user listens on the socket.
     #[error(
-        "the keeper of {} runs as user {uid}, whom this agent does not trust: start the agent as that user",
+        "the keeper of {} runs as user {uid}, whom this agent does not trust; hint: start the agent as that user",
         model_dir.display()
     )]
     UnauthorizedUser { model_dir: PathBuf, uid: u32 },

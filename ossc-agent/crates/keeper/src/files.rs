@@ -113,7 +113,7 @@ impl IncompleteFiles {
                 Err(error) => tracing::error!(
                     event = "file_release_failed",
                     %error,
-                    "cannot start to truncate an incomplete file"
+                    "cannot start truncating an incomplete file"
                 ),
             }
         }
@@ -221,7 +221,7 @@ pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent)
                 tracing::error!(
                     event = "keeper_read_failed",
                     %error,
-                    "the keeper cannot read fanotify events; trying again"
+                    "the keeper cannot read fanotify events; retrying"
                 );
                 return;
             }
@@ -235,7 +235,7 @@ pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent)
                     event = "reader_answer_failed",
                     %error,
                     pid = event.pid,
-                    "cannot answer a reader, which stays held; end it with SIGKILL"
+                    "cannot answer a reader, which stays held; hint: kill it with SIGKILL"
                 );
             }
         }

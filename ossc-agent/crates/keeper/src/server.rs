@@ -306,7 +306,7 @@ impl KeeperProcess {
                 tracing::error!(
                     event = "keeper_poll_failed",
                     %error,
-                    "the keeper cannot poll its sockets; trying again"
+                    "the keeper cannot poll its sockets; retrying"
                 );
                 std::thread::sleep(POLL_INTERVAL);
                 Readable::default()
@@ -348,7 +348,7 @@ impl KeeperProcess {
             Ok(Received::Unknown | Received::Version(_)) => {
                 tracing::error!(
                     event = "agent_message_unknown",
-                    "the keeper ignores an unknown message of its agent"
+                    "the keeper ignores an unknown message from its agent"
                 )
             }
             Ok(Received::Closed) => self.on_agent_closed(),
@@ -382,7 +382,7 @@ impl KeeperProcess {
             _ => tracing::error!(
                 event = "agent_message_unexpected",
                 received = ?message,
-                "the keeper ignores an unexpected message of its agent"
+                "the keeper ignores an unexpected message from its agent"
             ),
         }
     }
@@ -483,7 +483,7 @@ impl KeeperProcess {
                 tracing::error!(
                     event = "incomplete_hide_failed",
                     %error,
-                    "cannot hide incomplete files; trying again"
+                    "cannot hide incomplete files; retrying"
                 );
                 false
             }
@@ -515,7 +515,7 @@ impl KeeperProcess {
                 Err(error) => tracing::error!(
                     event = "reader_answer_failed",
                     %error,
-                    "cannot answer a reader, which stays held; end it with SIGKILL"
+                    "cannot answer a reader, which stays held; hint: kill it with SIGKILL"
                 ),
             }
         }
@@ -580,7 +580,7 @@ impl KeeperProcess {
                 tracing::warn!(
                     event = "keeper_accept_failed",
                     %error,
-                    "the keeper cannot accept a connection; trying again"
+                    "the keeper cannot accept a connection; retrying"
                 );
                 return;
             }
@@ -621,7 +621,7 @@ impl KeeperProcess {
                 tracing::error!(
                     event = "keeper_connection_refused",
                     uid,
-                    "connection to the keeper refused: start the agent as the user of the keeper, or as root"
+                    "connection to the keeper refused; hint: start the agent as the keeper's user, or as root"
                 );
                 false
             }
@@ -674,12 +674,12 @@ impl KeeperProcess {
             }
             Ok(_) => tracing::error!(
                 event = "successor_message_unexpected",
-                "unexpected message of an agent that takes over; waiting for another one"
+                "unexpected message from an agent that is taking over; waiting for another one"
             ),
             Err(error) => tracing::warn!(
                 event = "successor_connection_failed",
                 %error,
-                "cannot read from an agent that takes over; waiting for another one"
+                "cannot read from an agent that is taking over; waiting for another one"
             ),
         }
     }
@@ -703,12 +703,12 @@ impl KeeperProcess {
             tracing::info!(
                 event = "keeper_resigned",
                 model_dir = %self.model_dir,
-                "the keeper service stops; this keeper exits when its agent has another one"
+                "the keeper service is stopping; this keeper exits once its agent has another one"
             );
         } else if seeks_service && service::is_running() {
             tracing::info!(
                 event = "keeper_service_found",
-                "a keeper service has started; this keeper exits when its agent has one of the service"
+                "a keeper service has started; this keeper exits once its agent has a keeper from the service"
             );
         } else {
             return;
@@ -775,7 +775,7 @@ impl KeeperProcess {
                 true
             }
             Err(error) => {
-                let message = "cannot pass the readers on to the next keeper service; see its log";
+                let message = "cannot hand the readers over to the next keeper service; hint: see its log";
                 tracing::warn!(event = "keeper_hand_over_failed", %error, %model_dir, "{message}");
                 false
             }

@@ -159,7 +159,7 @@ impl Succession {
             if listener.reclaim_name()? {
                 tracing::info!(
                     event = "keeper_socket_reclaimed",
-                    "a later keeper service has ended; serving its agents"
+                    "a newer keeper service has exited; serving its agents"
                 );
             }
         }
@@ -181,7 +181,7 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
         Some(uid) => tracing::error!(
             event = "keeper_connection_refused",
             uid,
-            "connection to the keeper service refused: start the agent as the user of the service, or as root"
+            "connection to the keeper service refused; hint: start the agent as the service's user, or as root"
         ),
         None => {
             // `reap` waits for the keeper.
@@ -207,12 +207,12 @@ pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Pa
             event = "keeper_service_unusable",
             theirs,
             ours = VERSION,
-            "the keeper service is of another version and is not used; update the service"
+            "the keeper service is another version and is not used; hint: update the service"
         ),
         Ok(answer) => tracing::warn!(
             event = "keeper_service_unusable",
             ?answer,
-            "the keeper service refuses this process and is not used; see the log of the service"
+            "the keeper service refuses this process and is not used; hint: see the service's log"
         ),
         Err(error) => tracing::warn!(
             event = "keeper_service_unusable",

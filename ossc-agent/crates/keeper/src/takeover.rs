@@ -131,7 +131,7 @@ pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result
 
     unix_socket::set_timeout(socket.as_fd(), RESPONSE_TIMEOUT)
         .map_err(io_error("set up the connection to"))?;
-    process::raise_nofile_limit().map_err(io_error("raise the limit of open descriptors for"))?;
+    process::raise_nofile_limit().map_err(io_error("raise the limit on open descriptors for"))?;
 
     let received = match receive_fds(socket.as_fd(), model_dir) {
         // The keeper exited before it accepted the connection. Retry.

@@ -120,8 +120,8 @@ where
         }
         ("/cancel" | "/evict" | "/prefetch", false) if listener == Listener::QuerySocket => text_response(
             StatusCode::FORBIDDEN,
-            "Only a process that may write in the model directory controls its agent: run the command on the node or in the \
-             agent's container, with the agent's version of ossc-agent.",
+            "Only a process that can write to the model directory may control its agent; hint: run the command on \
+             the node or in the agent's container, with the agent's version of ossc-agent",
         ),
         ("/" | "/status.json" | "/metrics" | "/cancel" | "/evict" | "/prefetch", _) => {
             method_not_allowed(listener)
@@ -173,7 +173,7 @@ fn cancel(state: &ServerState) -> Response<String> {
         Some(_) => text_response(StatusCode::CONFLICT, "The load is already ending."),
         None => text_response(
             StatusCode::CONFLICT,
-            "The agent runs until the command that it started exits: end that command instead.",
+            "The agent runs until the command that it started exits; hint: stop that command instead",
         ),
     }
 }

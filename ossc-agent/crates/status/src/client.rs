@@ -36,38 +36,39 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 pub enum Error {
     /// No agent listens.
     #[error(
-        "no agent serves {}, and no download of this user loads it: start one, or name another directory with \
-         --model-dir; a load that has just been started answers when its files are laid out", .0.display()
+        "no agent serves {}, and no download of this user loads it; hint: start one, or name another directory with \
+         --model-dir; a load that has just started answers once its files are laid out", .0.display()
     )]
     NoAgent(PathBuf),
     /// The agent that listened has died.
-    #[error("the agent of {} has died; look for the cause in its log, and start it again", .0.display())]
+    #[error("the agent of {} has died; hint: look for the cause in its log, and start it again", .0.display())]
     AgentDied(PathBuf),
     /// The socket cannot be reached.
-    #[error("cannot connect to the agent of {}; run this command as root", .0.display())]
+    #[error("cannot connect to the agent of {}; hint: run this command as root", .0.display())]
     Connect(PathBuf, #[source] io::Error),
     /// The request would change something, and the model directory is read-only for this process.
     #[error(
-        "{} is read-only here, which allows no control of its agent; run this command on the node or in the agent's container",
+        "{} is read-only here, so its agent cannot be controlled; hint: run this command on the node or in the \
+         agent's container",
         .0.display()
     )]
     ReadOnly(PathBuf),
     /// A process of another user listens on the socket.
-    #[error("user {} listens in place of the agent of {}; nothing was sent to it", .1, .0.display())]
+    #[error("user {} is listening in place of the agent of {}; nothing was sent to it", .1, .0.display())]
     UnauthorizedUser(PathBuf, u32),
     /// The response is missing or incomplete.
-    #[error("the agent of {} did not answer; check whether it is ending, and try again", .0.display())]
+    #[error("the agent of {} did not answer; hint: check whether it is exiting, and try again", .0.display())]
     NoResponse(PathBuf, #[source] AnyError),
     /// The agent rejected the request, for this reason.
     #[error("{}", .0.trim_end())]
     Rejected(String),
     /// The signal cannot be sent.
-    #[error("cannot stop the download into {}; run this command in its container", .0.display())]
+    #[error("cannot stop the download into {}; hint: run this command in its container", .0.display())]
     Signal(PathBuf, #[source] Errno),
     /// The agent uses another version of the status format.
     #[error(
-        "the agent has version {0} of the status, but this program reads version {VERSION}: use the version of \
-         ossc-agent that the agent has"
+        "the agent reports version {0} of the status, but this program reads version {VERSION}; hint: use the same \
+         version of ossc-agent as the agent"
     )]
     Version(u64),
 }

@@ -47,12 +47,17 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     registry.register("build_info", "The agent's version, as a label", build);
 
     let start = ConstGauge::new(started);
-    registry.register_with_unit("start_time", "When the agent started, since 1970", Unit::Seconds, start);
+    registry.register_with_unit(
+        "start_time",
+        "Start time of the agent, in seconds since 1970",
+        Unit::Seconds,
+        start,
+    );
 
     let bytes = &snapshot.bytes;
     for (name, help, value) in [
         ("model", "Bytes of all files of the model", bytes.total),
-        ("ready", "Bytes that readers have without waiting", bytes.ready),
+        ("ready", "Bytes that can be read without waiting", bytes.ready),
         ("ready_at_start", "Bytes that were ready when the agent started", bytes.at_start),
     ] {
         registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
@@ -78,7 +83,7 @@ fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, view: &Statu
     let limits = &snapshot.eviction;
     for (name, help, value) in [
         ("memory", "Bytes of memory that files take, if that is limited", limits.memory_bytes),
-        ("memory_budget", "Most bytes of memory that files may take", limits.budget_bytes),
+        ("memory_budget", "Maximum bytes of memory that files may take", limits.budget_bytes),
     ] {
         if let Some(value) = value {
             registry.register_with_unit(name, help, Unit::Bytes, gauge(value));
@@ -215,13 +220,13 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusC
     registry.register("readers_held", "Readers that wait for bytes now", gauge(readers.held));
 
     let longest = ConstGauge::new(readers.longest_hold_seconds);
-    let help = "Longest time that a reader held now has waited";
+    let help = "Longest wait so far among the readers that are held now";
     registry.register_with_unit("longest_hold", help, Unit::Seconds, longest);
 
     let help = "Time that readers were held";
     registry.register_with_unit("reader_hold", help, Unit::Seconds, view.gate().hold_times());
 
-    let help = "Calls of readers that got an error instead of bytes";
+    let help = "Reader calls that failed instead of returning bytes";
     registry.register("readers_denied", help, counter(readers.denied_total));
 
     let help =

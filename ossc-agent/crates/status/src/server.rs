@@ -114,7 +114,7 @@ impl Drop for Server {
         {
             tracing::error!(
                 event = "status_server_panicked",
-                "the thread of the status server panicked; please report this bug"
+                "the thread of the status server panicked; hint: please report this bug"
             );
         }
     }
@@ -248,7 +248,7 @@ async fn accepted_or_delay<T>(accepted: io::Result<T>) -> Option<T> {
             tracing::debug!(
                 event = "status_accept_failed",
                 %error,
-                "cannot accept a connection to the status server; trying again"
+                "cannot accept a connection to the status server; retrying"
             );
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             None
@@ -288,7 +288,7 @@ fn serve_connection(
         tracing::debug!(
             event = "status_connection_failed",
             %problem,
-            "a connection to the status server broke off"
+            "a connection to the status server was interrupted"
         );
     }));
 }

@@ -243,7 +243,8 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
 
     match openat2(dir, path, how) {
         Err(Errno::ENOSYS) => Err(io::Error::other(
-            "the kernel or sandbox lacks openat2(2); use Linux 5.6 or gVisor 20260831 or later, or allow the call in the seccomp profile",
+            "the kernel or sandbox lacks openat2(2); hint: use Linux 5.6 or gVisor 20260831 or later, or allow the \
+             call in the seccomp profile",
         )),
         opened => Ok(opened?.into()),
     }

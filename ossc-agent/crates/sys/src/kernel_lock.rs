@@ -274,8 +274,8 @@ pub fn exempt(model_dir: &Path) {
         tracing::warn!(
             event = "kernel_lock_left",
             %error,
-            "cannot open or remove a kernel lock that was left in {ROOT}; if files of the model cannot be read, run \
-             `ossc-agent hide` as root"
+            "cannot open or remove a kernel lock that was left in {ROOT}; hint: if files of the model cannot be \
+             read, run `ossc-agent hide` as root"
         );
     }
 }

@@ -25,8 +25,9 @@ pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
         return Ok(bytes);
     }
 
-    let reason =
-        format!("the file has more than {limit} bytes, so it must be another kind of file; check the path");
+    let reason = format!(
+        "the file has more than {limit} bytes, so it must be another kind of file; hint: check the path"
+    );
     Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
 }
 

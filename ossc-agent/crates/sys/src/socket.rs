@@ -40,9 +40,10 @@ fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream>
         Some(Nic::Address(address)) => {
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
             socket.bind(&SocketAddr::new(*address, 0).into()).map_err(|error| match error.kind() {
-                kind @ io::ErrorKind::AddrNotAvailable => {
-                    io::Error::new(kind, "no NIC of this machine has the source address; see `ip address`")
-                }
+                kind @ io::ErrorKind::AddrNotAvailable => io::Error::new(
+                    kind,
+                    "no NIC of this machine has the source address; hint: see `ip address`",
+                ),
                 _ => error,
             })?;
         }

@@ -283,7 +283,11 @@ impl<'a> Oracle<'a> {
 
         if statuses.contains(&exit::OK) && cell.history != History::ExpiredFile && !ended.status.success() {
             let finding = first_finding(&ended.output);
-            ensure!(finding.contains("complete in memory"), "verify has ended with {}: {finding}", ended.status);
+            ensure!(
+                finding.contains("complete in memory"),
+                "verify has ended with {}: {finding}",
+                ended.status
+            );
         }
         ensure!(
             is_right(&ended),

@@ -398,7 +398,7 @@ fn status_exit_code_reports_readiness() -> anyhow::Result<()> {
     let (mut rest, mut error) = (String::new(), String::new());
     output.read_to_string(&mut rest)?;
     watching.child().stderr.take().context("its errors")?.read_to_string(&mut error)?;
-    ensure!(watching.wait(TIMEOUT)?.success() && error.contains("the agent has ended"), "{error}");
+    ensure!(watching.wait(TIMEOUT)?.success() && error.contains("the agent has exited"), "{error}");
     // An agent that dies leaves its socket behind.
     let mut agent = agent_command(&site).spawn()?;
     agent.wait_for(ALL_COMPLETE)?;

@@ -145,11 +145,11 @@ fn status_watch_redraws_in_place() -> anyhow::Result<()> {
     let frames: Vec<_> = screen.split(CURSOR_HOME).skip(1).collect();
     ensure!(frames.len() > 2 && frames.iter().all(|frame| frame.contains("24.0 MiB")), "{screen:?}");
     // A frame that is longer than the window would scroll the progress away.
-    let last = frames.last().context("a frame")?.split("the agent has ended").next().unwrap_or_default();
+    let last = frames.last().context("a frame")?.split("the agent has exited").next().unwrap_or_default();
     let texts = frames[..frames.len() - 1].iter().copied().chain([last]);
     let longest = texts.map(|frame| frame.matches('\n').count()).max();
     ensure!(longest < Some(ROWS), "{longest:?} lines: {screen:?}");
-    ensure!(screen.contains("the agent has ended"), "{screen:?}");
+    ensure!(screen.contains("the agent has exited"), "{screen:?}");
     site.verify_files()
 }
 

@@ -155,7 +155,7 @@ fn hiding_goes_on_after_a_directory_that_is_gone_and_a_record_that_is_damaged() 
     let messages = String::from_utf8(output.stderr)?;
     ensure!(!output.status.success(), "the damaged record is not reported by the exit status");
     ensure!(
-        messages.contains("/not/mounted: no model here") && messages.contains("model-dirs/1"),
+        messages.contains("/not/mounted: no model found") && messages.contains("model-dirs/1"),
         "{messages}"
     );
     ensure!(!site.targets().iter().any(|target| target.path().exists()), "incomplete files are visible");

@@ -543,7 +543,7 @@ fn cancel_ends_an_agent_that_unpacks_unless_it_has_a_program() -> anyhow::Result
         stall.remove();
     }
     let (running, stall) = load.start(load.agent().command(["true"]))?;
-    load.ask(&["cancel"], NOT_YET, "end that command instead")?;
+    load.ask(&["cancel"], NOT_YET, "stop that command instead")?;
     stall.remove();
     running.wait()?.expect_status(exit::OK)
 }

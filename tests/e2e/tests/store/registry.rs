@@ -330,7 +330,10 @@ fn a_response_above_its_limit_is_refused_without_a_retry() -> anyhow::Result<()>
     let expect_refusal = |download: &AgentCommand, rule: Rule, limit| {
         let rule = site.server.faults().add(rule);
         let log = expect_failure(download, exit::REFUSED, limit)?;
-        ensure!(!log.contains("trying again") && !log.contains("does not answer"), "{log}");
+        ensure!(
+            !log.contains("retrying") && !log.contains("trying again") && !log.contains("does not answer"),
+            "{log}"
+        );
         rule.remove();
         anyhow::Ok(())
     };

@@ -390,7 +390,7 @@ fn verify_accepts_offline_and_still_compares_with_the_source() -> anyhow::Result
 
     let ended = verify.run()?;
     ended.expect_status(exit::OK)?;
-    ensure!(ended.log_text().contains("--offline is for a load"), "{}", ended.log_text());
+    ensure!(ended.log_text().contains("--offline applies only to a load"), "{}", ended.log_text());
 
     site.upload(&checkpoint("v2", 0));
     ensure!(!verify.run()?.status.success(), "outdated files pass");

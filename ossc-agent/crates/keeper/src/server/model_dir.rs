@@ -58,8 +58,9 @@ impl ModelDir {
             other => {
                 // The protocol version in this answer tells the agent why it is refused.
                 answer(agent, Message::Ready { is_outer: false }, &[]);
-                let refused =
-                    format!("the agent has another version, or sent no model directory first: {other:?}");
+                let refused = format!(
+                    "the agent is another version, or did not send its model directory first: {other:?}"
+                );
                 Err(io::Error::new(io::ErrorKind::InvalidData, refused))
             }
         }
