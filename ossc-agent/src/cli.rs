@@ -18,8 +18,8 @@ mod logging;
 mod manifest;
 mod manual;
 mod message;
+mod order;
 mod peers;
-mod plan;
 mod reference;
 mod run;
 mod signatures;
@@ -99,7 +99,8 @@ enum CliCommand {
     /// status is 1 if a check failed.
     Doctor(Box<doctor::Doctor>),
     /// Show, export, import or forget learned read orders
-    Plan(plan::Plan),
+    #[command(alias = "plan")]
+    Order(order::Order),
     /// Compare the files of a model with their source
     Verify(Box<verify::Verify>),
     /// Sign and check the hashes with which peers verify blocks
@@ -227,7 +228,7 @@ impl CliCommand {
             Self::Connector(connector) => connector.run(),
             Self::Install(install) => install.run(),
             Self::Doctor(doctor) => doctor.run(),
-            Self::Plan(plan) => plan.run(),
+            Self::Order(order) => order.run(),
             Self::Peers(peers) => peers.run(),
             Self::Trace(trace) => trace.run(),
             Self::Verify(verify) => verify.run(),
@@ -276,6 +277,20 @@ mod tests {
         {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn released_names_are_hidden_aliases() {
+        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap();
+        for name in ["order", "plan"] {
+            assert!(matches!(parse(&format!("ossc-agent {name} show")).task, Some(CliCommand::Order(_))));
+        }
+        for flag in ["--nic", "--source"] {
+            assert_eq!(parse(&format!("ossc-agent {flag} eth0,10.0.0.2")).flags.nics.len(), 2);
+        }
+
+        let reference = reference(command());
+        assert!(!reference.contains("--source") && !reference.contains("ossc-agent plan"));
     }
 
     #[test]

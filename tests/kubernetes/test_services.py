@@ -112,7 +112,7 @@ class Services(ClusterTest):
                 pass
         with self.service("ossc-agent --from s3://my-bucket/qwen3/ --model-dir /srv/qwen3"):
             pass
-        self.shell(command("tuning", "plan export"))
+        self.shell(command("tuning", "order export"))
         self.assertIn("model-0.bin", (self.folder / ".ossc-order.json").read_text())
 
     def test_containers(self) -> None:

@@ -14,7 +14,7 @@ use super::exit;
 const MAIN_COMMANDS: [&str; 6] = ["run", "trace", "download", "status", "doctor", "verify"];
 /// Commands that `--help` adds.
 const MORE_COMMANDS: [&str; 8] =
-    ["cache", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
+    ["cache", "prefetch", "evict", "cancel", "warm", "order", "peers", "manifest"];
 
 /// Ids of the options of a load in `-h`, and their texts there.
 const MAIN_OPTIONS: [(&str, &str); 5] = [
@@ -49,7 +49,7 @@ const GROUPS: [Group; 8] = [
     Group { heading: "Observed processes", shown: "pids cgroups", hidden: "no_observe" },
     Group {
         heading: "Network",
-        shown: "origin_proxy ca_file sources bandwidth_limit",
+        shown: "origin_proxy ca_file nics bandwidth_limit",
         hidden: "vcpus workers origin_max_rate",
     },
     Group {

@@ -78,7 +78,7 @@ mod tests {
             written == generated,
             "docs/reference/cli.md differs ({line:?}): cargo run -p ossc-agent --example reference > docs/reference/cli.md"
         );
-        for command in ["trace", "peers issue", "doctor", "plan show", "verify", "status", "evict"] {
+        for command in ["trace", "peers issue", "doctor", "order show", "verify", "status", "evict"] {
             assert!(generated.contains(&format!("\n## ossc-agent {command}\n")), "{command}");
         }
     }

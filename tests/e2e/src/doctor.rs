@@ -99,7 +99,7 @@ const PROBLEMS: &[Problem] = &[
         name: "a source that no NIC has",
         file_system: FileSystem::Ext4,
         set_up: |_| {},
-        arguments: &["--source", "192.0.2.77"],
+        arguments: &["--nic", "192.0.2.77"],
         finding: ("source 192.0.2.77", "fail", "no NIC"),
     },
     Problem {
@@ -201,11 +201,11 @@ fn wrong_route() -> anyhow::Result<()> {
 
         let both = links.addresses();
         let name = format!("source {}", address(1));
-        DoctorReport::run(&node, &["--source", &both])?.expect_finding((&name, "ok", &nic(1)))?;
+        DoctorReport::run(&node, &["--nic", &both])?.expect_finding((&name, "ok", &nic(1)))?;
 
         links.forget_rule(1)?;
         let words = format!("{} has this address, but packets from it leave by {}", nic(1), nic(0));
-        DoctorReport::run(&node, &["--source", &both])?.expect_finding((&name, "fail", &words))
+        DoctorReport::run(&node, &["--nic", &both])?.expect_finding((&name, "fail", &words))
     };
 
     // In a new thread, because it enters another network namespace.

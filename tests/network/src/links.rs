@@ -55,7 +55,7 @@ impl Links {
         (0..self.count).map(address).collect::<Vec<_>>().join(",")
     }
 
-    /// The names of all NICs, as a value for `--source`.
+    /// The names of all NICs, as a value for `--nic`.
     #[must_use]
     pub fn names(&self) -> String {
         (0..self.count).map(nic).collect::<Vec<_>>().join(",")

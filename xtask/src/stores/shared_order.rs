@@ -21,7 +21,7 @@ pub(super) fn test(programs: &Path, port: u16, files: &Path, dir: &Path) -> Resu
          {}
          export OSSC_STATE_DIR=$HOME/second-state
          {AGENT} --model-dir second --log-format json -- diff -r -x .ossc \"$0\" second 2>&1",
-        manual::block("guides/tuning.md", "plan export")?
+        manual::block("guides/tuning.md", "order export")?
     );
     let path = format!("{}:/usr/bin:/bin:{}", cmd::root().join("target/debug").display(), programs.display());
     let mut shell = client(Path::new("/bin/sh"), port, dir);

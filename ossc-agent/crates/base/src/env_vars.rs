@@ -37,6 +37,9 @@ pub const OSSC_PATH_STYLE: &str = "OSSC_PATH_STYLE";
 /// Makes the requester pay instead of the bucket's owner. Same as `--request-payer`.
 pub const OSSC_REQUEST_PAYER: &str = "OSSC_REQUEST_PAYER";
 
+/// The network interfaces to connect through, separated by commas. Same as `--nic`.
+pub const OSSC_NIC: &str = "OSSC_NIC";
+
 /// The HTTP proxy for requests to the store. Unlike `--origin-proxy`, it may contain a password.
 pub const OSSC_ORIGIN_PROXY: &str = to_str(secret::OSSC_ORIGIN_PROXY);
 

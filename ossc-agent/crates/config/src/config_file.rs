@@ -18,8 +18,7 @@ const EXAMPLE_SOURCE: &str = "oss://BUCKET/PREFIX/";
 const EXAMPLE_ENDPOINT: &str = "https://oss-REGION-internal.aliyuncs.com";
 const EXAMPLE_MODEL_DIR: &str = "/srv/model";
 /// Keys that describe the machine and its network, and no model.
-const MACHINE_KEYS: [&str; 6] =
-    ["originProxy", "caFile", "sources", "bandwidthLimit", "stateDir", "diskCopy"];
+const MACHINE_KEYS: [&str; 6] = ["originProxy", "caFile", "nics", "bandwidthLimit", "stateDir", "diskCopy"];
 
 /// Reads and parses the file. It decides where root writes files and connects to, so no other user may be able to
 /// change it.

@@ -31,7 +31,8 @@ pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSSC_ORIGIN_PROXY", "originProxy"),
     ("MODEL_DIR", "modelDir"),
     ("OSSC_STATE_DIR", "stateDir"),
-    ("HTTP_SOURCE_IP", "sources"),
+    ("HTTP_SOURCE_IP", "nics"),
+    ("OSSC_NIC", "nics"),
     ("OSSC_KEEP_EDITED", "keepEdited"),
     ("OSSC_FORCE_UPDATE", "forceUpdate"),
     ("OSSC_IN_MEMORY", "inMemory"),
@@ -159,8 +160,8 @@ pub struct Flags {
     pub state_dir: Option<PathBuf>,
 
     /// Network interfaces to connect through, by IP address or name, comma-separated
-    #[arg(long = "source", value_name = "IP|NAME", value_delimiter = ',')]
-    pub sources: Vec<Nic>,
+    #[arg(long = "nic", alias = "source", value_name = "IP|NAME", value_delimiter = ',')]
+    pub nics: Vec<Nic>,
 
     /// Threads and their connections.
     #[command(flatten)]
@@ -391,7 +392,7 @@ const SHOWN: [&str; 21] = [
     "credentials_file",
     "profile",
     "ecs_role",
-    "sources",
+    "nics",
     "request_timeout_sec",
     "model_dir",
     "log_level",

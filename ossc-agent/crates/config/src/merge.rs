@@ -30,6 +30,9 @@ const STORE_KEYS: [&str; 10] = [
     "ecsRole",
 ];
 
+/// Names of keys in the OSS Connector and in earlier releases, and the keys that they stand for.
+pub(super) const KEY_ALIASES: [(&str, &str); 2] = [("ossPath", "from"), ("sources", "nics")];
+
 /// The merged settings of flags, environment and file.
 #[derive(Default)]
 pub(super) struct Merged {
@@ -103,14 +106,16 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     Ok(merged)
 }
 
-/// Renames the Connector's key `ossPath`, and removes the keys that do not apply to this command.
+/// Renames the keys that have two names, and removes the keys that do not apply to this command.
 fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
     remove_placeholders(file, is_for_hub);
 
-    if let Some(url) = take(file, "ossPath")
-        && !lenient::is_unset(&url)
-    {
-        set(file, "from", url);
+    for (alias, key) in KEY_ALIASES {
+        if let Some(value) = take(file, alias)
+            && !lenient::is_unset(&value)
+        {
+            set(file, key, value);
+        }
     }
 
     if flags.subcommand.is_run() && flags.config.is_none() && is_for_hub {

@@ -552,7 +552,7 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
 }
 
 fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error> {
-    let mut config = ossc_fetch::Config { nics: settings.sources.clone(), ..ossc_fetch::Config::default() };
+    let mut config = ossc_fetch::Config { nics: settings.nics.clone(), ..ossc_fetch::Config::default() };
     config.has_copy = settings.copy_dir.is_some();
     if is_volume {
         config.has_early_readers = true;

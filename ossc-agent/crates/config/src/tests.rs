@@ -401,6 +401,24 @@ fn source_addresses_are_read_from_http_source_ip() {
 }
 
 #[test]
+fn nics_are_read_under_both_names() {
+    let nics = |json, env: &Environment| {
+        let config = with_file(json, Flags::default(), env).unwrap();
+        assert!(config.warnings.iter().all(|warning| !warning.contains("unknown")), "{:?}", config.warnings);
+        config.load.fetch.nics
+    };
+    let only = |name: &str| [ossc_base::Nic::Interface(name.into())];
+
+    let env = Environment::from(base_env());
+    assert_eq!(nics(r#"{"nics": ["eth1"]}"#, &env), only("eth1"));
+    assert_eq!(nics(r#"{"sources": ["eth1"]}"#, &env), only("eth1"));
+
+    let env = env.with("HTTP_SOURCE_IP", "eth2");
+    assert_eq!(nics(r#"{"sources": ["eth1"]}"#, &env), only("eth2"));
+    assert_eq!(nics("{}", &env.with("OSSC_NIC", "eth3")), only("eth3"));
+}
+
+#[test]
 fn config_file_writable_by_others_is_rejected() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();

@@ -115,7 +115,7 @@ async fn check_server(
 
     checks.extend(config.fetch.nics.iter().map(|nic| route::check(nic, &addresses)));
 
-    let advice = "check the endpoint, the sources, the firewall and the proxy";
+    let advice = "check the endpoint, --nic, the firewall and the proxy";
     let reach = client
         .probe_endpoint()
         .await

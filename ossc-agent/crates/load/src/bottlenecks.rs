@@ -54,7 +54,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
             "the routing table chooses among the NICs {}, usually only one",
             Vec::from_iter(nics).join(", ")
         );
-        found.push((seen, "name each NIC that reaches the store with --source"));
+        found.push((seen, "name each NIC that reaches the store with --nic"));
     }
     found
 }

@@ -1,6 +1,6 @@
 //! The recorded runs of one model, and their file format.
 //!
-//! `plan_store` keeps such a file on disk, and `ossc-agent plan export` writes one. It is one JSON object:
+//! `plan_store` keeps such a file on disk, and `ossc-agent order export` writes one. It is one JSON object:
 //!
 //! ```text
 //! {"format":"ossc-order","version":1,"source":"oss://bucket/prefix/",
@@ -26,7 +26,7 @@ use super::model::{Model, ModelId};
 use super::recorder::{AccessStep, MAX_STEPS};
 use ossc_base::FileId;
 
-/// Name of the object beside the model that stores the learned orders, as `ossc-agent plan export` writes them. Names
+/// Name of the object beside the model that stores the learned orders, as `ossc-agent order export` writes them. Names
 /// with this prefix are never files of a model.
 pub const ORDER_OBJECT: &str = ".ossc-order.json";
 

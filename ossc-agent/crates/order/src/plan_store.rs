@@ -1,7 +1,7 @@
 //! Stores the recorded runs on disk, in one file per model.
 //!
 //! The file is `STATE_DIR/orders/<model id>.json`. It is read at the start of a load, and written at the end of a load
-//! and by `ossc-agent plan`.
+//! and by `ossc-agent order`.
 //!
 //! Files are replaced atomically. A file that another user could have written, or that does not parse, is refused; the
 //! load then continues without a plan, and the next recording replaces the file. If two agents save at the same moment,
@@ -52,7 +52,7 @@ pub enum Error {
         problem: &'static str,
     },
     /// The file does not parse.
-    #[error("cannot use the learned order {}; `ossc-agent plan forget` removes it", path.display())]
+    #[error("cannot use the learned order {}; `ossc-agent order forget` removes it", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -257,7 +257,7 @@ mod tests {
                 fs::rename(&path, state.path().join("moved")).unwrap();
                 symlink(state.path().join("moved"), &path).unwrap();
             }),
-            ("plan forget", &|| fs::write(&path, "{}").unwrap()),
+            ("order forget", &|| fs::write(&path, "{}").unwrap()),
         ];
         for (problem, make_fault) in faults {
             plan_store.save(&recorded_runs("")).unwrap();

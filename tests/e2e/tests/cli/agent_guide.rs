@@ -152,7 +152,7 @@ impl Machine {
             target.verify_file(file.size)?;
         }
         ensure!((0..2).all(|link| bytes_over_link(&self.site, link) > 0), "a NIC was not used:\n{output}");
-        let order = self.shell("sudo ossc-agent plan show oss://my-bucket/qwen3/", |_| Ok(()))?;
+        let order = self.shell("sudo ossc-agent order show oss://my-bucket/qwen3/", |_| Ok(()))?;
         let places: Vec<_> = origin.files().iter().filter_map(|file| order.find(&file.key())).collect();
         ensure!(matches!(places[..], [first, last] if last < first), "{order}\nafter\n{output}");
         Ok(output)
@@ -179,7 +179,7 @@ fn the_example_with_a_cgroup_learns_the_order_slow() -> anyhow::Result<()> {
 fn the_service_takes_the_connectors_file_writes_both_logs_and_uses_its_order_slow() -> anyhow::Result<()> {
     run_in_own_thread(|| {
         let (machine, example) =
-            (Machine::new()?, blocks(GUIDE, &["export", "systemctl enable", "plan show"])?);
+            (Machine::new()?, blocks(GUIDE, &["export", "systemctl enable", "order show"])?);
         let log = |name| fs::read_to_string(Path::new("/var/log/oss-connector").join(name));
         let output = machine.load(&example)?;
         ensure!(machine.links.names().split(',').all(|nic| output.contains(nic)), "no NIC in:\n{output}");

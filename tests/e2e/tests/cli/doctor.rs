@@ -61,7 +61,7 @@ fn doctor_checks_that_peers_accept_this_node() -> anyhow::Result<()> {
 #[test]
 fn doctor_passes_a_working_machine_and_changes_nothing() -> anyhow::Result<()> {
     let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, 8 * MIB))?;
-    let arguments = ["--json", "--measure=1", "--source", "127.0.0.1"];
+    let arguments = ["--json", "--measure=1", "--nic", "127.0.0.1"];
     let report = DoctorReport::from_command(&mut doctor::command(&site, &arguments)?)?;
     ensure!(report.status.success(), "{report:#?}");
     ensure!(report.json["version"] == 1, "{report:#?}");

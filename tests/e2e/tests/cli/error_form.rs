@@ -52,7 +52,7 @@ fn each_command_prints_its_error_once_with_the_hint_below() -> anyhow::Result<()
         (agent.as_str(), "cannot listen on", Some("another address")),
         ("verify --from $EMPTY", "the cache has no model", Some("cache ls")),
         ("cache rm $EMPTY", "the cache has no model", Some("cache ls")),
-        ("plan show 0123", "no learned order", Some("show`")),
+        ("order show 0123", "no learned order", Some("show`")),
         ("download $EMPTY $DIR", "matches no object", None),
         ("run --from $EMPTY --model-dir $DIR true", "matches no object", None),
         ("status --model-dir $DIR", "no agent", None),

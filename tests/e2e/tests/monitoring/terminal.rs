@@ -162,7 +162,7 @@ fn bash_completes_subcommands_and_their_options() -> anyhow::Result<()> {
         (&["--exit"], "--exit-when-complete"),
         (&["status", "--wat"], "--watch"),
         (&["status", "--ready", ""], "visible complete"),
-        (&["plan", "sh"], "show"),
+        (&["order", "sh"], "show"),
         (&["manifest", "new-key", "--he"], "--help"),
     ] {
         let mut bash = Command::new("bash");

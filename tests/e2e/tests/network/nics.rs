@@ -72,7 +72,7 @@ fn unequal_nics_named_by_name_carry_unequal_shares_slow() -> anyhow::Result<()> 
     run_in_own_thread(|| {
         let links = Links::new(&[200, 50])?;
         let site = site(&links, SHARD)?;
-        let agent = site.agent().option("--source", links.names());
+        let agent = site.agent().option("--nic", links.names());
         let log = complete(&site, agent.option("--log-level", "debug").spawn()?)?;
         let (fast, slow) = (bytes_over_link(&site, 0), bytes_over_link(&site, 1));
         ensure!(slow > site.origin().size() / 20, "the slow NIC carried only {slow} bytes");

@@ -62,7 +62,7 @@ fn learned_order_reduces_reader_waits_slow() -> anyhow::Result<()> {
 fn order_in_the_bucket_helps_a_node_that_has_learned_nothing_slow() -> anyhow::Result<()> {
     check_second_load_waits_less(|site| {
         let mut export = Command::new(Build::UnderTest.binary()?);
-        export.args(["plan", "export", "--state-dir"]).arg(site.state_dir()).arg(site.origin().path());
+        export.args(["order", "export", "--state-dir"]).arg(site.state_dir()).arg(site.origin().path());
         // The other node learned it from a PROGRAM, and this one has none.
         let order = String::from_utf8(export.output()?.stdout)?;
         ensure!(order.contains(ALL_READERS), "{order}");
@@ -229,8 +229,9 @@ fn learned_order_is_that_of_the_command_and_its_children() -> anyhow::Result<()>
     agent.wait()?.expect_status(128 + Signal::SIGTERM as i32)?;
 
     let mut show = Command::new(Build::UnderTest.binary()?);
+    // The command's released name.
     show.args(["plan", "show", "--json", "--state-dir"]).arg(site.state_dir()).arg(site.origin().path());
-    let shown: Value = serde_json::from_slice(&show.output()?.stdout).context("the JSON of plan show")?;
+    let shown: Value = serde_json::from_slice(&show.output()?.stdout).context("the JSON of order show")?;
     let learned = &shown["models"][0]["commands"];
     let order = json!([{ "key": site.origin().files()[0].key(), "start": 0, "end": READ_BY_COMMAND }]);
     ensure!(learned.as_array().is_some_and(|commands| commands.len() == 1), "one command: {shown:#}");

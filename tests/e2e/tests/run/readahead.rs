@@ -132,7 +132,7 @@ impl Engine {
     }
 
     fn plan(&self, words: &[&str]) -> anyhow::Result<String> {
-        self.output(&[&["ossc-agent", "plan", "--starts"], words].concat())
+        self.output(&[&["ossc-agent", "order", "--starts"], words].concat())
     }
 
     /// The table of `trace --start` for a program that imports nothing. It ends when the record is read as far as it may be.

@@ -155,7 +155,7 @@ fn load(kind: &CredentialSource, proxy: &ForwardProxy) -> anyhow::Result<()> {
     let site = TestNode::new(FileSystem::Ext4, config, shards(2, 4 * MIB))?;
     let log = site.scratch_dir().join("log");
     let mut start =
-        (kind.set_up)(&site, site.agent())?.option("--log-level", "trace").option("--source", SOURCE);
+        (kind.set_up)(&site, site.agent())?.option("--log-level", "trace").option("--nic", SOURCE);
     if kind.by_proxy {
         start = start.env("OSSC_ORIGIN_PROXY", proxy.url());
     }

@@ -585,7 +585,7 @@ fn layers_have_the_retries_rate_limit_and_nics_of_the_load() -> anyhow::Result<(
     run(Command::new("ip").args(["link", "add", "dead", "type", "veth", "peer", "name", "nowhere"]))?;
     let throttle = Fault::Error { status: 429, code: "TOOMANYREQUESTS".to_owned() };
     load.site.server.faults().add(Rule::new(throttle).key(&load.layers[0].key()).at(0).times(1));
-    let start = load.download().option("--source", "lo,dead").option("--bandwidth-limit", RATE.to_string());
+    let start = load.download().option("--nic", "lo,dead").option("--bandwidth-limit", RATE.to_string());
     let began = Instant::now();
     let (running, stall) = load.start(start)?;
     ensure!(began.elapsed() >= Duration::from_secs(1 << 20) / RATE, "a block took {:?}", began.elapsed());

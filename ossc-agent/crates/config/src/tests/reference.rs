@@ -85,7 +85,7 @@ fn keys() -> BTreeSet<String> {
     }
     let mut keys: BTreeSet<String> = of::<Flags>("").into_iter().collect();
     assert!(keys.remove("peers") && keys.remove("prefetch"));
-    keys.insert("ossPath".to_owned());
+    keys.extend(merge::KEY_ALIASES.map(|(alias, _)| alias.to_owned()));
     keys.extend(of::<PeerFlags>("peers"));
     keys.extend(of::<PrefetchFlags>("prefetch"));
     keys

@@ -1,4 +1,4 @@
-//! Tests of the `ossc-agent plan` subcommands. Each test passes command-line arguments and has its own state directory.
+//! Tests of the `ossc-agent order` subcommands. Each test passes command-line arguments and has its own state directory.
 
 use clap::Parser;
 
@@ -11,13 +11,13 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Parser)]
 struct TestCli {
     #[command(flatten)]
-    plan: Plan,
+    order: Order,
 }
 
 fn run(state: &Path, line: &str) -> Result<(), Error> {
-    let line = TestCli::try_parse_from(["plan"].into_iter().chain(line.split(' '))).unwrap();
+    let line = TestCli::try_parse_from(["order"].into_iter().chain(line.split(' '))).unwrap();
     let state = state.to_str().unwrap();
-    line.plan.perform(&Environment::from([("OSSC_STATE_DIR", state)]))
+    line.order.perform(&Environment::from([("OSSC_STATE_DIR", state)]))
 }
 
 fn orders(key: &str, command: &str) -> RecordedRuns {

@@ -1,4 +1,4 @@
-//! `ossc-agent plan`: shows, exports, imports and forgets learned read orders.
+//! `ossc-agent order`: shows, exports, imports and forgets learned read orders.
 //!
 //! It uses only the state directory, whether an agent is running or not. Results go to standard output, errors to
 //! standard error.
@@ -24,11 +24,11 @@ const MAX_IMPORT: u64 = 64 << 20;
 /// Stands for standard input or output.
 const STANDARD: &str = "-";
 
-/// Arguments of `ossc-agent plan`.
+/// Arguments of `ossc-agent order`.
 #[derive(Debug, Args)]
-pub(super) struct Plan {
+pub(super) struct Order {
     #[command(subcommand)]
-    task: PlanCommand,
+    task: OrderCommand,
 
     /// Use this user's records of what the programs of `run` read at startup; MODEL is then an ID or the end of a
     /// command, such as 'vllm serve'
@@ -45,7 +45,7 @@ pub(super) struct Plan {
 }
 
 #[derive(Debug, Subcommand)]
-enum PlanCommand {
+enum OrderCommand {
     /// List the models and commands with a learned order; with MODEL, also show the order that the next load will use
     Show {
         /// ID of the model, a prefix of its ID, or oss://BUCKET/PREFIX/
@@ -88,9 +88,9 @@ enum Error {
     Config(#[from] ossc_config::Error),
     #[error(transparent)]
     PlanStore(#[from] ossc_order::Error),
-    #[error("there is no learned order for '{0}'; hint: `ossc-agent plan show` lists the learned orders")]
+    #[error("there is no learned order for '{0}'; hint: `ossc-agent order show` lists the learned orders")]
     Unknown(String),
-    #[error("'{0}' matches several models; hint: use an ID that `ossc-agent plan show` lists")]
+    #[error("'{0}' matches several models; hint: use an ID that `ossc-agent order show` lists")]
     Ambiguous(String),
     #[error(
         "cannot find a directory for this user's records; hint: set HOME or XDG_STATE_HOME to a directory that this \
@@ -103,7 +103,7 @@ enum Error {
     Import { path: PathBuf, source: PlanFileError },
 }
 
-impl Plan {
+impl Order {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         match self.perform(&Environment::from_process()) {
@@ -126,16 +126,16 @@ impl Plan {
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let store = PlanStore::new(&ossc_config::state_dir(&flags, env)?);
         match self.task {
-            PlanCommand::Show { model, json } => {
+            OrderCommand::Show { model, json } => {
                 let text = text(&load(&store, model.as_deref())?, model.is_some(), json);
                 write(Path::new(STANDARD), text.as_bytes())
             }
-            PlanCommand::Export { model, file } => {
+            OrderCommand::Export { model, file } => {
                 let id = select(&store, &model)?;
                 let orders = store.load(&id)?.ok_or(Error::Unknown(model))?;
                 write(&file, &orders.encode())
             }
-            PlanCommand::Import { file } => {
+            OrderCommand::Import { file } => {
                 let text = read(&file)?;
                 let imported =
                     RecordedRuns::parse(&text).map_err(|source| Error::Import { path: file, source })?;
@@ -145,8 +145,8 @@ impl Plan {
                 orders.import(imported);
                 Ok(store.save(&orders)?)
             }
-            PlanCommand::Forget { model: Some(model), command, .. } => forget(&store, model, command),
-            PlanCommand::Forget { model: None, .. } => {
+            OrderCommand::Forget { model: Some(model), command, .. } => forget(&store, model, command),
+            OrderCommand::Forget { model: None, .. } => {
                 for id in &store.list()? {
                     store.remove(id)?;
                 }
@@ -204,7 +204,7 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
 }
 
 /// Runs a subcommand on the start records (`--starts`).
-fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
+fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
     let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
     let command =
         |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
@@ -222,7 +222,7 @@ fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
     };
 
     match task {
-        PlanCommand::Show { model, json } => {
+        OrderCommand::Show { model, json } => {
             for id in &select(model.as_ref())? {
                 let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
                 let line =
@@ -231,20 +231,20 @@ fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
             }
             Ok(())
         }
-        PlanCommand::Export { model, file } => match &select(Some(&model))?[..] {
+        OrderCommand::Export { model, file } => match &select(Some(&model))?[..] {
             [id] => write(&file, &store.load_start(id)?.ok_or(Error::Unknown(model))?.encode()),
             _ => Err(Error::Ambiguous(model)),
         },
-        PlanCommand::Import { file } => {
+        OrderCommand::Import { file } => {
             let parsed = StartRecord::parse(&read(&file)?);
             let record = parsed.map_err(|source| Error::Import { path: file, source })?;
             Ok(store.save_start(&record)?)
         }
-        PlanCommand::Forget { model, command: named, .. } => {
-            let of_model = select(model.as_ref())?;
-            let of_command = select(named.as_ref())?;
-            for id in &of_model {
-                if of_command.contains(id) {
+        OrderCommand::Forget { model, command: named, .. } => {
+            let by_model = select(model.as_ref())?;
+            let by_command = select(named.as_ref())?;
+            for id in &by_model {
+                if by_command.contains(id) {
                     store.remove(id)?;
                 }
             }
