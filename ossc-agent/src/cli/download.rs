@@ -90,8 +90,8 @@ fn select(flag: clap::Arg) -> clap::Arg {
         "from" => flag.help("Another bucket with files of the same model (repeatable)"),
         "model_dir" => flag.hide(true),
         _ => {
-            let is_of_peers = id.starts_with("peers_") && id != "peers_linger_sec";
-            let is_hidden = flag.is_hide_set() && !SHOWN.contains(&id) && !is_of_peers;
+            let is_peer_flag = id.starts_with("peers_") && id != "peers_linger_sec";
+            let is_hidden = flag.is_hide_set() && !SHOWN.contains(&id) && !is_peer_flag;
             flag.hide(is_hidden)
         }
     }

@@ -86,7 +86,7 @@ impl Exit {
     }
 
     /// The status for a result of `verify`.
-    pub(super) fn of_verify(status: Status) -> Self {
+    pub(super) fn from_verify_status(status: Status) -> Self {
         Self(match status {
             Status::Ok => 0,
             Status::Different => 7,
@@ -133,7 +133,7 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
 /// The status for this kind of error.
 pub(super) fn of_error(error: &Error) -> Exit {
     Exit(match error {
-        Error::Load(error) => of_load_error(error),
+        Error::Load(error) => load_error_status(error),
         Error::Config(_) => 2,
         Error::Manifest(_)
         | Error::AgentKilled { .. }
@@ -148,7 +148,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
     })
 }
 
-fn of_load_error(error: &ossc_load::Error) -> u8 {
+fn load_error_status(error: &ossc_load::Error) -> u8 {
     use ossc_load::Error;
     use ossc_origin::Error as Origin;
     match error {
@@ -193,7 +193,7 @@ pub(super) fn of_trace(error: &ossc_trace::Error) -> Exit {
 }
 
 /// Reports why a request to an agent failed, on standard error.
-pub(super) fn of_status(error: &ossc_status::Error) -> Exit {
+pub(super) fn report_status_error(error: &ossc_status::Error) -> Exit {
     match error {
         // The agent names each file on a line of its own.
         ossc_status::Error::Rejected(reasons) => reasons.lines().for_each(print_error),

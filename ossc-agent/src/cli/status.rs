@@ -165,7 +165,7 @@ impl Status {
         let mut is_first = true;
         loop {
             let mut texts = Vec::new();
-            for (client, _) in Client::of_this_user().await {
+            for (client, _) in Client::list_own_loads().await {
                 // A load that does not answer is skipped.
                 if let Ok(text) = self.describe(&client).await {
                     texts.push(text);
@@ -300,7 +300,7 @@ fn report_unanswered(error: &ossc_status::Error) -> Exit {
             );
             exit::with_message(text, Exit::NOT_YET)
         }
-        _ => exit::of_status(error),
+        _ => exit::report_status_error(error),
     }
 }
 
@@ -372,13 +372,13 @@ impl AgentSelector {
     /// Resolves the model directory. A URL stands for the directory into which this user loads it, or else for its
     /// place in a cache. The error is a message and an exit status.
     async fn model_dir(&self) -> Result<PathBuf, (String, Exit)> {
-        if let Some((url, is_of_hub)) = self.url() {
+        if let Some((url, is_hub_url)) = self.url() {
             let is_same = |source: &str| source.trim_end_matches('/') == url.trim_end_matches('/');
-            let mut loads = Client::of_this_user().await.into_iter().map(|(_, status)| status);
+            let mut loads = Client::list_own_loads().await.into_iter().map(|(_, status)| status);
             if let Some(status) = loads.find(|status| status.source.split(' ').any(is_same)) {
                 return Ok(status.model_dir.into());
             }
-            if !is_of_hub {
+            if !is_hub_url {
                 let absent = || {
                     format!(
                         "this user has no running load of {url}; hint: `ossc-agent status` shows all loads"
@@ -451,7 +451,7 @@ impl FileSelector {
             let mut exit = Exit::SUCCESS;
             for name in &names {
                 match ask(client, name).await {
-                    Err(error @ ossc_status::Error::Rejected(_)) => exit = exit::of_status(&error),
+                    Err(error @ ossc_status::Error::Rejected(_)) => exit = exit::report_status_error(&error),
                     result => done.push(result?),
                 }
             }
@@ -488,7 +488,7 @@ fn with_client(
         match which.model_dir().await {
             Ok(model_dir) => ask(&model_dir, &Client::of_any_load(&model_dir))
                 .await
-                .unwrap_or_else(|error| exit::of_status(&error)),
+                .unwrap_or_else(|error| exit::report_status_error(&error)),
             Err((why, exit)) => exit::with_message(why, exit),
         }
     })

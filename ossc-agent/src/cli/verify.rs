@@ -103,7 +103,7 @@ pub(super) fn print_report(report: &Report, json: bool) -> Exit {
         Ok(as_table(report))
     };
     match text.map_err(io::Error::from).and_then(print_all) {
-        Ok(()) => Exit::of_verify(report.status),
+        Ok(()) => Exit::from_verify_status(report.status),
         Err(error) => exit::with_message(format_args!("cannot print the report: {error}"), Exit::INTERNAL),
     }
 }

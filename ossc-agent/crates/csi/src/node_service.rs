@@ -66,12 +66,12 @@ pub struct PublishRequest {
 
 impl PublishRequest {
     /// The kubelet adds keys with this prefix to the attributes, and overwrites those that the pod set.
-    pub const OF_KUBELET: &str = "csi.storage.k8s.io/";
+    pub const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 
     /// A fact from the kubelet, such as `pod.name`.
     #[must_use]
-    pub fn of_kubelet(&self, name: &str) -> Option<&str> {
-        self.volume_context.get(&format!("{}{name}", Self::OF_KUBELET)).map(String::as_str)
+    pub fn kubelet_attribute(&self, name: &str) -> Option<&str> {
+        self.volume_context.get(&format!("{}{name}", Self::KUBELET_PREFIX)).map(String::as_str)
     }
 }
 

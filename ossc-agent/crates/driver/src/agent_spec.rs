@@ -95,7 +95,7 @@ pub(super) struct Connected {
 
 impl AgentSpec {
     /// A model of the chart, with the chart's credentials.
-    pub(super) fn of_model(model: &Model, settings: &Settings) -> Self {
+    pub(super) fn for_model(model: &Model, settings: &Settings) -> Self {
         let env = settings.env.clone().into_iter().chain(settings.credentials()).collect();
         Self { config: model.config.clone(), env, has_identity: true }
     }
@@ -288,8 +288,12 @@ mod tests {
             });
             let settings = json!({"endpoint": "http://minio:9000", "credentialsDir": credentials.path(), "models": [model]});
             let settings: Settings = serde_json::from_value(settings).unwrap();
-            let source =
-                AgentSpec::of_model(&settings.models[0], &settings).resolve().unwrap().load.sources.remove(0);
+            let source = AgentSpec::for_model(&settings.models[0], &settings)
+                .resolve()
+                .unwrap()
+                .load
+                .sources
+                .remove(0);
             assert_eq!((&*source.endpoint, &*source.credentials.name()), (endpoint, keys));
         }
     }

@@ -64,8 +64,8 @@ pub(super) struct Inline {
 
 impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
-        let is_persistent = request.of_kubelet("ephemeral") == Some("false");
-        let namespace = request.of_kubelet("pod.namespace");
+        let is_persistent = request.kubelet_attribute("ephemeral") == Some("false");
+        let namespace = request.kubelet_attribute("pod.namespace");
         let has_pod_identity = request.volume_context.contains_key("identity");
         let may_use_identity = !has_pod_identity
             && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
@@ -81,8 +81,10 @@ impl Volume {
         };
 
         let mut is_hub_cache = false;
-        for (name, value) in
-            request.volume_context.iter().filter(|(name, _)| !name.starts_with(PublishRequest::OF_KUBELET))
+        for (name, value) in request
+            .volume_context
+            .iter()
+            .filter(|(name, _)| !name.starts_with(PublishRequest::KUBELET_PREFIX))
         {
             let invalid = |wanted| {
                 Error::Volume(format!(

@@ -29,7 +29,7 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn of_disk(folder: &Path, settings: &Settings) -> Result<Self, Error> {
+    pub(super) fn on_disk(folder: &Path, settings: &Settings) -> Result<Self, Error> {
         let sizes = |path: &Path| {
             let stat = nix::sys::statvfs::statvfs(path)?;
             Ok([stat.blocks(), stat.blocks_available()]
@@ -50,7 +50,7 @@ impl Space {
         Ok(space.with_floor(floor))
     }
 
-    pub(super) fn of_memory(budget: Budget) -> Result<Self, Error> {
+    pub(super) fn in_memory(budget: Budget) -> Result<Self, Error> {
         let table = std::fs::read_to_string(MEMINFO).map_err(Error::io("read", MEMINFO))?;
         let field = |name| meminfo_field(&table, name).unwrap_or(0);
         Ok(Self::new(field("MemTotal:"), field("MemAvailable:"), budget, MEMORY_RESERVE))

@@ -209,7 +209,7 @@ impl Cache {
         let budgets = &self.settings.namespace_budgets;
         let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
 
-        let mut room = budget.of(Space::of_disk(&self.settings.folder, self.settings)?.total);
+        let mut room = budget.of(Space::on_disk(&self.settings.folder, self.settings)?.total);
         for copy in self.copies() {
             // The volume may have waited for another version.
             copy.update(|record| drop(record.namespaces.remove(target))).ok();
@@ -413,7 +413,7 @@ impl Cache {
     /// Reads the node's mount tables, and records the volumes. A copy that is found idle stays idle while the caller
     /// holds the lock.
     pub(super) fn count_users(&self) -> Result<(), Error> {
-        let volumes = Usage::of_volumes()?;
+        let volumes = Usage::from_volume_mounts()?;
         let mut node = None;
         for entry in self.entries() {
             let record = entry.copy.record();
@@ -436,7 +436,7 @@ impl Cache {
                 // The mount tables of all processes are read at most once.
                 let usage = match node.take() {
                     Some(usage) => usage,
-                    None => Usage::of_node()?,
+                    None => Usage::from_node_mounts()?,
                 };
                 pods = node.insert(usage).users(&record.dir)?.pods;
             }
@@ -573,8 +573,8 @@ impl Cache {
 
     fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
-            Place::Disk(folder) => Space::of_disk(folder, self.settings)?,
-            Place::Memory => Space::of_memory(self.settings.memory_budget)?,
+            Place::Disk(folder) => Space::on_disk(folder, self.settings)?,
+            Place::Memory => Space::in_memory(self.settings.memory_budget)?,
         };
 
         let here = self

@@ -118,13 +118,13 @@ impl From<Error> for Status {
             Error::Forbidden(_) => Code::PermissionDenied,
             _ => Code::FailedPrecondition,
         };
-        code.with(with_remedies_of_pods(&error_chain(&error)))
+        code.with(with_pod_remedies(&error_chain(&error)))
     }
 }
 
 /// Replaces the command-line remedies in an agent's error. The owner of a pod neither starts the agent nor gives it
 /// options.
-pub(super) fn with_remedies_of_pods(text: &str) -> String {
+pub(super) fn with_pod_remedies(text: &str) -> String {
     let remedies = [
         ("--ca-file", "the chart's volumes.caBundle"),
         ("--include", "`include`"),
@@ -163,7 +163,7 @@ mod tests {
         ];
         for source in sources {
             let is_advice = |line: &&str| line.contains(" login`") && !line.trim_start().starts_with("//");
-            let of_pod = with_remedies_of_pods(source.lines().find(is_advice).unwrap());
+            let of_pod = with_pod_remedies(source.lines().find(is_advice).unwrap());
             assert!(of_pod.contains("nodePublishSecretRef") && !of_pod.contains("login`"), "{of_pod}");
         }
     }

@@ -45,7 +45,7 @@ impl Identity {
 
         let find = || {
             let Federation { audience, provider } = settings.federations.get(cloud)?.clone();
-            let fact = |name| request.of_kubelet(name).map(str::to_owned);
+            let fact = |name| request.kubelet_attribute(name).map(str::to_owned);
             let tokens: Value = serde_json::from_str(&fact("serviceAccount.tokens")?).ok()?;
             let token = tokens[audience]["token"].as_str()?.to_owned();
             Some(Self {

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::Error;
-use super::error::with_remedies_of_pods;
+use super::error::with_pod_remedies;
 use super::model_copy::Record;
 use super::pacing::Pacing;
 use super::settings::Settings;
@@ -253,8 +253,8 @@ impl NodeStatus {
 
     /// Adds an event to the pod of a volume.
     pub(super) async fn add_event(&self, request: PublishRequest, kind: &str, reason: &str, message: String) {
-        let [name, namespace, uid] =
-            ["pod.name", "pod.namespace", "pod.uid"].map(|key| request.of_kubelet(key).unwrap_or_default());
+        let [name, namespace, uid] = ["pod.name", "pod.namespace", "pod.uid"]
+            .map(|key| request.kubelet_attribute(key).unwrap_or_default());
         let now = format!("{:.0}", jiff::Timestamp::now());
         let event = json!({
             "metadata": {"generateName": "ossc-"},
@@ -368,10 +368,7 @@ impl NodeStatus {
 /// The annotation about these copies, and about the URLs and errors of models that have none.
 fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     let failed = |url: &str, reason: &str| {
-        format!(
-            "{url} failed: {}",
-            with_remedies_of_pods(reason).chars().take(MAX_REASON).collect::<String>()
-        )
+        format!("{url} failed: {}", with_pod_remedies(reason).chars().take(MAX_REASON).collect::<String>())
     };
     let describe_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
         Some(reason) => (failed(&record.url, reason), *pods),

@@ -96,7 +96,7 @@ impl Preloader {
     /// The copy of a model, or its last failure if the backoff has not elapsed.
     async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
-        let source = AgentSpec::of_model(model, self.settings);
+        let source = AgentSpec::for_model(model, self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
         if let Some(failure) = &earlier
@@ -181,7 +181,7 @@ impl Preloader {
     }
 
     async fn keep_loaded(&'static self, model: Model) {
-        let source = AgentSpec::of_model(&model, self.settings);
+        let source = AgentSpec::for_model(&model, self.settings);
         let is_current = self
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
 
@@ -209,7 +209,7 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
         return Ok(());
     }
 
-    let source = AgentSpec::of_model(model, settings);
+    let source = AgentSpec::for_model(model, settings);
     let connected = source.connect()?;
     let recorded = [Some(&dir), disk_dir.as_ref()]
         .into_iter()

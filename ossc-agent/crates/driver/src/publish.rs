@@ -84,7 +84,7 @@ impl NodeService for Publisher {
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
 
-        if Usage::of_volumes()?.is_mount_point(target) {
+        if Usage::from_volume_mounts()?.is_mount_point(target) {
             let is_due = |known: &mut Known| {
                 let is_due =
                     has_new_keys || known.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
@@ -158,7 +158,7 @@ impl Publisher {
 
     fn source_of(&self, volume: &Volume) -> Result<AgentSpec, Error> {
         Ok(match volume {
-            Volume::Claim(name) => AgentSpec::of_model(self.settings.model(name)?, self.settings),
+            Volume::Claim(name) => AgentSpec::for_model(self.settings.model(name)?, self.settings),
             Volume::Inline(inline) => inline.source.clone(),
         })
     }
@@ -287,7 +287,7 @@ impl Publisher {
 
         let content = wanted.content.clone();
         let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
-        let namespace = if is_charged { request.of_kubelet("pod.namespace") } else { None };
+        let namespace = if is_charged { request.kubelet_attribute("pod.namespace") } else { None };
         let charged = namespace.map(|name| (target.to_owned(), name.to_owned()));
         Ok((self.cache.acquire(wanted, charged).await?, basis, content))
     }
@@ -345,7 +345,7 @@ fn attach(
     fill: Option<impl FnOnce() -> io::Result<()> + Send>,
 ) -> io::Result<()> {
     // A call from before a restart of the kubelet may have been faster.
-    if Usage::of_volumes().map_err(io::Error::other)?.is_mount_point(target) {
+    if Usage::from_volume_mounts().map_err(io::Error::other)?.is_mount_point(target) {
         return Ok(());
     }
 

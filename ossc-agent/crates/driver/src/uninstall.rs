@@ -99,7 +99,7 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
         [model.folder.join(&model.name), model.folder.join(format!("{}.memory", model.name))]
     });
     // This pod's own mount table has no volume. Without the driver, no new one appears.
-    let usage = Usage::of_node()?;
+    let usage = Usage::from_node_mounts()?;
     for directory in copies.iter().flat_map(|copy| copy.record().directories()).chain(model_dirs.clone()) {
         if usage.users(&directory)?.pods > 0 {
             return Err(Error::Mounted(directory));

@@ -27,7 +27,7 @@ pub(super) struct Users {
 
 impl Usage {
     /// The volumes of the driver.
-    pub(super) fn of_volumes() -> Result<Self, Error> {
+    pub(super) fn from_volume_mounts() -> Result<Self, Error> {
         Ok(Self {
             own: procfs::own_mount_table().map_err(Error::io("read", "the mount table"))?,
             others: Vec::new(),
@@ -35,8 +35,8 @@ impl Usage {
     }
 
     /// The mounts of all processes of the node.
-    pub(super) fn of_node() -> Result<Self, Error> {
-        let mut usage = Self::of_volumes()?;
+    pub(super) fn from_node_mounts() -> Result<Self, Error> {
+        let mut usage = Self::from_volume_mounts()?;
         let mut seen = BTreeSet::new();
 
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {

@@ -114,7 +114,7 @@ impl Client {
     }
 
     /// The running loads of this user, each with its status, in the order of their directories.
-    pub async fn of_this_user() -> Vec<(Self, Snapshot)> {
+    pub async fn list_own_loads() -> Vec<(Self, Snapshot)> {
         let mut loads = Vec::new();
         for address in discovery::all() {
             let mut client = Self { model_dir: PathBuf::new(), target: Target::Address(address) };
