@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -138,8 +138,24 @@ impl Launch {
     /// Runs one child until it exits, and forwards its log. Returns the child's fatal error.
     async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
         let record = self.copy.record();
+        write_json(&self.copy.config_file(), &self.config().await)?;
+
+        let error_file = self.copy.error_file();
+        ignore_missing(fs::remove_file(&error_file)).map_err(Error::io("remove", &error_file))?;
+
+        let mut child = self.command()?.spawn().map_err(Error::io("start the agent of", &record.dir))?;
+        self.supervisor.set(child.id());
+        self.forward_log(&mut child, stopped).await?;
+
+        let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
+        let error = fs::read_to_string(error_file).ok().filter(|error| !error.is_empty());
+        Ok(error.unwrap_or_else(|| format!("the agent exited with {status}")))
+    }
+
+    /// The command line and the environment of a child.
+    fn command(&self) -> Result<Command, Error> {
+        let record = self.copy.record();
         let file = self.copy.config_file();
-        write_json(&file, &self.config().await)?;
 
         let mut command = Command::new(std::env::current_exe().map_err(Error::io("find", "this program"))?);
         command.args(["supervise", "--config"]).arg(file).stdin(Stdio::null()).stderr(Stdio::piped());
@@ -152,14 +168,13 @@ impl Launch {
         }
         let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
         command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
+        command.env(Volume::ERROR_FILE_VARIABLE, self.copy.error_file());
 
-        let error_file = self.copy.error_file();
-        ignore_missing(fs::remove_file(&error_file)).map_err(Error::io("remove", &error_file))?;
-        command.env(Volume::ERROR_FILE_VARIABLE, &error_file);
+        Ok(command)
+    }
 
-        let mut child = command.spawn().map_err(Error::io("start the agent of", &record.dir))?;
-        self.supervisor.set(child.id());
-
+    /// Forwards the child's log until it ends. Sends SIGTERM to the child when `stopped` becomes true.
+    async fn forward_log(&self, child: &mut Child, stopped: &mut watch::Receiver<bool>) -> Result<(), Error> {
         let log = child
             .stderr
             .take()
@@ -182,9 +197,7 @@ impl Launch {
             }
         }
 
-        let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
-        let error = fs::read_to_string(error_file).ok().filter(|error| !error.is_empty());
-        Ok(error.unwrap_or_else(|| format!("the agent exited with {status}")))
+        Ok(())
     }
 
     /// The configuration file. The chart's own settings for peers override those of the driver.

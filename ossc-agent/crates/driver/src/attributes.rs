@@ -62,90 +62,117 @@ pub(super) struct Inline {
     pub(super) role: Option<String>,
 }
 
+/// The attributes that the author of a volume wrote.
+#[derive(Default)]
+struct Attributes {
+    /// The model of the chart that a PersistentVolume names.
+    claim: Option<String>,
+    in_memory: bool,
+    awaits_complete: bool,
+    is_hub_cache: bool,
+    /// The agent's environment variables for those in [`ATTRIBUTES`].
+    variables: Variables,
+}
+
+impl Attributes {
+    fn parse(request: &PublishRequest) -> Result<Self, Error> {
+        let is_persistent = request.kubelet_attribute("ephemeral") == Some("false");
+
+        let mut attributes = Self::default();
+        for (name, value) in &request.volume_context {
+            if name.starts_with(PublishRequest::KUBELET_PREFIX) {
+                continue;
+            }
+            if name == "model" && is_persistent {
+                attributes.claim = Some(value.trim().to_owned());
+                break;
+            }
+
+            attributes.set(name, value.trim()).map_err(|advice| {
+                let name = escape_control(name);
+                let value = escape_control(value);
+                Error::Volume(format!("volume attribute {name}: '{value}' is invalid; hint: {advice}"))
+            })?;
+        }
+        Ok(attributes)
+    }
+
+    /// Stores one attribute. The error says what to write instead.
+    fn set(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
+        match (name, value) {
+            ("inMemory", _) => self.in_memory = parse_bool(value).ok_or("write true or false")?,
+            ("ready", "visible" | "complete") => self.awaits_complete = value == "complete",
+            ("ready", _) => return Err("write visible or complete"),
+            ("layout", "files" | "hub-cache") => self.is_hub_cache = value == "hub-cache",
+            ("layout", _) => return Err("write files or hub-cache"),
+            ("identity", "pod") => {}
+            ("identity", _) => return Err("write pod, or remove it"),
+            _ => {
+                let Some((_, variable)) = ATTRIBUTES.iter().find(|(known, _)| *known == name) else {
+                    return Err(
+                        "use only the attributes from, endpoint, region, include, exclude, identity, inMemory, layout \
+                         and ready",
+                    );
+                };
+                self.variables.insert((*variable).to_owned(), value.to_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
-        let is_persistent = request.kubelet_attribute("ephemeral") == Some("false");
         let namespace = request.kubelet_attribute("pod.namespace");
         let has_pod_identity = request.volume_context.contains_key("identity");
         let may_use_identity = !has_pod_identity
             && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
-        let source = source(&request.secrets, may_use_identity, settings)?;
+        let mut source = source(&request.secrets, may_use_identity, settings)?;
 
-        let mut inline = Inline {
-            source,
-            in_memory: false,
-            awaits_complete: false,
-            layout: None,
-            identity: None,
-            role: None,
-        };
-
-        let mut is_hub_cache = false;
-        for (name, value) in request
-            .volume_context
-            .iter()
-            .filter(|(name, _)| !name.starts_with(PublishRequest::KUBELET_PREFIX))
-        {
-            let invalid = |wanted| {
-                Error::Volume(format!(
-                    "volume attribute {}: '{}' is invalid; hint: {wanted}",
-                    escape_control(name),
-                    escape_control(value)
-                ))
-            };
-            match (name.as_str(), value.trim()) {
-                ("model", model) if is_persistent => return Ok(Self::Claim(model.to_owned())),
-                ("inMemory", value) => {
-                    inline.in_memory = parse_bool(value).ok_or_else(|| invalid("write true or false"))?
-                }
-                ("ready", value @ ("visible" | "complete")) => inline.awaits_complete = value == "complete",
-                ("ready", _) => return Err(invalid("write visible or complete")),
-                ("layout", value @ ("files" | "hub-cache")) => is_hub_cache = value == "hub-cache",
-                ("layout", _) => return Err(invalid("write files or hub-cache")),
-                ("identity", "pod") => {}
-                ("identity", _) => return Err(invalid("write pod, or remove it")),
-                (name, value) => {
-                    let unknown = || {
-                        invalid(
-                            "use only the attributes from, endpoint, region, include, exclude, identity, inMemory, \
-                             layout and ready",
-                        )
-                    };
-                    let (_, variable) =
-                        ATTRIBUTES.iter().find(|(known, _)| *known == name).ok_or_else(unknown)?;
-                    inline.source.env.insert((*variable).to_owned(), value.to_owned());
-                }
-            }
+        let attributes = Attributes::parse(request)?;
+        if let Some(model) = attributes.claim {
+            return Ok(Self::Claim(model));
+        }
+        if attributes.in_memory {
+            check_memory_allowed(namespace, settings)?;
         }
 
-        let is_allowed = |listed: &String| listed == "*" || Some(listed.as_str()) == namespace;
-        if inline.in_memory
-            && settings.memory_namespaces.as_ref().is_some_and(|list| !list.iter().any(is_allowed))
-        {
-            return Err(Error::Forbidden(
-                "pods of this namespace may not keep models in memory; hint: remove the attribute inMemory, or ask \
-                 an administrator to add the namespace to volumes.memoryNamespaces in the chart's values"
-                    .to_owned(),
-            ));
-        }
-
-        let Some(from) = inline.source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
+        source.env.extend(attributes.variables);
+        let Some(from) = source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
             return Err(Error::Volume(
                 "the volume has no source; hint: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
             ));
         };
-        if is_hub_cache {
-            inline.layout = Some(HubLayout::of(&from)?);
-        }
-        if has_pod_identity {
-            inline.identity = Some(Identity::of(&from, request, settings)?);
-        }
+        let layout = if attributes.is_hub_cache { Some(HubLayout::of(&from)?) } else { None };
+        let identity = if has_pod_identity { Some(Identity::of(&from, request, settings)?) } else { None };
 
-        apply_default_endpoint(&mut inline.source, &from, &settings.endpoint);
-        inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
-        inline.source.config.insert("from".to_owned(), from.into());
-        Ok(Self::Inline(inline.into()))
+        apply_default_endpoint(&mut source, &from, &settings.endpoint);
+        source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
+        source.config.insert("from".to_owned(), from.into());
+
+        Ok(Self::Inline(Box::new(Inline {
+            source,
+            in_memory: attributes.in_memory,
+            awaits_complete: attributes.awaits_complete,
+            layout,
+            identity,
+            role: None,
+        })))
     }
+}
+
+/// Fails unless the pods of this namespace may keep models in memory.
+fn check_memory_allowed(namespace: Option<&str>, settings: &Settings) -> Result<(), Error> {
+    let Some(allowed) = &settings.memory_namespaces else { return Ok(()) };
+    if allowed.iter().any(|listed| listed == "*" || Some(listed.as_str()) == namespace) {
+        return Ok(());
+    }
+
+    Err(Error::Forbidden(
+        "pods of this namespace may not keep models in memory; hint: remove the attribute inMemory, or ask \
+                 an administrator to add the namespace to volumes.memoryNamespaces in the chart's values"
+            .to_owned(),
+    ))
 }
 
 /// Applies the chart's default endpoint to the buckets in `from`, by the same rule as for the chart's own models.

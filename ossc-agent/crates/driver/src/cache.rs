@@ -242,6 +242,22 @@ impl Cache {
             return Ok(lease);
         }
 
+        let older = self.find_replaceable(wanted);
+        let lease = older.as_ref().map(Lease::new);
+        self.make_room(wanted, older.as_deref()).await?;
+
+        let Some(lease) = lease else { return self.create(wanted) };
+        lease.0.stop_agent().await;
+        lease.0.copy.update(|record| {
+            record.url.clone_from(&wanted.url);
+            record.content = wanted.content.clone();
+            record.percent = 0;
+        })?;
+        Ok(lease)
+    }
+
+    /// The most recently used idle copy of another version, which can be updated to the wanted one.
+    fn find_replaceable(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
             let is_own = wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
@@ -251,23 +267,13 @@ impl Cache {
                 && entry.is_idle()
                 && (is_own || (is_older && !self.is_wanted(entry)))
         };
-        let older =
-            self.entries().into_iter().filter(is_replaceable).max_by_key(|entry| entry.copy.last_use());
-        let lease = older.as_ref().map(Lease::new);
-        self.make_room(wanted, older.as_deref()).await?;
+        self.entries().into_iter().filter(is_replaceable).max_by_key(|entry| entry.copy.last_use())
+    }
 
+    /// Creates an empty copy for a version.
+    fn create(&self, wanted: &Wanted) -> Result<Lease, Error> {
         let url = wanted.url.clone();
         let content = wanted.content.clone();
-        if let Some(lease) = lease {
-            lease.0.stop_agent().await;
-            lease.0.copy.update(|record| {
-                record.url = url;
-                record.content = content;
-                record.percent = 0;
-            })?;
-            return Ok(lease);
-        }
-
         let id = short_hash(&[&self.settings.name, &content.version, &format!("{:?}", SystemTime::now())]);
         let folder = self.folder_of(wanted);
         let record = Record {
@@ -497,43 +503,47 @@ impl Cache {
     /// count towards a budget, but are refused only for lack of space.
     async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
-        let Occupancy { mut space, mut kept, unused: entries, unused_sizes: sizes } =
-            self.occupancy(&place)?;
-        if let Some(record) = replaced.map(|entry| entry.copy.record()) {
-            kept = kept.saturating_sub(record.content.bytes);
+        let Occupancy { space, kept, unused, unused_sizes } = self.expected_occupancy(&place, replaced)?;
+
+        let needed = wanted.content.bytes;
+        let room = space.room(kept, &unused_sizes, wanted.model.is_none());
+        if needed > room {
+            return Err(Error::NoRoom {
+                url: wanted.url.clone(),
+                needed: ByteSize(needed),
+                room: ByteSize(room),
+                place: place.medium(),
+                remedy: place.remedy(&space, &unused_sizes, needed),
+            });
+        }
+
+        let evictions = space.evictions(kept, &unused_sizes, needed);
+        self.evict(unused.iter().take(evictions)).await
+    }
+
+    /// The occupancy of a place once `replaced` is gone and all admitted copies have taken their space.
+    fn expected_occupancy(&self, place: &Place, replaced: Option<&Entry>) -> Result<Occupancy, Error> {
+        let mut occupancy = self.occupancy(place)?;
+        let available = &mut occupancy.space.available;
+
+        if let Some(replaced) = replaced {
+            let record = replaced.copy.record();
+            occupancy.kept = occupancy.kept.saturating_sub(record.content.bytes);
             if record.is_laid_out() {
-                space.available = space.available.saturating_add(record.content.bytes);
+                *available = available.saturating_add(record.content.bytes);
             }
         }
 
         // The agents of copies that were admitted a moment ago have not taken their space yet.
         for entry in self.entries().iter().filter(|entry| !entry.is_idle()) {
             let record = entry.copy.record();
-            if !record.is_laid_out() && replaced.is_none_or(|replaced| replaced.copy.id != entry.copy.id) {
-                space.available = space.available.saturating_sub(place.bytes_of(&record).unwrap_or(0));
+            let is_replaced = replaced.is_some_and(|replaced| replaced.copy.id == entry.copy.id);
+            if !record.is_laid_out() && !is_replaced {
+                *available = available.saturating_sub(place.bytes_of(&record).unwrap_or(0));
             }
         }
 
-        let needed = wanted.content.bytes;
-        let room = space.room(kept, &sizes, wanted.model.is_none());
-        if needed > room {
-            let (place, remedy) = match place {
-                Place::Memory => ("memory", "raise volumes.memoryBudget"),
-                Place::Disk(_) if space.is_floor_in_the_way(&sizes, needed) => {
-                    ("disk", "lower volumes.diskReserve, which keeps the kubelet from evicting pods,")
-                }
-                Place::Disk(_) => ("disk", "raise volumes.diskBudget"),
-            };
-            return Err(Error::NoRoom {
-                url: wanted.url.clone(),
-                needed: ByteSize(needed),
-                room: ByteSize(room),
-                place,
-                remedy,
-            });
-        }
-
-        self.evict(entries.iter().take(space.evictions(kept, &sizes, needed))).await
+        Ok(occupancy)
     }
 
     /// Evicts copies while their place lacks its reserve or exceeds its budget. Also evicts the copies in memory that
@@ -695,6 +705,25 @@ enum Place {
 }
 
 impl Place {
+    /// The kind of place, for messages.
+    fn medium(&self) -> &'static str {
+        match self {
+            Self::Disk(_) => "disk",
+            Self::Memory => "memory",
+        }
+    }
+
+    /// The change to the chart's values that would make room here for `needed` bytes.
+    fn remedy(&self, space: &Space, unused_sizes: &[u64], needed: u64) -> &'static str {
+        match self {
+            Self::Memory => "raise volumes.memoryBudget",
+            Self::Disk(_) if space.is_floor_in_the_way(unused_sizes, needed) => {
+                "lower volumes.diskReserve, which keeps the kubelet from evicting pods,"
+            }
+            Self::Disk(_) => "raise volumes.diskBudget",
+        }
+    }
+
     /// The bytes of a copy that are here, or will be.
     fn bytes_of(&self, record: &Record) -> Option<u64> {
         let is_here = match self {

@@ -113,17 +113,9 @@ impl Identity {
                 ),
                 ("AZURE_FEDERATED_TOKEN_FILE", file),
             ],
-            // An external account of Google (google.aip.dev/auth/4117). Without the annotation, it uses its own roles.
+            // Google.
             _ => {
-                let url = annotations.get("iam.gke.io/gcp-service-account").map(|email| {
-                    format!("https://iamcredentials.googleapis.com/v1/projects/-/serviceAccounts/{email}:generateAccessToken")
-                });
-                let key = json!({
-                    "type": "external_account", "audience": provider, "token_url": "https://sts.googleapis.com/v1/token",
-                    "subject_token_type": "urn:ietf:params:oauth:token-type:jwt", "credential_source": {"file": file},
-                    "service_account_impersonation_url": url,
-                });
-
+                let key = google_external_account(provider, annotations, &file);
                 let key_file = path(&key.to_string());
                 write_json(key_file.as_ref(), &key)?;
                 source.set_for(self.kind, "credentials", "file");
@@ -137,6 +129,25 @@ impl Identity {
         source.env.extend(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
         Ok(role)
     }
+}
+
+/// The credentials of a Google external account (google.aip.dev/auth/4117) whose token is in `token_file`. It uses its
+/// own roles, unless an annotation names a service account to impersonate.
+fn google_external_account(provider: &str, annotations: &Labels, token_file: &str) -> Value {
+    let impersonation_url = annotations.get("iam.gke.io/gcp-service-account").map(|email| {
+        format!(
+            "https://iamcredentials.googleapis.com/v1/projects/-/serviceAccounts/{email}:generateAccessToken"
+        )
+    });
+
+    json!({
+        "type": "external_account",
+        "audience": provider,
+        "token_url": "https://sts.googleapis.com/v1/token",
+        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+        "credential_source": {"file": token_file},
+        "service_account_impersonation_url": impersonation_url,
+    })
 }
 
 fn cloud_of(url: &str) -> Option<(&'static Kind, &'static str)> {

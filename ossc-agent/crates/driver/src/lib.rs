@@ -73,13 +73,10 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     let node = leak(NodeStatus::new(settings)?);
 
     let (is_ready, readiness) = watch::channel(false);
-    let probe = ossc_csi::readiness::serve((node.address(), READINESS_PORT).into(), readiness);
-    tokio::task::spawn_local(async move {
-        // A driver that is not ready stops an upgrade.
-        if is_valid && let Err(error) = probe.await {
-            tracing::error!(event = "readiness_port_failed", %error, "cannot listen on the port of the readiness probe");
-        }
-    });
+    // A driver that is not ready stops an upgrade.
+    if is_valid {
+        tokio::task::spawn_local(serve_readiness(node, readiness));
+    }
 
     let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
@@ -110,6 +107,14 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     fs::remove_file(&socket).ok();
     cache.shut_down(node.is_uninstalled()).await;
     result
+}
+
+/// Answers the readiness probe.
+async fn serve_readiness(node: &NodeStatus, readiness: watch::Receiver<bool>) {
+    let address = (node.address(), READINESS_PORT).into();
+    if let Err(error) = ossc_csi::readiness::serve(address, readiness).await {
+        tracing::error!(event = "readiness_port_failed", %error, "cannot listen on the port of the readiness probe");
+    }
 }
 
 /// Returns whether the settings are valid. If not, falls back to the last settings that worked here, unless another

@@ -37,88 +37,109 @@ pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
 
 impl Play<'_> {
     fn run(&self) -> anyhow::Result<()> {
-        use Version::{One, Two};
-
-        let cell = self.cell;
-        let source = &self.node.source;
-
         // No history follows a start that ossc cannot serve.
         if self.row.outcome == Outcome::NotServed {
             return self.unserved_start();
         }
 
-        match cell.history {
+        match self.cell.history {
             History::First => self.first_start(),
-            History::Second => {
-                self.whole_start(cell, One, &[])?;
-                self.whole_start(cell, One, self.kept(&SHARDS))
+            History::Second => self.second_start(),
+            History::ColdCopy => self.start_on_cold_copy(),
+            History::Update => self.start_after_update(),
+            History::Outage => self.start_during_outage(),
+            History::RefusedKey => self.start_with_refused_key(),
+            History::DamagedObject if self.cell.entrance == Entrance::RunHub => {
+                self.damaged_start_of_hub_client()
             }
-            History::ColdCopy => {
-                self.whole_start(cell, One, &[])?;
-                self.node.cool_slow_disk()?;
-                let mut start = Start::begin(self.node, cell)?;
-                self.serve(&mut start, One)?;
-                self.oracle.note(self.oracle.logged(&start, "the disk has are downloaded again"));
-                self.finish(start, One)?;
-                source.take_sent()?;
-                self.node.warm_disk()?;
-                self.whole_start(cell, One, &SHARDS).context("on the warm copy")
-            }
-            History::Update => {
-                let mut start = Start::begin(self.node, cell)?;
-                self.serve(&mut start, One)?;
-                source.take_sent()?;
-                source.publish(Two)?;
-                self.oracle.outdated_model(cell);
-                self.oracle.note(self.finish(start, One).context("after an upload"));
-                self.whole_start(cell, Two, self.kept(&SHARDS[1..2])).context("the update")
-            }
-            History::Outage => {
-                self.whole_start(cell, One, &[])?;
-
-                // `--copy-dir` does not replace a registry with compressed layers (docs/reference/sources.md).
-                let needs_registry = cell.has_copy_dir() && cell.source == SourceKind::Modelcar;
-                if cell.has_copy_dir() && !needs_registry {
-                    self.node.empty_memory()?;
-                }
-                source.cause(Trouble::Down)?;
-
-                // `download` into a directory promises the source's version, which nobody knows during an outage.
-                let starts_on_copy = self.has_copy()
-                    && cell.entrance != Entrance::Download
-                    && !(needs_registry && cell.is_run())
-                    // The copy does not name its commit (docs/reference/versions.md).
-                    && !(cell.has_copy_dir() && cell.entrance == Entrance::RunHub);
-                self.troubled_start(if starts_on_copy { Expected::Model(One) } else { Expected::Error })
-            }
-            History::RefusedKey => {
-                self.whole_start(cell, One, &[])?;
-                source.cause(Trouble::RefusesKey)?;
-                // The client of a hub decides by itself whether it takes its cache.
-                let has_client = cell.entrance == Entrance::RunHub;
-                self.troubled_start(if has_client { Expected::ModelOrError(One) } else { Expected::Error })
-            }
-            History::DamagedObject if cell.entrance == Entrance::RunHub => self.damaged_start_of_hub_client(),
-            History::DamagedObject => {
-                source.cause(Trouble::Damaged)?;
-                self.damaged_start()?;
-                source.publish(One)?;
-                self.oracle.no_model(cell);
-                source.take_sent()?;
-                self.whole_start(cell, One, &[]).context("after the repair")
-            }
+            History::DamagedObject => self.start_before_and_after_repair(),
             History::Kill | History::Cancel => self.interrupted_start(),
-            History::ExpiredFile => {
-                let mut start = Start::begin(self.node, cell)?;
-                self.serve(&mut start, One)?;
-                start.wait("an eviction", |start| start.log().contains("file_evicted").then_some(()))?;
-                self.finish(start, One).context("after the eviction")
-            }
-            History::OtherEntrance | History::Image => {
-                self.make_copy().context("the earlier copy")?;
-                self.whole_start(cell, One, self.kept(&SHARDS))
-            }
+            History::ExpiredFile => self.start_with_eviction(),
+            History::OtherEntrance | History::Image => self.start_on_earlier_copy(),
         }
+    }
+
+    /// Starts twice. The second start uses the copy of the first.
+    fn second_start(&self) -> anyhow::Result<()> {
+        self.whole_start(self.cell, Version::One, &[])?;
+        self.whole_start(self.cell, Version::One, self.kept(&SHARDS))
+    }
+
+    /// Starts on a copy that is only on a slow disk, and then on one in the page cache.
+    fn start_on_cold_copy(&self) -> anyhow::Result<()> {
+        self.whole_start(self.cell, Version::One, &[])?;
+        self.node.cool_slow_disk()?;
+        let mut start = Start::begin(self.node, self.cell)?;
+        self.serve(&mut start, Version::One)?;
+        self.oracle.note(self.oracle.logged(&start, "the disk has are downloaded again"));
+        self.finish(start, Version::One)?;
+        self.node.source.take_sent()?;
+        self.node.warm_disk()?;
+        self.whole_start(self.cell, Version::One, &SHARDS).context("on the warm copy")
+    }
+
+    /// Uploads a new version while the program runs, and then starts again.
+    fn start_after_update(&self) -> anyhow::Result<()> {
+        let mut start = Start::begin(self.node, self.cell)?;
+        self.serve(&mut start, Version::One)?;
+        self.node.source.take_sent()?;
+        self.node.source.publish(Version::Two)?;
+        self.oracle.outdated_model(self.cell);
+        self.oracle.note(self.finish(start, Version::One).context("after an upload"));
+        self.whole_start(self.cell, Version::Two, self.kept(&SHARDS[1..2])).context("the update")
+    }
+
+    /// Starts once, and again while the source is down.
+    fn start_during_outage(&self) -> anyhow::Result<()> {
+        self.whole_start(self.cell, Version::One, &[])?;
+
+        // `--copy-dir` does not replace a registry with compressed layers (docs/reference/sources.md).
+        let needs_registry = self.cell.has_copy_dir() && self.cell.source == SourceKind::Modelcar;
+        if self.cell.has_copy_dir() && !needs_registry {
+            self.node.empty_memory()?;
+        }
+        self.node.source.cause(Trouble::Down)?;
+
+        // `download` into a directory promises the source's version, which nobody knows during an outage.
+        let starts_on_copy = self.has_copy()
+                    && self.cell.entrance != Entrance::Download
+                    && !(needs_registry && self.cell.is_run())
+                    // The copy does not name its commit (docs/reference/versions.md).
+                    && !(self.cell.has_copy_dir() && self.cell.entrance == Entrance::RunHub);
+        self.troubled_start(if starts_on_copy { Expected::Model(Version::One) } else { Expected::Error })
+    }
+
+    /// Starts once, and again while the source refuses the key.
+    fn start_with_refused_key(&self) -> anyhow::Result<()> {
+        self.whole_start(self.cell, Version::One, &[])?;
+        self.node.source.cause(Trouble::RefusesKey)?;
+        // The client of a hub decides by itself whether it takes its cache.
+        let has_client = self.cell.entrance == Entrance::RunHub;
+        self.troubled_start(if has_client { Expected::ModelOrError(Version::One) } else { Expected::Error })
+    }
+
+    /// Starts while an object is damaged, and again after it is repaired.
+    fn start_before_and_after_repair(&self) -> anyhow::Result<()> {
+        self.node.source.cause(Trouble::Damaged)?;
+        self.damaged_start()?;
+        self.node.source.publish(Version::One)?;
+        self.oracle.no_model(self.cell);
+        self.node.source.take_sent()?;
+        self.whole_start(self.cell, Version::One, &[]).context("after the repair")
+    }
+
+    /// Lets the program finish after a file was evicted.
+    fn start_with_eviction(&self) -> anyhow::Result<()> {
+        let mut start = Start::begin(self.node, self.cell)?;
+        self.serve(&mut start, Version::One)?;
+        start.wait("an eviction", |start| start.log().contains("file_evicted").then_some(()))?;
+        self.finish(start, Version::One).context("after the eviction")
+    }
+
+    /// Starts on a copy that another entrance or an image has provided.
+    fn start_on_earlier_copy(&self) -> anyhow::Result<()> {
+        self.make_copy().context("the earlier copy")?;
+        self.whole_start(self.cell, Version::One, self.kept(&SHARDS))
     }
 
     /// Whether the model stays on the node after the program exits.
