@@ -50,7 +50,7 @@ fn each_command_prints_its_error_once_with_the_hint_below() -> anyhow::Result<()
 
     for (arguments, problem, hint) in [
         (agent.as_str(), "cannot listen on", Some("another address")),
-        ("verify --from $EMPTY", "the cache has no model", Some("cache ls")),
+        ("verify $EMPTY", "the cache has no model", Some("cache ls")),
         ("cache rm $EMPTY", "the cache has no model", Some("cache ls")),
         ("order show 0123", "no learned order", Some("show`")),
         ("download $EMPTY $DIR", "matches no object", None),
@@ -74,7 +74,7 @@ fn the_hint_of_an_error_has_a_journal_priority_too() -> anyhow::Result<()> {
     let journal = "JOURNAL_STREAM=$(stat -L -c %d:%i /proc/self/fd/2)";
 
     // `verify` reports through its log, and `cache` has no log.
-    for arguments in ["verify --from $EMPTY", "cache rm $EMPTY"] {
+    for arguments in ["verify $EMPTY", "cache rm $EMPTY"] {
         let stderr = stderr_of_failure(&site, journal, arguments)?;
         ensure!(hints_after(&stderr, "<3>", "the cache has no model")?.len() == 1, "{stderr}");
     }
