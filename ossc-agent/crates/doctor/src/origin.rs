@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn a_clock_is_judged_by_what_oss_refuses() {
         for (ahead, verdict, words) in [
-            (Some(0), Verdict::Ok, "same"),
+            (Some(0), Verdict::Ok, "in sync"),
             (Some(59), Verdict::Ok, "behind"),
             (Some(-61), Verdict::Warn, "ahead"),
             (Some(901), Verdict::Fail, "901 s behind"),
