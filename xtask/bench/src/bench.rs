@@ -8,6 +8,7 @@
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`) or in compressed layers (`layers`), and how long
 //! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
 //! `xet` compares downloads from a hub with those of Hugging Face's client. `scaling` shows how the time grows with the input.
+//! `complete` shows what `run` adds to a start that needs no download.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -17,6 +18,7 @@ mod bar_chart;
 mod baseline;
 mod columns;
 mod comparison;
+mod complete;
 mod contenders;
 mod disk;
 mod engines;
@@ -102,8 +104,8 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     layers: bool,
     /// Instead, start llama.cpp while its model loads to an emulated slow or small disk; writes docs/bench/disks.md and
-    /// its bars in the READMEs; --quick measures only the bars; a COLUMN is then first, hub, cold, update or s5cmd, and
-    /// nothing is written
+    /// its bars in the READMEs; --quick measures only the bars; a COLUMN is then first, hub, cold, update or s5cmd, or
+    /// sixth for only the first disk, and nothing is written
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
     disk: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (40 minutes); a COLUMN is then a table:
@@ -134,14 +136,17 @@ pub(crate) struct Args {
     /// and nothing is written; writes docs/bench/scaling.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
     scaling: bool,
-    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --trace or --overlap, measure this build of the
-    /// agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
+    /// Instead, time starts whose model is complete, with `run` and without, and count their requests; writes docs/bench/starts.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
+    complete: bool,
+    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --trace or --overlap, measure this build
+    /// of the agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up; with fewer than 5, only print the report [default: 5, and 21 with a near store]
+    /// Rounds after the warm-up; with fewer than 5, only print the report [default: 5, and 21 with a near store or --complete]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -249,6 +254,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (None, xet::report(args, &conditions, scratch.path()))
     } else if args.scaling {
         (args.columns.is_empty().then_some(SCALING), scaling::report(args, &conditions, scratch.path()))
+    } else if args.complete {
+        (Some(STARTS), complete::report(args, &conditions))
     } else if args.large {
         (Some(LARGE), large::report(args, &conditions, scratch.path()))
     } else if args.tcp {

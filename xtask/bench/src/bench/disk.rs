@@ -33,6 +33,8 @@ const DIRTY_PERCENT: u64 = 30;
 /// The title of each disk, its GiB, and how many times slower than the link it is.
 const DISKS: [(&str, u32, u64); 3] =
     [("a sixth of the link", 4, 6), ("a thirtieth", 4, 30), ("smaller than the model", 1, 6)];
+/// The word that selects only the first of the disks.
+const FIRST_DISK: &str = "sixth";
 const AS_USER: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
 const RUN: &str = "ossc-agent run";
 /// The title of each start, whether root makes it, the words in front of the engine, and its kind. The READMEs quote the
@@ -111,16 +113,18 @@ impl Drop for DirtyLimit {
 }
 
 /// Runs the measurement and returns the report. `only_quoted`: only the starts that the READMEs quote.
-/// `kinds`: unless it is empty, only the starts of the kinds with these names.
+/// `words`: the names of the kinds of starts to measure, or none for all, and optionally [`FIRST_DISK`].
 pub(super) fn report(
     rounds: usize,
     only_quoted: bool,
-    kinds: &[String],
+    words: &[String],
     agent: Option<&Path>,
     conditions: &Conditions,
     scratch: &Path,
 ) -> Result<String> {
-    let kinds = kinds.iter().map(|name| Kind::from_str(name, true).map_err(anyhow::Error::msg));
+    let disk_count = if words.iter().any(|word| word == FIRST_DISK) { 1 } else { DISKS.len() };
+    let kinds = words.iter().filter(|word| *word != FIRST_DISK);
+    let kinds = kinds.map(|name| Kind::from_str(name, true).map_err(anyhow::Error::msg));
     let kinds: Vec<Kind> = kinds.collect::<Result<_>>()?;
     // An ordinary user may reach neither the target folder nor the project's cache folder.
     let public =
@@ -171,7 +175,8 @@ pub(super) fn report(
     let start_disk = |(index, (_, gib, divisor))| {
         SlowDisk::start(&bin.join(format!("disk{index}")), gib, Some(rate * 8 / divisor))
     };
-    let disks: Vec<_> = DISKS.into_iter().enumerate().map(start_disk).collect::<Result<_>>()?;
+    let disks: Vec<_> =
+        DISKS.into_iter().take(disk_count).enumerate().map(start_disk).collect::<Result<_>>()?;
     let _limit = DirtyLimit::set(engine.bytes / 100 * DIRTY_PERCENT)?;
     let later_disk = start_disk((DISKS.len(), ("", LATER_DISK_GIB, DISKS[0].2)))?;
     let later_home = new_home(&later_disk.path(), false)?;
@@ -218,7 +223,7 @@ pub(super) fn report(
             }
         }
     }
-    if kinds.is_empty() {
+    if words.is_empty() {
         let cell = |(tool, row): (_, usize)| Cell {
             tool,
             seconds: samples[row][0].iter().map(|times| times[1]).collect(),
