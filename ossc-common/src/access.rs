@@ -1,7 +1,9 @@
-//! Ring buffer records of file accesses and memory mapping changes. The eBPF programs write one record for each access
-//! to a watched file, and one for each change of memory into which watched files may be mapped.
+//! Ring buffer records of file accesses and of changes to memory mappings.
+//!
+//! The eBPF programs write one record for each access to a watched file, and one for each change to an address
+//! range in which watched files may be mapped.
 
-/// What names a file inside the kernel: the key of the map of watched files.
+/// Identifies a file inside the kernel. It is the key of the map of watched files.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Inode {
@@ -9,39 +11,39 @@ pub struct Inode {
     pub number: u64,
     /// `super_block.s_dev` in the kernel's own encoding: major << 20 | minor (include/linux/kdev_t.h).
     pub device: u32,
-    /// Zero: keys are compared byte by byte.
+    /// Always zero, because the kernel compares keys byte by byte.
     pub padding: u32,
 }
 
 impl Inode {
-    /// The inode `number` of the file system whose `s_dev` is `device`.
+    /// Identifies the inode `number` on the file system whose `s_dev` is `device`.
     #[must_use]
     pub const fn new(device: u32, number: u64) -> Self {
         Self { number, device, padding: 0 }
     }
 }
 
-/// What a thread did with a watched file, or with memory into which watched files may be mapped.
+/// An event of a thread. The `KIND_` constants say how each kind of event uses the fields.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
     /// `bpf_ktime_get_ns`, which is `CLOCK_MONOTONIC`.
     pub at_ns: u64,
-    /// First byte touched.
+    /// Offset of the first byte that was accessed.
     pub offset: u64,
-    /// Bytes touched from there; 0 for an open.
+    /// Number of bytes that were accessed; 0 for an open.
     pub length: u64,
-    /// Where the mapping begins in the memory of the process, or where it faulted; else 0.
+    /// Start address of the mapping, or the address of the page fault; otherwise 0.
     pub address: u64,
-    /// The number under which user space watches the file; nothing for `KIND_PAGE_FAULT` and those behind it.
+    /// Id of the watched file. Unused in records that describe a process or an address range.
     pub file: u32,
     /// One of the `KIND_` values.
     pub kind: u32,
-    /// Thread group (process) id in the first pid namespace; of a fork, the child's.
+    /// Process id in the initial pid namespace. In the record of a fork, this is the child.
     pub tgid: u32,
-    /// Thread id in the first pid namespace.
+    /// Thread id in the initial pid namespace.
     pub tid: u32,
-    /// Of a remap, the length before; else 0.
+    /// The previous length of a remapped range; otherwise 0.
     pub old_length: u64,
 }
 
@@ -49,43 +51,42 @@ pub struct Record {
 pub const KIND_OPEN: u32 = 1;
 /// The range was mapped.
 pub const KIND_MAP: u32 = 2;
-/// The range was asked for by a read call.
+/// A read call requested the range.
 pub const KIND_READ: u32 = 3;
-/// The range was touched through a mapping.
+/// The range was accessed through a mapping.
 pub const KIND_FAULT: u32 = 4;
-/// A call that began at `at_ns` reached the file, or ended, only `length` nanoseconds later, because the file is under
-/// somebody's fanotify permission mark.
+/// A fanotify permission mark delayed a call that began at `at_ns` by `length` nanoseconds.
 pub const KIND_STALL: u32 = 5;
 /// The file, which is under a fanotify permission mark, was searched for holes.
 pub const KIND_HOLES: u32 = 6;
-/// A page fault somewhere near the mappings of watched files; `address` says where, `length` is the processor's
-/// error code. User space knows the mappings.
+/// A page fault occurred at `address`, near the mappings of watched files. `length` is the CPU's error code. User
+/// space resolves the address to a file.
 pub const KIND_PAGE_FAULT: u32 = 7;
-/// Nothing is mapped at the `length` bytes from `address` any more.
+/// The `length` bytes at `address` were unmapped.
 pub const KIND_UNMAP: u32 = 8;
-/// What was mapped at the address `offset`, for `old_length` bytes, is mapped at `address` for `length` bytes.
+/// The mapping of `old_length` bytes at the address `offset` moved to `address`, and is `length` bytes long.
 pub const KIND_REMAP: u32 = 9;
-/// The process begins with the mappings of the process `offset`.
+/// A new process inherited the mappings of its parent, whose process id is in `offset`.
 pub const KIND_FORK: u32 = 10;
-/// The process has ended, or has become another program.
+/// The process exited or executed another program.
 pub const KIND_END: u32 = 11;
 
-/// A part of a process's memory.
+/// An address range of a process.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// First address.
+    /// Start address.
     pub begin: u64,
-    /// Behind the last one.
+    /// End address, exclusive.
     pub end: u64,
 }
 
-// The sum of the members: nothing hidden between or behind them.
+// Each size is the sum of the members' sizes, so there is no implicit padding.
 const _: () = assert!(size_of::<Inode>() == 8 + 2 * 4);
 const _: () = assert!(size_of::<Record>() == 5 * 8 + 4 * 4);
 
 #[cfg(feature = "user")]
-#[expect(unsafe_code, reason = "aya asks for this marker on what crosses into a map")]
+#[expect(unsafe_code, reason = "aya requires this marker trait for keys and values of maps")]
 mod pod {
     // SAFETY: repr(C), only integers, no padding (asserted above), Copy and 'static.
     unsafe impl aya::Pod for super::Inode {}

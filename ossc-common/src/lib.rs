@@ -1,8 +1,9 @@
-//! Fixed-layout records shared by the eBPF programs and user space. The programs of `ossc-ebpf` write them, and the
-//! `bpf` module of `ossc-agent` decodes them. This crate contains no logic.
+//! Fixed-layout records shared by the eBPF programs and user space.
 //!
-//! The records have only `u32` and `u64` members and no hidden padding: the two sides are compiled by different
-//! compilers for different machines, and the verifier refuses to copy uninitialised bytes to user space.
+//! The programs of `ossc-ebpf` write them, and the crate `ossc-bpf` decodes them. This crate contains no logic.
+//!
+//! The records consist of `u32` and `u64` members without implicit padding, because the two sides are built by
+//! different compilers for different targets, and the verifier refuses to copy uninitialised bytes to user space.
 #![no_std]
 
 mod access;

@@ -1,27 +1,28 @@
-//! What user space tells the programs before they are loaded. The programs see it as constants, so the
-//! verifier drops the branches that the settings rule out.
+//! Settings that user space passes to the eBPF programs when it loads them.
+//!
+//! The programs see them as constants, so the verifier removes the branches that the settings rule out.
 
-/// The settings of one load of the programs.
+/// The settings of one instance of the programs.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Settings {
-    /// Process id of the agent: what it does itself is never recorded.
+    /// Process id of the agent, whose own accesses are never recorded.
     pub own_tgid: u32,
-    /// 1 when every process is a target, 0 when only those of the target map and cgroups are.
+    /// 1 if every process is a target, 0 if only those in the target map and in the cgroups are.
     pub all_processes: u32,
-    /// How many slots of the cgroup map are filled.
+    /// Number of slots in use in the cgroup map.
     pub cgroups: u32,
-    /// log2 of the bytes of a page.
+    /// log2 of the page size.
     pub page_shift: u32,
-    /// 1 when calls that wait for a fanotify permission mark are to be timed.
+    /// 1 to measure how long calls wait for a fanotify permission.
     pub stalls: u32,
-    /// 1 when the states of threads and the files that they open are reported.
+    /// 1 to report the states of threads and the files that they open.
     pub starts: u32,
-    /// Lower half of the address of the kernel's function in which a thread waits for a fanotify permission.
+    /// Lower 32 bits of the address of the kernel function in which a thread waits for a fanotify permission.
     pub gate_function: u32,
-    /// Length of that function; 0 = not known.
+    /// Length of that function; 0 if it is unknown.
     pub gate_function_bytes: u32,
-    /// Where the running kernel keeps the members the programs follow.
+    /// Offsets of the kernel's struct members that the programs read.
     pub offsets: Offsets,
 }
 
@@ -48,12 +49,11 @@ pub struct Offsets {
     pub inode_size: u32,
     /// `dentry.d_name.name`.
     pub dentry_name: u32,
-    /// `task_struct.group_leader`: the process's first thread. This and the eight below are for the lock of incomplete
-    /// files.
+    /// `task_struct.group_leader`: the main thread of the process.
     pub task_leader: u32,
     /// `task_struct.start_time`.
     pub task_started: u32,
-    /// `task_struct.blocked`: signals that the thread does not take now.
+    /// `task_struct.blocked`: the thread's signal mask.
     pub task_blocked: u32,
     /// `task_struct.sighand`: its signal handlers.
     pub task_handlers: u32,
@@ -61,9 +61,9 @@ pub struct Offsets {
     pub sigbus_handler: u32,
     /// `pt_regs.di`: the first argument of a system call.
     pub first_argument: u32,
-    /// `pt_regs.dx`: the third one.
+    /// `pt_regs.dx`: the third argument of a system call.
     pub third_argument: u32,
-    /// `file.private_data`: of a descriptor of a fanotify group, the group.
+    /// `file.private_data`, which points to the group if the file is a fanotify descriptor.
     pub file_private: u32,
     /// `inode.i_generation`.
     pub inode_generation: u32,
@@ -85,7 +85,7 @@ pub struct Offsets {
     pub file_inode: u32,
     /// `file.f_pos`.
     pub file_position: u32,
-    /// `address_space.host`: the inode whose page cache it is.
+    /// `address_space.host`: the inode that owns the page cache.
     pub mapping_host: u32,
     /// `inode.i_ino`.
     pub inode_ino: u32,
@@ -97,7 +97,7 @@ pub struct Offsets {
     pub super_block_magic: u32,
     /// `inode.i_nlink`.
     pub inode_links: u32,
-    /// `btrfs_inode.vfs_inode`. This and the three below are 0 except in a lock of files on btrfs.
+    /// `btrfs_inode.vfs_inode`. The `btrfs_` offsets are 0 except in a lock of files on btrfs.
     pub btrfs_inode: u32,
     /// `btrfs_inode.root`: the subvolume.
     pub btrfs_root: u32,
@@ -105,27 +105,26 @@ pub struct Offsets {
     pub btrfs_root_id: u32,
     /// `btrfs_root.root_item.uuid`.
     pub btrfs_root_uuid: u32,
-    /// `inode.i_fsnotify_mask`: what the marks on the file ask for; 0 = not known.
+    /// `inode.i_fsnotify_mask`: the events that the file's marks request; 0 if the offset is unknown.
     pub inode_marks: u32,
-    /// `kiocb.ki_filp` is the first member of its structure since it exists; this is `kiocb.ki_pos`. This and the
-    /// two below are 0 where there is no tracepoint that needs them.
+    /// `kiocb.ki_pos`. This and the `buffers_` offsets are 0 if the kernel lacks the tracepoint that needs them.
     pub request_position: u32,
     /// `iov_iter.count`.
     pub buffers_count: u32,
     /// `iov_iter.data_source`: whether the buffers are written to the file.
     pub buffers_are_source: u32,
-    /// `xarray.xa_head` within the `address_space`: the page cache. This and those below are 0 where the kernel does
-    /// not count how often a folio is mapped.
+    /// `xarray.xa_head` within the `address_space`: the root of the page cache. This and the following offsets are
+    /// 0 if the kernel does not count the mappings of a folio.
     pub cache_head: u32,
     /// `xa_node.shift`.
     pub node_shift: u32,
     /// `xa_node.slots`.
     pub node_slots: u32,
-    /// `folio.index`: which page of the file is its first.
+    /// `folio.index`: the index of its first page in the file.
     pub folio_index: u32,
     /// `folio._flags_1`, whose lowest byte is log2 of the pages of a large folio.
     pub folio_order: u32,
-    /// `folio._large_mapcount`: how often pages of a large folio are mapped, less 1.
+    /// `folio._large_mapcount`: the number of mappings of a large folio's pages, minus 1.
     pub folio_mapped: u32,
 }
 
@@ -135,7 +134,7 @@ const _: () = assert!(size_of::<Settings>() == 8 * 4 + size_of::<Offsets>());
 #[cfg(feature = "user")]
 #[expect(
     unsafe_code,
-    reason = "aya asks for this marker on what becomes a global of the programs or is in their maps"
+    reason = "aya requires this marker trait for globals, and for keys and values of maps"
 )]
 mod pod {
     // SAFETY: repr(C), only integers, no padding (asserted above), Copy and 'static.

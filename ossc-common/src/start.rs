@@ -1,14 +1,16 @@
-//! Records that explain a start: the states of threads, and the files that they open. The programs send them only with
-//! `Settings::starts`.
+//! Records that explain a start: the states of threads, and the files that they open.
+//!
+//! The programs send them only if `Settings::starts` is set.
 
-/// A thread has a new state: `address` is one of the `STATE_` values. `offset` and `length` have the name of its process.
+/// A thread changed its state. `address` is a `STATE_` value, and `offset` and `length` contain the process name.
 pub const KIND_STATE: u32 = 12;
-/// A thread begins an open(2), a mkdir(2), or the mmap(2) of a watched file: `address` is one of the `PATH_` values. With
-/// [`PATH_WEIGHTS`] and [`PATH_HUB_LOCK`], the path follows the record, in [`PATH_BYTES`] bytes that include a zero.
+/// A thread entered open(2), mkdir(2), or mmap(2) of a watched file. `address` is a `PATH_` value. For
+/// [`PATH_WEIGHTS`] and [`PATH_HUB_LOCK`], the record is followed by [`PATH_BYTES`] bytes with the NUL-terminated
+/// path.
 pub const KIND_CALL: u32 = 13;
-/// A file of Python's bytecode does not exist, so the thread compiles the module next.
+/// A Python bytecode file does not exist, so the thread compiles the module next.
 pub const KIND_NO_BYTECODE: u32 = 14;
-/// The thread's last path of weights leads to the watched file `file`, which has `length` bytes.
+/// The weights that the thread just opened are the watched file `file`, whose size is `length`.
 pub const KIND_WEIGHTS: u32 = 15;
 /// The thread listens on the TCP port `address`.
 pub const KIND_LISTEN: u32 = 16;
@@ -17,15 +19,15 @@ pub const KIND_LISTEN: u32 = 16;
 pub const STATE_MODEL: u32 = 0;
 /// The thread waits for I/O (`io_schedule`, kernel/sched/core.c).
 pub const STATE_DISK: u32 = 1;
-/// The thread could run, but has no processor.
+/// The thread is runnable, and waits for a CPU.
 pub const STATE_RUNNABLE: u32 = 2;
 /// The thread runs.
 pub const STATE_RUNNING: u32 = 3;
-/// The thread sleeps uninterruptibly, as for a journal or a share, but also for a lock of the kernel.
+/// The thread sleeps uninterruptibly, for example on a journal, a network share or a kernel lock.
 pub const STATE_BLOCKED: u32 = 4;
 /// The thread sleeps for any other reason.
 pub const STATE_ASLEEP: u32 = 5;
-/// The thread has ended.
+/// The thread has exited.
 pub const STATE_ENDED: u32 = 6;
 
 /// Any other path, or none.
@@ -39,5 +41,6 @@ pub const PATH_WEIGHTS: u32 = 3;
 /// huggingface_hub's lock of a blob.
 pub const PATH_HUB_LOCK: u32 = 4;
 
-/// Bytes of a path with its zero; a longer one counts as [`PATH_OTHER`]. The programs have it on their stack of 512 bytes.
+/// Maximum length of a path, including its NUL. Longer paths count as [`PATH_OTHER`]. The programs copy the path to
+/// their stack, which is limited to 512 bytes.
 pub const PATH_BYTES: usize = 320;

@@ -8,16 +8,16 @@
 use crate::kernel::{Address, member, read};
 use crate::maps::setting;
 
-/// Slots of a node of the tree (`XA_CHUNK_SIZE`, include/linux/xarray.h).
+/// Number of slots in a node of the page cache's tree (`XA_CHUNK_SIZE`, include/linux/xarray.h).
 const SLOTS: u64 = 64;
-/// Levels that 64 bits of index can have.
+/// Maximum depth of the tree for a 64-bit index.
 const LEVELS: usize = 11;
-/// Entries up to this are no nodes (`xa_is_node`).
+/// Internal entries up to this value are not nodes (`xa_is_node`).
 const NOT_NODES: u64 = 4096;
 /// Folios are no larger than a huge page: 512 pages of 4 KiB, 8192 of 64 KiB.
 const ORDER_MAX: u32 = 13;
 
-/// The pages `first..=last` of the large folio that the page `index` of a file is in, if all of it is mapped.
+/// Returns the first and last page of the large folio that contains the page `index`, if all of it is mapped.
 pub(crate) fn mapped_whole(mapping: Address, index: u64) -> Option<(u64, u64)> {
     if setting!(offsets.cache_head) == 0 {
         return None;
@@ -36,8 +36,9 @@ pub(crate) fn mapped_whole(mapping: Address, index: u64) -> Option<(u64, u64)> {
     (is_in && mapped != 0 && mapped & (pages - 1) == 0).then_some((first, first + pages - 1))
 }
 
-/// The folio of a page in the page cache if it is a large one: then it has several slots, or one that stands for
-/// several pages (lib/xarray.c, `xas_load`). A tree that changes meanwhile gives nothing or a neighbour's.
+/// Looks up the folio of a page, and returns it if it is large. A large folio occupies several slots, or one slot
+/// above the lowest level (`xas_load`, lib/xarray.c). If the tree changes meanwhile, the result is `None` or a
+/// neighbouring folio.
 fn large_folio(mapping: Address, index: u64) -> Option<Address> {
     let mut entry: u64 = member(mapping, setting!(offsets.cache_head))?;
     let mut is_large = false;
@@ -69,7 +70,7 @@ fn is_internal(entry: u64) -> bool {
     entry & 3 == 2
 }
 
-/// `xa_is_sibling`: the entry is in the slot it names.
+/// `xa_is_sibling`: the entry refers to another slot of the same node.
 fn is_sibling(entry: u64) -> bool {
     is_internal(entry) && entry < (SLOTS - 1) << 2 | 2
 }

@@ -1,7 +1,7 @@
-//! Searches for holes in watched files: lseek(2) with SEEK_DATA or SEEK_HOLE, ioctl(2) with FS_IOC_FIEMAP.
+//! Reports searches for holes in watched files, by lseek(2) or `FS_IOC_FIEMAP`.
 //!
-//! Of every process, target or not: programs that copy or pack files are hardly ever targets. Only of files under a fanotify
-//! permission mark, whose holes are bytes that are still to come.
+//! All processes are observed, because programs that copy or archive files are rarely targets. Only files with a
+//! fanotify permission mark are reported: their holes are bytes that have not arrived yet.
 
 use aya_ebpf::{macros::tracepoint, programs::TracePointContext};
 use ossc_common::KIND_HOLES;

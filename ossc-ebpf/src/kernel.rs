@@ -1,8 +1,8 @@
-//! Looks at the kernel's own structures, by offsets read from the running kernel's BTF.
+//! Reads kernel structures, using offsets from the running kernel's BTF.
 //!
-//! Every look is `bpf_probe_read_kernel`, which fails instead of faulting: a structure freed under us gives
-//! `None` or a stale value, never a crash. A stale value names a file that is not watched, or one record
-//! too many; both are harmless.
+//! Every read goes through `bpf_probe_read_kernel`, which fails instead of faulting. A structure that is freed
+//! concurrently yields `None` or a stale value, but never a crash. A stale value is harmless: it identifies a file
+//! that is not watched, or causes one extra record.
 
 use aya_ebpf::helpers::{bpf_probe_read_kernel, generated::bpf_get_current_task};
 use ossc_common::{Inode, LockedFile};
@@ -14,16 +14,16 @@ const PERMISSION_MARKS: u32 = 0x2_0000 | 0x10_0000;
 /// `BTRFS_SUPER_MAGIC` (include/uapi/linux/magic.h).
 const BTRFS: u64 = 0x9123_683e;
 
-/// Something in kernel memory.
+/// An address in kernel memory.
 pub(crate) type Address = *const u8;
 
-/// The `task_struct` of the running thread.
+/// The `task_struct` of the current thread.
 pub(crate) fn current_task() -> Address {
     // SAFETY: a helper without arguments.
     unsafe { bpf_get_current_task() as Address }
 }
 
-/// The `struct file` behind a file descriptor of the running thread.
+/// Looks up the `struct file` of one of the current thread's file descriptors.
 pub(crate) fn file_of_descriptor(descriptor: u64) -> Option<Address> {
     let files: Address = member(current_task(), setting!(offsets.task_files))?;
     let table: Address = member(files, setting!(offsets.files_fdt))?;
@@ -47,7 +47,7 @@ pub(crate) fn inode_of_mapping(mapping: Address) -> Option<Address> {
     member(mapping, setting!(offsets.mapping_host))
 }
 
-/// What names a `struct inode` in the map of watched files.
+/// Returns the key of a `struct inode` in the map of watched files.
 pub(crate) fn identity(inode: Address) -> Option<Inode> {
     let number: u64 = member(inode, setting!(offsets.inode_ino))?;
     let super_block: Address = member(inode, setting!(offsets.inode_sb))?;
@@ -55,7 +55,7 @@ pub(crate) fn identity(inode: Address) -> Option<Inode> {
     Some(Inode::new(device, number))
 }
 
-/// What names a `struct inode` in the lock of incomplete files.
+/// Returns the key of a `struct inode` in the map of locked files.
 pub(crate) fn locked_file(inode: Address) -> Option<LockedFile> {
     let Inode { number, device, .. } = identity(inode)?;
     let magic = || member(member(inode, setting!(offsets.inode_sb))?, setting!(offsets.super_block_magic));
@@ -68,8 +68,8 @@ pub(crate) fn locked_file(inode: Address) -> Option<LockedFile> {
     })
 }
 
-/// What tells the btrfs subvolume of a `struct inode` from all others: its number, mixed with half of its UUID, because a
-/// later file system may get the same device. `magic` is that of the inode's super block.
+/// Identifies the btrfs subvolume of a `struct inode`. Its id is mixed with half of its UUID, because a later file
+/// system may reuse the device number. `magic` reads the magic number of the inode's super block.
 #[inline(always)]
 pub(crate) fn subvolume(inode: Address, magic: impl FnOnce() -> Option<u64>) -> Option<u64> {
     let embedded_at = setting!(offsets.btrfs_inode);
@@ -81,20 +81,20 @@ pub(crate) fn subvolume(inode: Address, magic: impl FnOnce() -> Option<u64>) -> 
     Some(number ^ member::<u64>(root, setting!(offsets.btrfs_root_uuid))?)
 }
 
-/// What belongs to a `struct file` whatever its inode: of a descriptor of a fanotify group, where the group is.
+/// The private data of a `struct file`. For a fanotify descriptor, this is the address of the group.
 pub(crate) fn private_data_of_file(file: Address) -> Option<u64> {
     member(file, setting!(offsets.file_private))
 }
 
-/// Where the next read of a `struct file` begins.
+/// The current offset of a `struct file`.
 pub(crate) fn position_of_file(file: Address) -> Option<u64> {
     member(file, setting!(offsets.file_position))
 }
 
-/// Whether reads of a `struct inode` ask somebody first: a fanotify mark on it wants permission events.
+/// Whether a fanotify mark on a `struct inode` requests permission events for reads.
 pub(crate) fn is_gated(inode: Address) -> bool {
     let offset = setting!(offsets.inode_marks);
-    // Where the kernel does not say, every watched file may be.
+    // If the offset is unknown, assume that every watched file is gated.
     offset == 0 || member::<u32>(inode, offset).is_some_and(|mask| mask & PERMISSION_MARKS != 0)
 }
 
@@ -103,12 +103,12 @@ pub(crate) fn file_of_request(request: Address) -> Option<Address> {
     member(request, 0)
 }
 
-/// Where the read of a `struct kiocb` begins.
+/// The file offset of a `struct kiocb`.
 pub(crate) fn position_of_request(request: Address) -> Option<u64> {
     member(request, setting!(offsets.request_position))
 }
 
-/// The bytes that a `struct iov_iter` takes from the file; None if it gives them.
+/// The number of bytes to read into a `struct iov_iter`. `None` for a write.
 pub(crate) fn wanted_by_buffers(buffers: Address) -> Option<u64> {
     let is_source: u8 = member(buffers, setting!(offsets.buffers_are_source))?;
     if is_source == 0 { member(buffers, setting!(offsets.buffers_count)) } else { None }
@@ -124,7 +124,7 @@ pub(crate) fn thread_of_task(task: Address) -> Option<u32> {
     member(task, setting!(offsets.task_pid))
 }
 
-/// How many threads of the task's process have not exited.
+/// The number of live threads in the task's process.
 pub(crate) fn live_threads(task: Address) -> Option<u32> {
     let signal: Address = member(task, setting!(offsets.task_signal))?;
     member(signal, setting!(offsets.signal_live))
@@ -135,7 +135,7 @@ pub(crate) fn member<T>(base: Address, offset: u32) -> Option<T> {
     read(base.wrapping_add(offset as usize))
 }
 
-/// Copies what is at an address.
+/// Copies a value from kernel memory.
 pub(crate) fn read<T>(address: Address) -> Option<T> {
     // SAFETY: the helper checks the address itself.
     unsafe { bpf_probe_read_kernel(address.cast()) }.ok()

@@ -1,14 +1,16 @@
-//! The lock of incomplete files: fails their readers when no process holds them any more.
+//! The lock of incomplete files: fails their readers when no process holds them.
 //!
-//! When the last descriptor of a fanotify group closes, the kernel lets all its readers go, and they would read zeros. These
-//! programs see that moment, and from then on open(2), read(2) and mmap(2) of the files fail with EIO. They run at each call
-//! of every process, so they first look whether anything is refused at all. `ossc-agent` attaches them (crates/bpf,
-//! `lock`) and pins them in /sys/fs/bpf, where they outlive it. The locks of many model directories share them (`tables`).
+//! When the last descriptor of a fanotify group closes, the kernel releases all its readers, and they would read
+//! zeros. These programs detect that moment, and from then on open(2), read(2) and mmap(2) of the files fail with
+//! EIO. They run in each such call of every process, so they first check whether anything is refused at all.
+//! `ossc-agent` attaches them (crates/bpf, `lock`) and pins them in /sys/fs/bpf, where they outlive it. The locks
+//! of many model directories share them (`tables`).
 //!
-//! Where the group cannot hold mappings (`FAN_ACCESS_PERM`), these programs also refuse the mappings of files whose reads it
-//! holds one by one, and reads through descriptors that send no events.
+//! If the group cannot hold mappings (`FAN_ACCESS_PERM`), these programs also refuse the mappings of files whose
+//! reads it holds one by one, and reads through descriptors that send no events.
 //!
-//! A reader that waits for single bytes has passed the checks already. A signal ends it before it sees one.
+//! A reader that is waiting inside a read has already passed the checks. A signal kills it before it sees a byte
+//! (`waiting`).
 
 mod requests;
 mod tables;
@@ -26,9 +28,9 @@ use self::tables::{LOCK_GROUPS, claims, refusals, refused_now, remove_file, set_
 use crate::kernel::{Address, member, private_data_of_file, subvolume};
 use crate::maps::setting;
 
-/// What a refused call returns.
+/// The result of a refused call.
 const EIO: i32 = -5;
-/// What a refused mmap(2) returns while the file is loaded: it succeeds later.
+/// The result of a refused mmap(2) while the file is loading. A later call succeeds.
 const EAGAIN: i32 = -11;
 /// `MAY_READ` (include/linux/fs.h).
 const MAY_READ: u32 = 4;
@@ -66,7 +68,8 @@ fn lock_read(ctx: LsmContext) -> i32 {
     }
 }
 
-/// `security_mmap_file(struct file *, unsigned long prot, unsigned long flags)`; no file for other memory.
+/// `security_mmap_file(struct file *, unsigned long prot, unsigned long flags)`. The file is null for anonymous
+/// memory.
 #[lsm]
 fn lock_map(ctx: LsmContext) -> i32 {
     let file: Address = ctx.arg(0);
@@ -90,8 +93,8 @@ fn lock_map(ctx: LsmContext) -> i32 {
     }
 }
 
-/// `fanotify_release(struct inode *, struct file *)`, when the last descriptor of a group has closed and before the
-/// kernel lets its readers go.
+/// `fanotify_release(struct inode *, struct file *)`. Runs after the last descriptor of a group was closed, and
+/// before the kernel releases the group's readers.
 #[fentry]
 fn lock_release(ctx: FEntryContext) {
     let Some(address) = private_data_of_file(ctx.arg(1)) else { return };
@@ -102,8 +105,8 @@ fn lock_release(ctx: FEntryContext) {
     let _ = LOCK_GROUPS.remove(address);
 }
 
-/// `security_inode_free(struct inode *)`. A file that has no name, or was in memory only, is gone for good then, and needs no
-/// lock. A lock without files and without a fanotify group can be removed.
+/// `security_inode_free(struct inode *)`. A file that is unlinked or on tmpfs ceases to exist here, so its entry is
+/// removed. A lock without files and without a fanotify group can then be removed, too.
 #[fentry]
 fn lock_freed(ctx: FEntryContext) {
     let inode: Address = ctx.arg(0);
@@ -118,7 +121,7 @@ fn lock_freed(ctx: FEntryContext) {
     }
 }
 
-/// What names the inode of a `struct file` that is an argument of the program.
+/// Returns the key of a `struct file` in the map of locked files. The file must be an argument of the program.
 #[inline(always)]
 fn identify(file: Address) -> LockedFile {
     identify_inode(follow(file, setting!(offsets.file_inode)))
@@ -136,15 +139,15 @@ fn identify_inode(inode: Address) -> LockedFile {
     }
 }
 
-/// Copies the member at `offset` of the structure at `base`, without the call of a helper. The verifier allows this for
-/// arguments, whose types it knows, and for what they lead to. A null pointer leads to zeros.
+/// Copies the member at `offset` of the structure at `base`, without a helper call. The verifier allows this for
+/// arguments, whose types it knows, and for pointers read from them. Reading through a null pointer yields zeros.
 #[inline(always)]
 fn follow<T>(base: Address, offset: u32) -> T {
     // SAFETY: the kernel catches the fault if the address is wrong.
     unsafe { base.wrapping_add(offset as usize).cast::<T>().read_volatile() }
 }
 
-/// For which accesses a `struct file` sends events.
+/// Returns the mode bits that say for which accesses a `struct file` sends fanotify events.
 fn event_bits(file: Address) -> Option<u64> {
     let mode: u32 = member(file, setting!(offsets.file_mode))?;
     Some(u64::from(mode & EVENT_BITS) | EVENT_BITS_KNOWN)
@@ -160,7 +163,7 @@ fn is_overlaid(file: Address) -> bool {
     path != inode
 }
 
-/// Whether the running process gets nothing of this file, if files with one of the `refused` values are refused.
+/// Whether one of the `refused` flags denies this file to the current process.
 #[inline(always)]
 fn is_refused(file: &LockedFile, refused: u64) -> bool {
     refusals(file, refused, 0) != 0

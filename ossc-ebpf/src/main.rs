@@ -1,12 +1,14 @@
-//! eBPF programs that trace accesses to watched files. They observe how the target's processes open, map, read and
-//! fault these files, and report it to `ossc-agent` through a ring buffer. ossc-agent/crates/bpf/build.rs compiles them for the
-//! kernel's BPF machine.
+//! eBPF programs that trace accesses to watched files, and lock incomplete files.
 //!
-//! The programs only observe: nothing here changes the data that a reader gets. A program that cannot find the
-//! information it needs returns without a record. A record that does not fit into the ring buffer is counted as lost.
+//! The probes observe how target processes open, map, read and fault these files, and report it to `ossc-agent`
+//! through a ring buffer. They never change the data that a reader receives. A probe that cannot find the
+//! information it needs returns without a record, and a record that does not fit into the ring buffer is counted as
+//! lost. Only the programs in `lock` interfere with readers.
+//!
+//! `cargo xtask ebpf` compiles the programs. They must pass the verifier of Linux 5.10.
 #![no_std]
 #![no_main]
-#![expect(unsafe_code, reason = "every look at kernel memory goes through a raw pointer")]
+#![expect(unsafe_code, reason = "kernel memory is read through raw pointers")]
 
 mod filter;
 mod folio;

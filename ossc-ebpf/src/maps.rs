@@ -1,4 +1,4 @@
-//! All eBPF maps and global variables of the object. User space finds them by their names.
+//! The maps and global variables of the probes. User space finds them by name.
 
 use aya_ebpf::{
     bindings::{BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP},
@@ -10,7 +10,7 @@ use ossc_common::{
     Span, TARGETS_MAX, WAKE_INTERVAL_MS, WATCHED_MAX,
 };
 
-/// Processes (thread group ids) that are targets; the value says nothing.
+/// The ids of the target processes. The values are unused.
 #[map]
 pub(crate) static TARGETS: HashMap<u32, u32> = HashMap::with_max_entries(TARGETS_MAX, 0);
 
@@ -18,7 +18,7 @@ pub(crate) static TARGETS: HashMap<u32, u32> = HashMap::with_max_entries(TARGETS
 #[map]
 pub(crate) static CGROUPS: CgroupArray = CgroupArray::with_max_entries(CGROUPS_MAX, 0);
 
-/// Watched files and the number user space gave each.
+/// The watched files, and their file ids.
 #[map]
 pub(crate) static WATCHED: HashMap<Inode, u32> = HashMap::with_max_entries(WATCHED_MAX, 0);
 
@@ -27,14 +27,17 @@ pub(crate) static WATCHED: HashMap<Inode, u32> = HashMap::with_max_entries(WATCH
 pub(crate) static CALLS_IN_FLIGHT: LruHashMap<u64, Record> =
     LruHashMap::with_max_entries(CALLS_IN_FLIGHT_MAX, 0);
 
-/// A call on a watched file: where its inode is in kernel memory, the offsets of the first byte and behind the last
-/// one, and when it began if that is to be told once it goes on; else 0.
+/// A read or an mmap(2) of a watched file.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct Call {
+    /// Kernel address of the inode.
     pub(crate) inode: u64,
+    /// Offset of the first byte.
     pub(crate) begin: u64,
+    /// End offset, exclusive. For mmap(2) it equals `begin`.
     pub(crate) end: u64,
+    /// When the call began, if its stall has yet to be reported; otherwise 0.
     pub(crate) began_ns: u64,
 }
 
@@ -42,12 +45,12 @@ pub(crate) struct Call {
 #[map]
 pub(crate) static LAST_CALLS: LruHashMap<u64, Call> = LruHashMap::with_max_entries(READERS_MAX, 0);
 
-/// Processes that have mapped watched files, and the part of their memory in which all these mappings lie. It grows
-/// and does not shrink: a fault beside the mappings costs a record too many.
+/// For each process that has mapped watched files, an address range that contains all these mappings. The range
+/// never shrinks, so a page fault between the mappings causes a needless record.
 #[map]
 pub(crate) static MAPPED: HashMap<u32, Span> = HashMap::with_max_entries(TARGETS_MAX, 0);
 
-/// What a thread of a target does.
+/// The current activity of a target thread.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct Activity {
@@ -59,29 +62,29 @@ pub(crate) struct Activity {
     pub(crate) awaits_model: u32,
 }
 
-/// The threads of targets, by id. The loader enlarges the map if starts are explained.
+/// The target threads, by thread id. The loader enlarges the map if `Settings::starts` is set.
 #[map]
 pub(crate) static THREADS: HashMap<u32, Activity> = HashMap::with_max_entries(1, 0);
 
-/// Records on their way to user space.
+/// The ring buffer that carries records to user space.
 #[map]
 pub(crate) static RECORDS: RingBuf = RingBuf::with_byte_size(RING_BYTES, 0);
 
-/// When the reading thread was last woken, in its only slot.
+/// The time at which the consumer thread was last woken.
 #[map]
 pub(crate) static LAST_WAKE: Array<u64> = Array::with_max_entries(1, 0);
 
-/// What could not be recorded, by `LOST_` slot.
+/// The loss counters, indexed by the `LOST_` constants.
 #[map]
 pub(crate) static LOST: PerCpuArray<u64> = PerCpuArray::with_max_entries(LOSSES, 0);
 
 /// Replaced by the loader before the programs are verified.
 #[unsafe(no_mangle)]
-// SAFETY: it has only integers.
+// SAFETY: the struct consists of integers.
 pub(crate) static SETTINGS: Settings = unsafe { core::mem::zeroed() };
 
-/// Reads one member of [`SETTINGS`]. Volatile, because the compiler must not take the zeros above for the
-/// value.
+/// Reads one member of [`SETTINGS`]. The read is volatile, so that the compiler does not substitute the initial
+/// zero.
 macro_rules! setting {
     ($($member:ident).+) => {{
         // SAFETY: the address of a member of a static is valid and aligned.
@@ -90,15 +93,15 @@ macro_rules! setting {
 }
 pub(crate) use setting;
 
-/// Sends a record to user space, or counts that it could not.
+/// Sends a record to user space, or counts it as lost.
 pub(crate) fn send(record: &Record) {
     if RECORDS.output::<Record>(record, wake(record.at_ns).into()).is_err() {
         count_loss(LOST_RECORDS);
     }
 }
 
-/// Whether to wake the reading thread: not if it was woken a moment ago, because after that it keeps looking for
-/// a while. Two processors may both find it time; it is then woken twice.
+/// Returns the ring buffer flag that says whether to wake the consumer thread. A thread that was woken recently is
+/// still polling. If two CPUs race, it is woken twice, which is harmless.
 pub(crate) fn wake(now: u64) -> u32 {
     let interval = u64::from(WAKE_INTERVAL_MS) * 1_000_000;
     match LAST_WAKE.get_ptr_mut(0) {
@@ -113,10 +116,10 @@ pub(crate) fn wake(now: u64) -> u32 {
     }
 }
 
-/// Adds one to a loss counter.
+/// Increments a loss counter.
 pub(crate) fn count_loss(slot: u32) {
     if let Some(count) = LOST.get_ptr_mut(slot) {
-        // SAFETY: the slot of this processor; the program cannot be moved to another one while it runs.
+        // SAFETY: the slot belongs to this CPU, and the program cannot migrate while it runs.
         unsafe { *count += 1 };
     }
 }

@@ -1,9 +1,10 @@
-//! Traces mappings of watched files, and what happens to that memory. It can be unmapped, moved, grown, copied to a child
-//! process, or discarded by an exec. Page faults are reported by address. User space keeps the list of mappings and derives
-//! the accesses from these records.
+//! Traces mappings of watched files, and later changes to that memory.
 //!
-//! Only processes that have mapped a watched file are examined for changes. They are listed in one small map, so each of
-//! these programs costs all other processes a single look-up.
+//! A mapping can be unmapped, moved, grown, inherited by a child process, or discarded by an exec. Page faults are
+//! reported by address. User space keeps the list of mappings and derives the accesses from these records.
+//!
+//! Only processes that have mapped a watched file are examined for changes. They are listed in one small map, so
+//! each of these programs costs all other processes a single look-up.
 
 use aya_ebpf::{
     macros::{raw_tracepoint, tracepoint},
@@ -18,9 +19,9 @@ use crate::maps::{CALLS_IN_FLIGHT, Call, MAPPED, send, setting};
 use crate::syscall::{argument, result};
 use crate::{paths, stall, threads};
 
-/// `MAP_FIXED`: what was mapped there is gone (include/uapi/linux/mman.h).
+/// `MAP_FIXED`: the new mapping replaces existing ones (include/uapi/linux/mman.h).
 const MAP_FIXED: u64 = 0x10;
-/// `MAP_ANONYMOUS`: no file, whatever the descriptor says (include/uapi/asm-generic/mman-common.h).
+/// `MAP_ANONYMOUS`: the descriptor is ignored (include/uapi/asm-generic/mman-common.h).
 const MAP_ANONYMOUS: u64 = 0x20;
 
 /// The inode is looked up at the entry, because another thread may close or reuse the descriptor before the call ends.
@@ -62,7 +63,7 @@ pub(crate) fn mremap_enter(ctx: TracePointContext) -> Option<()> {
     CALLS_IN_FLIGHT.insert(thread.id, record, 0).ok()
 }
 
-/// The end of mmap(2) or mremap(2), which knows the address.
+/// Completes the record of mmap(2) or mremap(2) with the resulting address, and sends it.
 #[tracepoint]
 pub(crate) fn mapping_exit(ctx: TracePointContext) -> Option<()> {
     let thread = Thread::current();
@@ -82,7 +83,7 @@ pub(crate) fn mapping_exit(ctx: TracePointContext) -> Option<()> {
     Some(())
 }
 
-/// At the entry: before another thread can get the same addresses for something else.
+/// Reports munmap(2) at its entry, before another thread can reuse the addresses.
 #[tracepoint]
 pub(crate) fn munmap_enter(ctx: TracePointContext) {
     unmap(argument::<0>(&ctx), argument::<1>(&ctx));
@@ -95,8 +96,8 @@ pub(crate) fn process_exec(ctx: RawTracePointContext) {
     end(Thread::current().tgid());
 }
 
-/// TP_PROTO(unsigned long address, struct pt_regs *regs, unsigned long error_code), exceptions.h. For faults of user
-/// code, and of the kernel on behalf of a call that was given a mapped buffer.
+/// TP_PROTO(unsigned long address, struct pt_regs *regs, unsigned long error_code), exceptions.h. Runs for faults
+/// in user code, and for faults of the kernel in a buffer that was passed to a system call.
 #[raw_tracepoint]
 pub(crate) fn page_fault(ctx: RawTracePointContext) {
     let (thread, address) = (Thread::current(), ctx.arg(0));
@@ -107,7 +108,7 @@ pub(crate) fn page_fault(ctx: RawTracePointContext) {
     }
 }
 
-/// A watched file was mapped.
+/// Extends the process's range in [`MAPPED`] to include a new mapping.
 fn widen(tgid: u32, address: u64, length: u64) {
     let end = address.saturating_add(length);
     match MAPPED.get_ptr_mut(tgid) {
@@ -124,7 +125,7 @@ fn widen(tgid: u32, address: u64, length: u64) {
     }
 }
 
-/// The running process unmaps something, by munmap(2) or by mapping something else over it.
+/// Reports that the current process unmaps a range, by munmap(2) or by mapping something else over it.
 fn unmap(address: u64, length: u64) {
     let thread = Thread::current();
     let page = 1_u64 << setting!(page_shift);
@@ -136,7 +137,7 @@ fn unmap(address: u64, length: u64) {
     }
 }
 
-/// A child begins with its parent's mappings.
+/// Reports that a child inherits its parent's mappings.
 pub(crate) fn copy(parent: u32, child: u32) {
     // SAFETY: a span that another thread changes meanwhile is widened by one mapping more or less.
     if let Some(span) = unsafe { MAPPED.get(parent) }.copied() {
@@ -148,7 +149,7 @@ pub(crate) fn copy(parent: u32, child: u32) {
     }
 }
 
-/// The process has no mapping any more.
+/// Reports that all mappings of the process are gone.
 pub(crate) fn end(tgid: u32) {
     if MAPPED.remove(tgid).is_ok() {
         let mut record = Thread::current().record(NO_FILE, KIND_END);
@@ -157,7 +158,7 @@ pub(crate) fn end(tgid: u32) {
     }
 }
 
-/// Whether the range may hold mappings of watched files.
+/// Whether the range may contain mappings of watched files.
 fn concerns(tgid: u32, address: u64, length: u64) -> bool {
     // SAFETY: as in `copy`.
     let span = unsafe { MAPPED.get(tgid) };

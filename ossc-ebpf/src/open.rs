@@ -1,8 +1,8 @@
-//! open(2), openat(2), openat2(2) of a watched file.
+//! Reports open(2), openat(2) and openat2(2) of a watched file.
 //!
-//! Per-call tracepoints and not the raw `sys_exit`, which needs no tracefs but would run at every system call
-//! of every process. At the exit: only then is there a descriptor that leads to the inode; the path of the
-//! call would not, since links and mounts stand between. One program serves all three calls.
+//! One program serves the exit tracepoints of all three calls. Only the resulting descriptor identifies the inode,
+//! because a path may cross links and mounts. The raw `sys_exit` tracepoint would not need tracefs, but would run
+//! for every system call of every process.
 
 use aya_ebpf::{macros::tracepoint, programs::TracePointContext};
 use aya_log_ebpf::debug;

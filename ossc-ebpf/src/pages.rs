@@ -16,8 +16,8 @@ use crate::kernel::{
 use crate::maps::{Call, LAST_CALLS, send, setting};
 use crate::{folio, stall};
 
-/// TP_PROTO(mapping, index, last_index): a read takes pages `index..=last_index` out of the page cache. A long one
-/// comes here several times, each time with the whole rest.
+/// TP_PROTO(mapping, index, last_index): a read copies the pages `index..=last_index` from the page cache. A long
+/// read triggers this several times, each time with its whole remaining range.
 #[raw_tracepoint]
 pub(crate) fn get_pages(ctx: RawTracePointContext) -> Option<()> {
     let (begin, end) = pages(ctx.arg(1), ctx.arg(2));
@@ -40,16 +40,15 @@ pub(crate) fn fault(ctx: RawTracePointContext) -> Option<()> {
     touch(ctx.arg(0), ctx.arg(1), ctx.arg(1))
 }
 
-/// TP_PROTO(mapping, start, end): a fault that mapped those of `start..=end` that were there (fault_around_bytes,
-/// 64 KiB by default), and more where these are part of a large folio.
+/// TP_PROTO(mapping, start, end): a fault mapped the cached pages of `start..=end` (`fault_around_bytes`, 64 KiB by
+/// default). If they belong to a large folio, it may have mapped more.
 #[raw_tracepoint]
 pub(crate) fn map_pages(ctx: RawTracePointContext) -> Option<()> {
     touch(ctx.arg(0), ctx.arg(1), ctx.arg(2))
 }
 
-/// TP_PROTO(struct kiocb *iocb, struct iov_iter *iter, ...), fs/iomap/trace.h: a read or write past the page cache
-/// begins (O_DIRECT), on every disk file system that has been tried. A call comes here once, so what a thread reads twice is
-/// told twice.
+/// TP_PROTO(struct kiocb *iocb, struct iov_iter *iter, ...), fs/iomap/trace.h: an `O_DIRECT` read or write begins.
+/// Each call triggers this once, so repeated reads of a range are all reported.
 #[raw_tracepoint]
 pub(crate) fn direct(ctx: RawTracePointContext) -> Option<()> {
     let request: Address = ctx.arg(0);
@@ -66,7 +65,8 @@ pub(crate) fn direct(ctx: RawTracePointContext) -> Option<()> {
     Some(())
 }
 
-/// Whether the bytes are those of the last call, which has got to the file with this.
+/// Whether the range belongs to the thread's last call, which was already reported. If so, that call has reached
+/// the file, and its stall ends.
 fn is_told(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
     let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) else { return false };
     // SAFETY: as in `stall::remember`.
@@ -82,30 +82,31 @@ fn is_told(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
     true
 }
 
+/// Reports a page fault that mapped the pages `first..=last`.
 fn touch(mapping: Address, mut first: u64, mut last: u64) -> Option<()> {
     let thread = Thread::of_target()?;
     let mut record = thread.record(watched(inode_of_mapping(mapping)?)?, KIND_FAULT);
     if first != last
         && let Some((folio_first, folio_last)) = folio::mapped_whole(mapping, first)
     {
-        // The window is wider than a small folio.
+        // The fault-around window may extend beyond a small folio.
         (first, last) = (first.min(folio_first), last.max(folio_last));
     }
     let (begin, end) = pages(first, last);
     (record.offset, record.length) = (begin, end.wrapping_sub(begin));
-    // Of mmap(2) with MAP_POPULATE, which has got past the gate.
+    // A fault within mmap(2), as with MAP_POPULATE, shows that the call has passed the gate.
     stall::mmap_over(thread, record.file);
     send(&record);
     Some(())
 }
 
-/// From the first and last page to the offsets of the first byte and behind the last one.
+/// Converts the pages `first..=last` to a start offset and an exclusive end offset.
 fn pages(first: u64, last: u64) -> (u64, u64) {
     let shift = setting!(page_shift);
     (first << shift, last.wrapping_add(1) << shift)
 }
 
-/// Whether the bytes `begin..end` are those of the call `last`.
+/// Whether the bytes `begin..end` lie within the pages of the call `last`.
 fn covers(last: &Call, inode: Address, begin: u64, end: u64) -> bool {
     let page = 1_u64 << setting!(page_shift);
     let (first, behind) = (last.begin & !(page - 1), last.end.wrapping_add(page - 1) & !(page - 1));

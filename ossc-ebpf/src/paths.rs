@@ -1,7 +1,7 @@
-//! Tells from their paths which files a start opens, and watches the weights.
+//! Classifies the paths that target threads open, and watches the weights among them.
 //!
-//! The path is the caller's, because a hub's cache has the weights behind links, under the names of their hashes. A file
-//! is watched before its open(2) returns, so that no access to it is missed.
+//! The caller's path is used, because a hub's cache stores weights under their hashes, behind links. A file is
+//! watched before its open(2) returns, so that no access to it is missed.
 
 use core::mem::MaybeUninit;
 
@@ -21,11 +21,12 @@ use crate::maps::{RECORDS, WATCHED, count_loss, send, setting, wake};
 use crate::syscall::{argument, result};
 use crate::threads;
 
-/// In place of a `PATH_` value: the path of weights was a placeholder, and the preloaded library opens the file next.
+/// Replaces the thread's `PATH_` value if the weights were a placeholder. The preloaded library opens the real file
+/// next.
 const BEHIND_PLACEHOLDER: u32 = u32::MAX;
-/// Smaller files are no weights, whatever their names. Python's `.pth` files are an example.
+/// Smaller files are not weights, whatever their names. Python's `.pth` files are an example.
 const WEIGHTS_BYTES_MIN: u64 = 64 << 10;
-/// Set in the numbers of the files that these programs watch by themselves.
+/// Set in the ids of files that the programs find and watch themselves.
 const FOUND: u32 = 1 << 31;
 /// include/uapi/asm-generic/errno-base.h and errno.h.
 const ENOENT: u64 = 2;
@@ -55,18 +56,20 @@ pub(crate) fn mkdir_enter(_ctx: TracePointContext) -> Option<()> {
     other_call()
 }
 
-/// Tells that the running thread begins a call that opens no file.
+/// Reports that the current thread enters a call that does not open a file.
 pub(crate) fn other_call() -> Option<()> {
     threads::current()?;
     send(&call(PATH_OTHER));
     Some(())
 }
 
+/// Creates the record of a call with this `PATH_` value.
 #[inline(always)]
 fn call(path: u32) -> Record {
     Record { address: path.into(), ..Thread::current().record(NO_FILE, KIND_CALL) }
 }
 
+/// Classifies and reports the path of an open(2). `path` is an address in user memory.
 #[inline(always)]
 fn enter(path: Address) -> Option<()> {
     let activity = threads::current()?;
@@ -88,7 +91,8 @@ fn enter(path: Address) -> Option<()> {
     Some(())
 }
 
-/// Sends the record of a call with a path from kernel memory. The stack has no room for both.
+/// Sends the record of a call, followed by a path from kernel memory. It is built in the ring buffer, because the
+/// stack is too small for it.
 #[inline(always)]
 fn send_path(kind: u32, path: Address) {
     let Some(mut entry) = RECORDS.reserve::<RecordWithPath>(0) else { return count_loss(LOST_RECORDS) };
@@ -100,7 +104,7 @@ fn send_path(kind: u32, path: Address) {
     entry.submit(wake(now_ns()).into());
 }
 
-/// The `PATH_` value of the path that ends at this address.
+/// Returns the `PATH_` value of the path whose NUL is at `end`.
 #[inline(always)]
 fn classify(end: Address) -> Option<u32> {
     // SAFETY: the helper checks the address itself.
@@ -116,7 +120,7 @@ fn classify(end: Address) -> Option<u32> {
     })
 }
 
-/// An open(2) returns.
+/// Handles the result of an open(2).
 #[inline(always)]
 pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
     let activity = threads::current()?;
@@ -132,8 +136,8 @@ pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
     Some(())
 }
 
-/// Watches a `struct file` if it is a model's file in anonymous memory, which a program gets without an open(2). Its name
-/// is `memfd:ossc-model/NAME` (ossc-agent/crates/sys/src/anonymous_file.rs).
+/// Watches a `struct file` if it is a model file in anonymous memory, which a program receives without an open(2).
+/// Its name is `memfd:ossc-model/NAME` (ossc-agent/crates/sys/src/anonymous_file.rs).
 #[inline(always)]
 pub(crate) fn watch_if_in_memory(file: Address, inode: Address) -> Option<u32> {
     const PREFIX: &[u8; 16] = b"memfd:ossc-model";
@@ -149,7 +153,7 @@ pub(crate) fn watch_if_in_memory(file: Address, inode: Address) -> Option<u32> {
     watch(inode)
 }
 
-/// Watches a file unless it is too small for weights. Returns its number.
+/// Watches a file unless it is too small to be weights. Returns its file id.
 #[inline(always)]
 fn watch(inode: Address) -> Option<u32> {
     let size = member(inode, setting!(offsets.inode_size)).filter(|size| *size >= WEIGHTS_BYTES_MIN)?;

@@ -11,11 +11,10 @@ use crate::maps::{Call, send};
 use crate::syscall::argument;
 use crate::{paths, stall};
 
-/// Buffers of a vectored read whose lengths are summed; the rest of a longer list is not seen. No client of
-/// model files uses more than a few.
+/// Maximum number of buffers of a vectored read whose lengths are summed. Model loaders use only a few.
 const BUFFERS_MAX: usize = 32;
 
-/// preadv2's offset for "at the file's position" (readv(2)).
+/// The offset that makes preadv2(2) read at the file's current position.
 const AT_POSITION: u64 = u64::MAX;
 
 /// `struct iovec` of include/uapi/linux/uio.h.
@@ -47,7 +46,8 @@ pub(crate) fn preadv_enter(ctx: TracePointContext) -> Option<()> {
     record(&ctx, argument::<3>(&ctx), || total(argument::<1>(&ctx), argument::<2>(&ctx)))
 }
 
-/// The length is asked for last: it may take many looks, and most reads are of no watched file.
+/// Reports a read of a watched file. `length` is evaluated last, because it may need many memory reads, and most
+/// calls do not read a watched file.
 #[inline(always)]
 fn record(ctx: &TracePointContext, offset: u64, length: impl FnOnce() -> u64) -> Option<()> {
     let thread = Thread::of_target()?;
@@ -66,7 +66,7 @@ fn record(ctx: &TracePointContext, offset: u64, length: impl FnOnce() -> u64) ->
     Some(())
 }
 
-/// The bytes of a list of buffers in the reader's memory.
+/// Sums the lengths of `count` buffers, whose list is at the address `list` in user memory.
 fn total(list: u64, count: u64) -> u64 {
     let mut sum = 0_u64;
     for index in 0..BUFFERS_MAX {

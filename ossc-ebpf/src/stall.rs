@@ -16,17 +16,18 @@ pub(crate) fn is_timed(inode: Address) -> bool {
     setting!(stalls) != 0 && is_gated(inode)
 }
 
-/// Keeps the last call of a thread: what the page cache then does for it is not another access, and ends its wait.
+/// Stores the last call of a thread. The page cache accesses that it causes end its stall, and are not reported
+/// again.
 pub(crate) fn remember(thread: Thread, call: Call) {
     match LAST_CALLS.get_ptr_mut(thread.id) {
-        // SAFETY: an entry that was given to another thread meanwhile makes that one's read be told twice.
+        // SAFETY: if the entry was reassigned to another thread meanwhile, that thread's read is reported twice.
         Some(last) => unsafe { *last = call },
-        // Without room, too, reads are told twice.
+        // If the insertion fails, the read is merely reported twice.
         None => drop(LAST_CALLS.insert(thread.id, call, 0)),
     }
 }
 
-/// The thread's mmap(2), if it is in one, has got to the file, or to its end.
+/// Ends the stall of the thread's mmap(2), if it is in one.
 pub(crate) fn mmap_over(thread: Thread, file: u32) {
     if setting!(stalls) == 0 {
         return;
@@ -34,14 +35,14 @@ pub(crate) fn mmap_over(thread: Thread, file: u32) {
     if let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) {
         // SAFETY: as in `remember`.
         let last = unsafe { &mut *last };
-        // A read has a length; one that failed is still here, and waits for nothing.
+        // Only mmap(2) has an empty range. The entry may also be left over from a failed read.
         if last.begin == last.end {
             end(thread, file, last);
         }
     }
 }
 
-/// Tells how long a call has waited, once.
+/// Reports how long a call was stalled, at most once.
 pub(crate) fn end(thread: Thread, file: u32, call: &mut Call) {
     if setting!(stalls) == 0 || call.began_ns == 0 {
         return;

@@ -1,17 +1,17 @@
-//! Arguments and results of system calls, as their tracepoints hand them over.
+//! Reads the arguments and results of system calls from their tracepoints.
 //!
-//! The layout is the same for all of them (`struct syscall_tp_t` in kernel/trace/trace_syscalls.c, printed in
-//! /sys/kernel/tracing/events/syscalls/*/format): 8 bytes of trace entry, the call's number in the next 8, then
-//! one 8-byte word per argument, or the one result. The kernel refuses to attach a program that reads beyond.
+//! All these tracepoints share one layout (`struct syscall_tp_t` in kernel/trace/trace_syscalls.c): 8 bytes of
+//! header, 8 bytes for the call's number, and then 8 bytes for each argument, or for the result. The kernel refuses
+//! to attach a program that reads beyond them.
 
 use aya_ebpf::{EbpfContext, programs::TracePointContext};
 
-/// Where the arguments, or the result, begin.
+/// Offset of the first argument, or of the result.
 const VALUES: usize = 16;
 /// Linux returns errors as -4095..=-1 (`MAX_ERRNO` in include/linux/err.h).
 const MAX_ERRNO: u64 = 4095;
 
-/// Argument `N` of the call, counted from 0; only in programs at a `sys_enter_`.
+/// Returns argument `N` of the call, counted from 0. Valid only at a `sys_enter_` tracepoint.
 #[inline(always)]
 pub(crate) fn argument<const N: usize>(ctx: &TracePointContext) -> u64 {
     let address = ctx.as_ptr().cast::<u8>().wrapping_add(VALUES + N * size_of::<u64>());
@@ -20,7 +20,7 @@ pub(crate) fn argument<const N: usize>(ctx: &TracePointContext) -> u64 {
     unsafe { address.cast::<u64>().read() }
 }
 
-/// What the call returned, unless that is an error; only in programs at a `sys_exit_`.
+/// Returns the result of the call, or `None` if it failed. Valid only at a `sys_exit_` tracepoint.
 pub(crate) fn result(ctx: &TracePointContext) -> Option<u64> {
     let result = argument::<0>(ctx);
     (result < u64::MAX - MAX_ERRNO + 1).then_some(result)

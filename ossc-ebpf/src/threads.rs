@@ -1,7 +1,8 @@
-//! Reports when the threads of targets run, and what they wait for.
+//! Reports when target threads run, and what they wait for.
 //!
-//! The scheduler's tracepoints run for all threads of the machine, and only the running thread can be tested for its cgroup.
-//! So a thread enters [`THREADS`] when a target creates it, or when it first runs into one of these programs.
+//! The scheduler's tracepoints fire for all threads of the machine, but a program can test only the current thread
+//! for its cgroup. A thread is therefore added to [`THREADS`] when a target creates it, or when it first triggers
+//! one of these programs.
 
 use aya_ebpf::{
     EbpfContext,
@@ -24,12 +25,12 @@ const TASK_UNINTERRUPTIBLE: u32 = 0x2;
 const TASK_DEAD: u32 = 0x80;
 /// include/net/tcp_states.h.
 const TCP_LISTEN: u32 = 10;
-/// Where a `struct sock` has its own port (`skc_num` in include/net/sock.h).
+/// Offset of the local port in a `struct sock` (`skc_num` in include/net/sock.h).
 const SOCKET_PORT: u32 = 14;
 /// The preloaded library waits with all other signals blocked (`DEFERRED_SIGNALS` in its placeholder.rs). That includes the
 /// signals that the C library reserves, which sigfillset(3) leaves out, so no other caller of ppoll(2) has such a mask.
 const LIBRARY_SIGNALS: u64 = 0x8_4007;
-/// Frames from a program at `sched_switch` up to fanotify's function, which are about seven.
+/// Number of stack frames that are searched for fanotify's function. It is about seven frames above the program.
 const FRAMES: usize = 12;
 
 /// TP_PROTO(bool preempt, struct task_struct *prev, struct task_struct *next, ...), include/trace/events/sched.h.
@@ -70,7 +71,8 @@ pub(crate) fn ppoll_exit(_ctx: TracePointContext) -> Option<()> {
     Some(())
 }
 
-/// A hub's client opens its lock, tries it, and sleeps until the next try.
+/// Detects a wait for a hub's lock. The hub's client opens the lock file, fails to lock it, and sleeps before it
+/// retries.
 #[tracepoint]
 pub(crate) fn flock_exit(ctx: TracePointContext) -> Option<()> {
     let activity = current()?;
@@ -89,7 +91,7 @@ pub(crate) fn socket_state(ctx: RawTracePointContext) -> Option<()> {
     Some(())
 }
 
-/// The running thread has become another program. Unless it was the first of its process, its id has changed.
+/// Reports that the current thread executed another program. Unless it was the main thread, its id has changed.
 pub(crate) fn exec(old_tid: u32) -> Option<()> {
     let thread = Thread::current();
     if old_tid != thread.tid() && THREADS.remove(old_tid).is_ok() {
@@ -100,7 +102,7 @@ pub(crate) fn exec(old_tid: u32) -> Option<()> {
     report(current_task(), current()?, STATE_RUNNING)
 }
 
-/// What the running thread does, if it is a target's and starts are explained.
+/// Returns the activity of the current thread, if it is a target and `Settings::starts` is set.
 #[inline(always)]
 pub(crate) fn current() -> Option<&'static mut Activity> {
     if setting!(starts) == 0 {
@@ -123,6 +125,7 @@ fn add(tid: u32) -> Option<&'static mut Activity> {
     activity_of(tid)
 }
 
+/// Returns the `STATE_` value of the thread that leaves the CPU.
 #[inline(always)]
 fn state_after_switch(ctx: &RawTracePointContext, activity: &Activity) -> Option<u32> {
     let (task, iowait_bit) = (ctx.arg(1), setting!(offsets.task_iowait_bit));
@@ -142,7 +145,8 @@ fn state_after_switch(ctx: &RawTracePointContext, activity: &Activity) -> Option
     })
 }
 
-/// Whether the running thread waits for a fanotify permission. No tracepoint tells that, but its kernel stack does.
+/// Whether the current thread waits for a fanotify permission. There is no tracepoint for that, so this searches
+/// the kernel stack.
 #[inline(always)]
 fn is_at_gate(ctx: &RawTracePointContext) -> bool {
     let mut frames = [0_u64; FRAMES];
@@ -155,6 +159,7 @@ fn is_at_gate(ctx: &RawTracePointContext) -> bool {
     frames.iter().any(|frame| (*frame as u32).wrapping_sub(begin) < length)
 }
 
+/// Stores and reports the new state of a thread.
 #[inline(always)]
 fn report(task: Address, activity: &mut Activity, state: u32) -> Option<()> {
     let mut record = Thread::current().record(NO_FILE, KIND_STATE);

@@ -1,8 +1,8 @@
-//! Follows the target's family: a child of a target is a target, until it exits.
+//! Makes each child of a target process a target, until it exits.
 //!
-//! Raw tracepoints, because their arguments are the task structures themselves: the formatted record of
-//! `sched_process_fork` has only thread ids, which cannot tell a new process from a new thread. An exec
-//! changes nothing here: the process keeps its id.
+//! These are raw tracepoints, whose arguments are the task structures. The formatted record of `sched_process_fork`
+//! contains only thread ids, which do not distinguish a new process from a new thread. An exec needs no handling,
+//! because the process keeps its id.
 
 use aya_ebpf::{macros::raw_tracepoint, programs::RawTracePointContext};
 use ossc_common::LOST_CHILDREN;
@@ -31,7 +31,7 @@ pub(crate) fn process_fork(ctx: RawTracePointContext) -> Option<()> {
     Some(())
 }
 
-/// TP_PROTO(struct task_struct *task, ...), for each thread, after it has left the count of live ones
+/// TP_PROTO(struct task_struct *task, ...). Fires for each thread, after the count of live threads was decremented
 /// (`do_exit` in kernel/exit.c).
 #[raw_tracepoint]
 pub(crate) fn process_exit(ctx: RawTracePointContext) -> Option<()> {

@@ -1,5 +1,7 @@
-//! Requests of the agent to its lock. They come as ioctl(2) calls on the descriptor that they are about, so that no number
-//! of a process, file or device has to be translated between namespaces.
+//! Handles the agent's requests to its lock.
+//!
+//! A request is an ioctl(2) on the descriptor that it refers to, so that no process id, inode number or device
+//! number needs to be translated between namespaces.
 
 use aya_ebpf::{helpers::bpf_probe_read_user, macros::lsm, programs::LsmContext};
 use ossc_common::{
@@ -15,13 +17,14 @@ use super::{EIO, event_bits, identify, is_refused};
 use crate::holes::FIEMAP;
 use crate::kernel::{Address, file_of_descriptor, inode_of_file, locked_file, private_data_of_file};
 
-/// `LOOP_SET_FD`, `LOOP_CHANGE_FD` and `LOOP_CONFIGURE` (include/uapi/linux/loop.h). The last one has the address of a
-/// structure that begins with the descriptor.
+/// `LOOP_SET_FD`, `LOOP_CHANGE_FD` and `LOOP_CONFIGURE` (include/uapi/linux/loop.h). The argument of the last one
+/// points to a structure that begins with the descriptor.
 const LOOP_SET_FD: u32 = 0x4c00;
 const LOOP_CHANGE_FD: u32 = 0x4c06;
 const LOOP_CONFIGURE: u32 = 0x4c0a;
 
-/// `security_file_ioctl(struct file *, unsigned int cmd, unsigned long arg)`. Searches for holes come here, too.
+/// `security_file_ioctl(struct file *, unsigned int cmd, unsigned long arg)`. Also refuses searches for holes, and
+/// loop devices.
 #[lsm]
 fn lock_request(ctx: LsmContext) -> i32 {
     let request: u32 = ctx.arg(1);
@@ -43,7 +46,7 @@ fn lock_request(ctx: LsmContext) -> i32 {
     }
 }
 
-/// Whether the file that a loop device is to have is refused. The device would read it unasked.
+/// Whether the new backing file of a loop device is refused. The device would read it without permission events.
 fn is_loop_refused(request: u32, argument: u64) -> Option<bool> {
     let descriptor = if request == LOOP_CONFIGURE {
         // SAFETY: the helper checks the address itself.
@@ -55,6 +58,7 @@ fn is_loop_refused(request: u32, argument: u64) -> Option<bool> {
     Some(is_refused(&locked_file(inode)?, refused_now()))
 }
 
+/// Executes a request to the lock `id`. Returns `None` if it fails.
 #[inline(always)]
 fn carry_out(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> {
     let identity = identify(file);
@@ -88,7 +92,7 @@ fn carry_out(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()
     add(&identity, Claim { lock: id, when })
 }
 
-/// Makes the fanotify group at this address that of the lock.
+/// Makes the fanotify group at this kernel address the lock's guard.
 #[inline(always)]
 fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
     // SAFETY: a torn read cannot happen on a u64.
@@ -103,7 +107,7 @@ fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
     Some(())
 }
 
-/// Removes the lock, and its group with the last one: the end of that group concerns nobody.
+/// Removes the lock. If it was the last lock of its fanotify group, the group is no longer tracked.
 #[inline(always)]
 fn disable(id: u64, lock: Lock) -> Option<()> {
     LOCKS.remove(id).ok()?;
@@ -118,7 +122,8 @@ fn disable(id: u64, lock: Lock) -> Option<()> {
     Some(())
 }
 
-/// The oldest lock of a file keeps it until that lock is removed: the new one refuses nothing while its agent starts.
+/// Adds a claim on a file. The oldest claim stays until its lock is removed, because a new lock refuses nothing
+/// while its agent starts.
 #[inline(always)]
 fn add(file: &LockedFile, claim: Claim) -> Option<()> {
     let Some([earlier, later]) = claims(file) else { return insert_file(file, claim) };
@@ -133,6 +138,7 @@ fn add(file: &LockedFile, claim: Claim) -> Option<()> {
     Some(())
 }
 
+/// Removes the claim of the lock `id`, and the file's entry if no live lock claims it.
 #[inline(always)]
 fn release(file: &LockedFile, id: u64) {
     let Some([earlier, later]) = claims(file) else { return };

@@ -1,6 +1,7 @@
-//! The maps of the locks, and what follows from them for a file. All locks that share these programs share these maps.
+//! The maps of the locks, and the decision whether a file is refused.
 //!
-//! Entries that name a lock which is not in [`LOCKS`] mean nothing. They end with the maps.
+//! All locks that share these programs share these maps. Entries that refer to a lock which is not in [`LOCKS`] are
+//! ignored, and freed with the maps.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -16,7 +17,7 @@ use ossc_common::{
 use crate::kernel::{Address, member};
 use crate::maps::setting;
 
-/// What is common to the locks, by `LOCK_` slot.
+/// State that all locks share, indexed by the `LOCK_` slot constants.
 #[map]
 static LOCK_STATE: Array<u64> = Array::with_max_entries(LOCK_SLOTS, 0);
 
@@ -24,7 +25,7 @@ static LOCK_STATE: Array<u64> = Array::with_max_entries(LOCK_SLOTS, 0);
 #[map]
 pub(super) static LOCKS: HashMap<u64, Lock> = HashMap::with_max_entries(LOCKS_MAX, BPF_F_NO_PREALLOC);
 
-/// The fanotify groups of the locks that have not ended, by their addresses in kernel memory.
+/// The open fanotify groups of the locks, by kernel address.
 #[map]
 pub(super) static LOCK_GROUPS: HashMap<u64, Group> = HashMap::with_max_entries(LOCKS_MAX, BPF_F_NO_PREALLOC);
 
@@ -33,7 +34,7 @@ pub(super) static LOCK_GROUPS: HashMap<u64, Group> = HashMap::with_max_entries(L
 pub(super) static LOCKED_FILES: HashMap<LockedFile, Claims> =
     HashMap::with_max_entries(LOCKED_FILES_MAX, BPF_F_NO_PREALLOC);
 
-/// A lock and a process that may do anything with its files, and when the process started: its id is used again.
+/// Exempt processes, by lock id and process id. The value is the process's start time, because ids are reused.
 #[map]
 static LOCK_EXEMPTS: HashMap<[u64; 2], u64> =
     HashMap::with_max_entries(LOCK_PROCESSES_MAX, BPF_F_NO_PREALLOC);
@@ -42,14 +43,14 @@ static LOCK_EXEMPTS: HashMap<[u64; 2], u64> =
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(super) struct Group {
-    /// The id of its first lock. It tells the group from a later one at the same address.
+    /// The id of its first lock, which distinguishes the group from a later one at the same address.
     pub(super) token: u64,
-    /// How many locks it has.
+    /// The number of locks that it guards.
     pub(super) locks: u64,
 }
 
-/// Why the running process gets nothing of this file, as a sum of some of the `refused` values; 0 if it gets the file.
-/// `event_bits`: those of the descriptor that is read, or 0.
+/// Returns those of the `refused` flags that deny this file to the current process; 0 if access is allowed.
+/// `event_bits` are those of the descriptor that is being read, or 0.
 #[inline(always)]
 pub(super) fn refusals(file: &LockedFile, refused: u64, event_bits: u64) -> u64 {
     // SAFETY: a torn read cannot happen on a u64.
@@ -58,6 +59,7 @@ pub(super) fn refusals(file: &LockedFile, refused: u64, event_bits: u64) -> u64 
         | refusals_of(later.lock, later.when & refused, event_bits)
 }
 
+/// Returns those of the `refused` flags that the lock `id` applies to the current process.
 #[inline(never)]
 fn refusals_of(id: u64, mut refused: u64, event_bits: u64) -> u64 {
     let Some(lock) = lock(id) else { return 0 };
@@ -84,14 +86,15 @@ pub(super) fn is_abandoned(lock: &Lock) -> bool {
     unsafe { LOCK_GROUPS.get(lock.group) }.is_none_or(|group| group.token != lock.token)
 }
 
-/// The locks of a file, to be changed in place: a reader of a replaced entry could see memory that is used again.
+/// Returns the claims on a file. They must be changed in place: if the entry were replaced, a concurrent reader
+/// could see reused memory.
 #[inline(always)]
 pub(super) fn claims(file: &LockedFile) -> Option<&'static mut Claims> {
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
     LOCKED_FILES.get_ptr_mut(file).map(|claims| unsafe { &mut *claims })
 }
 
-/// Adds a file that no lock has.
+/// Adds a file that no lock claims yet.
 #[inline(always)]
 pub(super) fn insert_file(file: &LockedFile, claim: Claim) -> Option<()> {
     LOCKED_FILES.insert(file, [claim, Claim { lock: 0, when: 0 }], 0).ok()?;
@@ -99,7 +102,7 @@ pub(super) fn insert_file(file: &LockedFile, claim: Claim) -> Option<()> {
     Some(())
 }
 
-/// Takes a file out of all locks.
+/// Removes a file from all locks.
 #[inline(always)]
 pub(super) fn remove_file(file: &LockedFile) {
     if LOCKED_FILES.remove(file).is_ok() {
@@ -107,7 +110,7 @@ pub(super) fn remove_file(file: &LockedFile) {
     }
 }
 
-/// The lock refuses the running process nothing from now on.
+/// Exempts the current process from the lock `id`.
 #[inline(always)]
 pub(super) fn exempt(id: u64) -> Option<()> {
     LOCK_EXEMPTS.insert([id, process()], process_start()?, 0).ok()
@@ -120,13 +123,13 @@ fn is_exempt(id: u64) -> bool {
     started.is_some() && started == process_start()
 }
 
-/// The running process.
+/// The id of the current process.
 #[inline(always)]
 fn process() -> u64 {
     bpf_get_current_pid_tgid() >> 32
 }
 
-/// When its first thread started.
+/// The start time of the current process's main thread.
 #[inline(always)]
 fn process_start() -> Option<u64> {
     // SAFETY: a helper without arguments.
@@ -135,7 +138,7 @@ fn process_start() -> Option<u64> {
     member(leader, setting!(offsets.task_started))
 }
 
-/// What any of the locks may refuse now.
+/// The `REFUSE_` flags that any of the locks may apply.
 #[inline(always)]
 pub(super) fn refused_now() -> u64 {
     slot(LOCK_REFUSES)

@@ -1,6 +1,8 @@
-//! Ends readers that no check of the lock can refuse. Those that waited for single bytes when the fanotify group ended have
-//! passed the checks, and the kernel lets them go on to the page cache, to the disk, or to their mapping. Those that waited
-//! in open(2) may search the file for holes, as cp(1) does, and would copy nothing but zeros.
+//! Kills readers that the lock's checks cannot refuse.
+//!
+//! A reader that was waiting inside a read when the fanotify group closed has passed the checks, and the kernel
+//! lets it continue to the page cache, to the disk, or to its mapping. A reader that was waiting in open(2) may
+//! search the file for holes, as cp(1) does, and would copy only zeros.
 
 use aya_ebpf::{
     helpers::generated::{bpf_get_current_task, bpf_send_signal, bpf_send_signal_thread},
@@ -22,13 +24,13 @@ const SIGBUS: u32 = 7;
 /// The default action.
 const SIG_DFL: u64 = 0;
 
-/// TP_PROTO(struct address_space *mapping, ...), include/trace/events/filemap.h: a read has its pages.
+/// TP_PROTO(struct address_space *mapping, ...), include/trace/events/filemap.h: a read has looked up its pages.
 #[raw_tracepoint]
 fn lock_pages(ctx: RawTracePointContext) {
     end_reader(REFUSE_ALL, || inode_of_mapping(ctx.arg(0)));
 }
 
-/// `generic_file_read_iter(struct kiocb *, ...)`, `shmem_file_read_iter`: a read that may have waited goes on.
+/// `generic_file_read_iter(struct kiocb *, ...)`, `shmem_file_read_iter`: a read continues, possibly after a wait.
 #[fentry]
 fn lock_reading(ctx: FEntryContext) {
     end_reader(REFUSE_ALL, || inode_of_file(file_of_request(ctx.arg(0))?));
@@ -61,7 +63,7 @@ fn lock_seek(ctx: FEntryContext) {
     });
 }
 
-/// Ends the running process if one of the `refused` values applies to this inode now.
+/// Kills the current process if one of the `refused` flags applies to this inode.
 #[inline(always)]
 fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
     let refused = refused_now() & refused;
@@ -78,8 +80,8 @@ fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
     }
 }
 
-/// Whether SIGBUS ends the running thread at once. It may block the signal, as the workers of io_uring do, or have a
-/// handler that returns, as all Rust programs have.
+/// Whether SIGBUS kills the current thread immediately. The thread may block the signal, as the workers of io_uring
+/// do, or handle it and return, as all Rust programs do.
 fn ends_by_sigbus() -> Option<bool> {
     // SAFETY: a helper without arguments.
     let task = unsafe { bpf_get_current_task() } as Address;
