@@ -25,12 +25,15 @@ impl Thread {
     }
 
     /// Returns the current thread if its process is a target.
-    pub(crate) fn of_target() -> Option<Self> {
+    pub(crate) fn current_target() -> Option<Self> {
         let thread = Self::current();
         let tgid = thread.tgid();
-        let wanted = tgid != setting!(own_tgid)
-            && (setting!(all_processes) != 0 || is_target(tgid) || is_in_target_cgroup());
-        wanted.then_some(thread)
+        if tgid == setting!(own_tgid) {
+            return None;
+        }
+
+        let is_traced = setting!(all_processes) != 0 || is_target(tgid) || is_in_target_cgroup();
+        is_traced.then_some(thread)
     }
 
     /// The process id.
@@ -46,14 +49,23 @@ impl Thread {
 
     /// Creates a record for this thread with the current time. `file` may be [`NO_FILE`].
     pub(crate) fn record(self, file: u32, kind: u32) -> Record {
-        let (at_ns, tgid, tid) = (now_ns(), self.tgid(), self.tid());
-        Record { at_ns, offset: 0, length: 0, address: 0, file, kind, tgid, tid, old_length: 0 }
+        Record {
+            at_ns: now_ns(),
+            offset: 0,
+            length: 0,
+            address: 0,
+            file,
+            kind,
+            tgid: self.tgid(),
+            tid: self.tid(),
+            old_length: 0,
+        }
     }
 }
 
 /// Reads `CLOCK_MONOTONIC`.
 pub(crate) fn now_ns() -> u64 {
-    // SAFETY: a helper without arguments.
+    // SAFETY: the helper takes no arguments.
     unsafe { bpf_ktime_get_ns() }
 }
 
@@ -63,9 +75,9 @@ pub(crate) fn is_target(tgid: u32) -> bool {
 }
 
 fn is_in_target_cgroup() -> bool {
-    let filled = setting!(cgroups);
+    let used_slots = setting!(cgroups);
     for slot in 0..CGROUPS_MAX {
-        if slot >= filled {
+        if slot >= used_slots {
             break;
         }
         if CGROUPS.current_task_under_cgroup(slot) == Ok(true) {

@@ -22,18 +22,22 @@ pub(crate) fn mapped_whole(mapping: Address, index: u64) -> Option<(u64, u64)> {
     if setting!(offsets.cache_head) == 0 {
         return None;
     }
+
     let folio = large_folio(mapping, index)?;
     let flags: u64 = member(folio, setting!(offsets.folio_order))?;
     let order = (flags & 0xff) as u32;
     if order == 0 || order > ORDER_MAX {
         return None;
     }
+
     let pages = 1_u64 << order;
     let mapped: u32 = member(folio, setting!(offsets.folio_mapped))?;
     let mapped = u64::from(mapped.wrapping_add(1));
     let first: u64 = member(folio, setting!(offsets.folio_index))?;
-    let is_in = first <= index && index - first < pages;
-    (is_in && mapped != 0 && mapped & (pages - 1) == 0).then_some((first, first + pages - 1))
+
+    let contains_page = first <= index && index - first < pages;
+    let is_mapped_whole = mapped != 0 && mapped & (pages - 1) == 0;
+    (contains_page && is_mapped_whole).then_some((first, first + pages - 1))
 }
 
 /// Looks up the folio of a page, and returns it if it is large. A large folio occupies several slots, or one slot
@@ -42,27 +46,35 @@ pub(crate) fn mapped_whole(mapping: Address, index: u64) -> Option<(u64, u64)> {
 fn large_folio(mapping: Address, index: u64) -> Option<Address> {
     let mut entry: u64 = member(mapping, setting!(offsets.cache_head))?;
     let mut is_large = false;
+
     for _ in 0..LEVELS {
         if !is_internal(entry) || entry <= NOT_NODES {
             break;
         }
+
         let node = (entry - 2) as Address;
         let shift: u8 = member(node, setting!(offsets.node_shift))?;
         let slot = (index >> (shift & 63)) & (SLOTS - 1);
         entry = slot_of(node, slot)?;
+
         let sibling = if is_sibling(entry) { Some(entry >> 2) } else { None };
         if let Some(first) = sibling {
             entry = slot_of(node, first & (SLOTS - 1))?;
         }
-        is_large =
-            shift > 0 || sibling.is_some() || slot + 1 < SLOTS && slot_of(node, slot + 1)? == slot << 2 | 2;
+
+        is_large = shift > 0
+            || sibling.is_some()
+            || (slot + 1 < SLOTS && slot_of(node, slot + 1)? == sibling_entry(slot));
     }
-    // The lowest bits are set in everything that is no pointer.
-    (is_large && entry != 0 && entry & 3 == 0).then_some(entry as Address)
+
+    // Entries that are not pointers have one of the two lowest bits set.
+    let is_pointer = entry != 0 && entry & 3 == 0;
+    (is_large && is_pointer).then_some(entry as Address)
 }
 
 fn slot_of(node: Address, slot: u64) -> Option<u64> {
-    read(node.wrapping_add(setting!(offsets.node_slots) as usize + slot as usize * size_of::<u64>()))
+    let offset = setting!(offsets.node_slots) as usize + slot as usize * size_of::<u64>();
+    read(node.wrapping_add(offset))
 }
 
 /// `xa_is_internal`.
@@ -72,5 +84,10 @@ fn is_internal(entry: u64) -> bool {
 
 /// `xa_is_sibling`: the entry refers to another slot of the same node.
 fn is_sibling(entry: u64) -> bool {
-    is_internal(entry) && entry < (SLOTS - 1) << 2 | 2
+    is_internal(entry) && entry < sibling_entry(SLOTS - 1)
+}
+
+/// `xa_mk_sibling`: the entry that refers to this slot.
+fn sibling_entry(slot: u64) -> u64 {
+    (slot << 2) | 2
 }

@@ -19,7 +19,7 @@ pub(crate) type Address = *const u8;
 
 /// The `task_struct` of the current thread.
 pub(crate) fn current_task() -> Address {
-    // SAFETY: a helper without arguments.
+    // SAFETY: the helper takes no arguments.
     unsafe { bpf_get_current_task() as Address }
 }
 
@@ -31,6 +31,7 @@ pub(crate) fn file_of_descriptor(descriptor: u64) -> Option<Address> {
     if descriptor >= u64::from(size) {
         return None;
     }
+
     let slots: Address = member(table, setting!(offsets.fdtable_fd))?;
     let slot = usize::try_from(descriptor).ok()? * size_of::<Address>();
     let file: Address = read(slots.wrapping_add(slot))?;
@@ -58,14 +59,15 @@ pub(crate) fn identity(inode: Address) -> Option<Inode> {
 /// Returns the key of a `struct inode` in the map of locked files.
 pub(crate) fn locked_file(inode: Address) -> Option<LockedFile> {
     let Inode { number, device, .. } = identity(inode)?;
-    let magic = || member(member(inode, setting!(offsets.inode_sb))?, setting!(offsets.super_block_magic));
-    let subvolume = subvolume(inode, magic).unwrap_or(0);
-    Some(LockedFile {
-        number,
-        subvolume,
-        device,
-        generation: member(inode, setting!(offsets.inode_generation))?,
-    })
+
+    let read_magic = || {
+        let super_block: Address = member(inode, setting!(offsets.inode_sb))?;
+        member(super_block, setting!(offsets.super_block_magic))
+    };
+    let subvolume = subvolume(inode, read_magic).unwrap_or(0);
+    let generation = member(inode, setting!(offsets.inode_generation))?;
+
+    Some(LockedFile { number, subvolume, device, generation })
 }
 
 /// Identifies the btrfs subvolume of a `struct inode`. Its id is mixed with half of its UUID, because a later file
@@ -76,9 +78,11 @@ pub(crate) fn subvolume(inode: Address, magic: impl FnOnce() -> Option<u64>) -> 
     if embedded_at == 0 || magic()? != BTRFS {
         return None;
     }
+
     let root: Address = member(inode.wrapping_sub(embedded_at as usize), setting!(offsets.btrfs_root))?;
     let number: u64 = member(root, setting!(offsets.btrfs_root_id))?;
-    Some(number ^ member::<u64>(root, setting!(offsets.btrfs_root_uuid))?)
+    let half_uuid: u64 = member(root, setting!(offsets.btrfs_root_uuid))?;
+    Some(number ^ half_uuid)
 }
 
 /// The private data of a `struct file`. For a fanotify descriptor, this is the address of the group.
@@ -109,7 +113,7 @@ pub(crate) fn position_of_request(request: Address) -> Option<u64> {
 }
 
 /// The number of bytes to read into a `struct iov_iter`. `None` for a write.
-pub(crate) fn wanted_by_buffers(buffers: Address) -> Option<u64> {
+pub(crate) fn bytes_to_read(buffers: Address) -> Option<u64> {
     let is_source: u8 = member(buffers, setting!(offsets.buffers_are_source))?;
     if is_source == 0 { member(buffers, setting!(offsets.buffers_count)) } else { None }
 }

@@ -40,11 +40,13 @@ const TMPFS: u64 = 0x0102_1994;
 /// `security_file_open(struct file *)`. An overlay opens the file below it here, too.
 #[lsm]
 fn lock_open(ctx: LsmContext) -> i32 {
-    // The fanotify group holds opens as long as it exists, except those of overlays before Linux 6.5.
-    let (refused, file): (u64, Address) = (refused_now(), ctx.arg(0));
+    let refused = refused_now();
+    let file: Address = ctx.arg(0);
     if refused == 0 {
         return 0;
     }
+
+    // The fanotify group holds opens as long as it exists, except those of overlays before Linux 6.5.
     match refusals(&identify(file), refused, 0) {
         0 => 0,
         refused if refused & REFUSE_ALL != 0 || is_overlaid(file) => EIO,
@@ -56,16 +58,19 @@ fn lock_open(ctx: LsmContext) -> i32 {
 #[lsm]
 fn lock_read(ctx: LsmContext) -> i32 {
     let file: Address = ctx.arg(0);
-    match refused_now() {
-        0 => 0,
-        _ if ctx.arg::<u32>(1) & MAY_READ == 0 => 0,
-        refused => {
-            let identity = identify(file);
-            // Only reads that the group does not hold are refused.
-            let is_unheld = || refusals(&identity, refused, event_bits(file).unwrap_or(0)) != 0;
-            if is_refused(&identity, refused) && is_unheld() { EIO } else { 0 }
-        }
+    let refused = refused_now();
+    if refused == 0 || ctx.arg::<u32>(1) & MAY_READ == 0 {
+        return 0;
     }
+
+    let identity = identify(file);
+    if !is_refused(&identity, refused) {
+        return 0;
+    }
+
+    // A read that the fanotify group holds is allowed.
+    let event_bits = event_bits(file).unwrap_or(0);
+    if refusals(&identity, refused, event_bits) != 0 { EIO } else { 0 }
 }
 
 /// `security_mmap_file(struct file *, unsigned long prot, unsigned long flags)`. The file is null for anonymous
@@ -73,23 +78,22 @@ fn lock_read(ctx: LsmContext) -> i32 {
 #[lsm]
 fn lock_map(ctx: LsmContext) -> i32 {
     let file: Address = ctx.arg(0);
-    match refused_now() {
+    let refused = refused_now();
+    if refused == 0 || file.is_null() {
+        return 0;
+    }
+
+    let identity = identify(file);
+    match refusals(&identity, refused, 0) {
         0 => 0,
-        _ if file.is_null() => 0,
-        refused => {
-            let file = identify(file);
-            match refusals(&file, refused, 0) {
-                0 => 0,
-                REFUSE_UNHELD => {
-                    if let Some([earlier, later]) = claims(&file) {
-                        earlier.when |= WAS_MAPPED;
-                        later.when |= WAS_MAPPED;
-                    }
-                    EAGAIN
-                }
-                _ => EIO,
+        REFUSE_UNHELD => {
+            if let Some([earlier, later]) = claims(&identity) {
+                earlier.when |= WAS_MAPPED;
+                later.when |= WAS_MAPPED;
             }
+            EAGAIN
         }
+        _ => EIO,
     }
 }
 
@@ -99,7 +103,9 @@ fn lock_map(ctx: LsmContext) -> i32 {
 fn lock_release(ctx: FEntryContext) {
     let Some(address) = private_data_of_file(ctx.arg(1)) else { return };
     let Some(group) = LOCK_GROUPS.get_ptr_mut(address) else { return };
+
     set_slot(LOCK_REFUSES, refused_now() | REFUSE_ALL);
+
     // SAFETY: the kernel keeps the memory of an entry while a program runs. Unlike the removal, this cannot fail.
     unsafe { (*group).token = 0 };
     let _ = LOCK_GROUPS.remove(address);
@@ -111,6 +117,7 @@ fn lock_release(ctx: FEntryContext) {
 fn lock_freed(ctx: FEntryContext) {
     let inode: Address = ctx.arg(0);
     let super_block: Address = follow(inode, setting!(offsets.inode_sb));
+
     if follow::<u32>(inode, setting!(offsets.inode_links)) == 0
         || follow::<u64>(super_block, setting!(offsets.super_block_magic)) == TMPFS
     {
@@ -130,10 +137,11 @@ fn identify(file: Address) -> LockedFile {
 #[inline(always)]
 fn identify_inode(inode: Address) -> LockedFile {
     let super_block: Address = follow(inode, setting!(offsets.inode_sb));
+    let read_magic = || Some(follow(super_block, setting!(offsets.super_block_magic)));
+
     LockedFile {
         number: follow(inode, setting!(offsets.inode_ino)),
-        subvolume: subvolume(inode, || Some(follow(super_block, setting!(offsets.super_block_magic))))
-            .unwrap_or(0),
+        subvolume: subvolume(inode, read_magic).unwrap_or(0),
         device: follow(super_block, setting!(offsets.super_block_dev)),
         generation: follow(inode, setting!(offsets.inode_generation)),
     }
@@ -156,11 +164,12 @@ fn event_bits(file: Address) -> Option<u64> {
 /// Whether a `struct file` belongs to an overlay before Linux 6.5: its path is in the overlay, and its inode below it
 /// (`open_with_fake_path`, fs/open.c). It sends no events.
 fn is_overlaid(file: Address) -> bool {
-    let path = member::<Address>(file, setting!(offsets.file_dentry))
+    let path_super_block = member::<Address>(file, setting!(offsets.file_dentry))
         .and_then(|entry| member::<Address>(entry, setting!(offsets.dentry_sb)));
-    let inode = member::<Address>(file, setting!(offsets.file_inode))
+    let inode_super_block = member::<Address>(file, setting!(offsets.file_inode))
         .and_then(|inode| member::<Address>(inode, setting!(offsets.inode_sb)));
-    path != inode
+
+    path_super_block != inode_super_block
 }
 
 /// Whether one of the `refused` flags denies this file to the current process.

@@ -102,18 +102,18 @@ pub(crate) fn send(record: &Record) {
 
 /// Returns the ring buffer flag that says whether to wake the consumer thread. A thread that was woken recently is
 /// still polling. If two CPUs race, it is woken twice, which is harmless.
-pub(crate) fn wake(now: u64) -> u32 {
-    let interval = u64::from(WAKE_INTERVAL_MS) * 1_000_000;
-    match LAST_WAKE.get_ptr_mut(0) {
-        // SAFETY: the only slot of an array, which stays; a torn read cannot happen on a u64.
-        Some(last) if now.wrapping_sub(unsafe { *last }) < interval => BPF_RB_NO_WAKEUP,
-        Some(last) => {
-            // SAFETY: as above.
-            unsafe { *last = now };
-            BPF_RB_FORCE_WAKEUP
-        }
-        None => BPF_RB_FORCE_WAKEUP,
+pub(crate) fn wake(now_ns: u64) -> u32 {
+    let Some(last_wake) = LAST_WAKE.get_ptr_mut(0) else { return BPF_RB_FORCE_WAKEUP };
+
+    // SAFETY: the slots of an array are never freed, and a u64 is read and written atomically.
+    let elapsed_ns = now_ns.wrapping_sub(unsafe { *last_wake });
+    if elapsed_ns < u64::from(WAKE_INTERVAL_MS) * 1_000_000 {
+        return BPF_RB_NO_WAKEUP;
     }
+
+    // SAFETY: as above.
+    unsafe { *last_wake = now_ns };
+    BPF_RB_FORCE_WAKEUP
 }
 
 /// Increments a loss counter.

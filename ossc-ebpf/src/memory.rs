@@ -16,7 +16,7 @@ use ossc_common::{KIND_END, KIND_FORK, KIND_MAP, KIND_PAGE_FAULT, KIND_REMAP, KI
 use crate::filter::{NO_FILE, Thread, watched};
 use crate::kernel::{file_of_descriptor, inode_of_file};
 use crate::maps::{CALLS_IN_FLIGHT, Call, MAPPED, send, setting};
-use crate::syscall::{argument, result};
+use crate::syscall::{argument, int_argument, result};
 use crate::{paths, stall, threads};
 
 /// `MAP_FIXED`: the new mapping replaces existing ones (include/uapi/linux/mman.h).
@@ -34,19 +34,22 @@ pub(crate) fn mmap_enter(ctx: TracePointContext) -> Option<()> {
     if flags & MAP_ANONYMOUS != 0 {
         return None;
     }
-    let thread = Thread::of_target()?;
-    // The kernel takes the descriptor as a 32-bit number; what is above is noise.
-    let descriptor = argument::<4>(&ctx) & u64::from(u32::MAX);
-    let file = file_of_descriptor(descriptor)?;
+
+    let thread = Thread::current_target()?;
+    let file = file_of_descriptor(int_argument::<4>(&ctx))?;
     let inode = inode_of_file(file)?;
-    let mut record =
-        thread.record(watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?, KIND_MAP);
+    let file_id = watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?;
+
+    let mut record = thread.record(file_id, KIND_MAP);
     paths::other_call();
-    (record.offset, record.length) = (argument::<5>(&ctx), argument::<1>(&ctx));
+    record.offset = argument::<5>(&ctx);
+    record.length = argument::<1>(&ctx);
+
     if stall::is_timed(inode) {
-        // Of no length: a read that comes later is not this call's.
-        let (begin, began_ns) = (record.offset, record.at_ns);
-        stall::remember(thread, Call { inode: inode as u64, begin, end: begin, began_ns });
+        // The range is empty, so that a later read is not mistaken for a part of this call.
+        let call =
+            Call { inode: inode as u64, begin: record.offset, end: record.offset, began_ns: record.at_ns };
+        stall::remember(thread, call);
     }
     CALLS_IN_FLIGHT.insert(thread.id, record, 0).ok()
 }
@@ -54,12 +57,16 @@ pub(crate) fn mmap_enter(ctx: TracePointContext) -> Option<()> {
 #[tracepoint]
 pub(crate) fn mremap_enter(ctx: TracePointContext) -> Option<()> {
     let thread = Thread::current();
-    let (old_address, old_length) = (argument::<0>(&ctx), argument::<1>(&ctx));
-    if !concerns(thread.tgid(), old_address, old_length) {
+    let old_address = argument::<0>(&ctx);
+    let old_length = argument::<1>(&ctx);
+    if !overlaps_watched(thread.tgid(), old_address, old_length) {
         return None;
     }
+
     let mut record = thread.record(NO_FILE, KIND_REMAP);
-    (record.offset, record.old_length, record.length) = (old_address, old_length, argument::<2>(&ctx));
+    record.offset = old_address;
+    record.old_length = old_length;
+    record.length = argument::<2>(&ctx);
     CALLS_IN_FLIGHT.insert(thread.id, record, 0).ok()
 }
 
@@ -67,15 +74,17 @@ pub(crate) fn mremap_enter(ctx: TracePointContext) -> Option<()> {
 #[tracepoint]
 pub(crate) fn mapping_exit(ctx: TracePointContext) -> Option<()> {
     let thread = Thread::current();
-    // SAFETY: only this thread writes the entry, and it is here.
+    // SAFETY: only the current thread writes this entry.
     let mut record = *unsafe { CALLS_IN_FLIGHT.get(thread.id) }?;
     CALLS_IN_FLIGHT.remove(thread.id).ok()?;
     if record.kind == KIND_MAP {
-        stall::mmap_over(thread, record.file);
+        stall::end_mmap(thread, record.file);
     }
+
     record.address = result(&ctx)?;
     widen(record.tgid, record.address, record.length);
     send(&record);
+
     if record.kind == KIND_MAP {
         let Record { tgid, tid, file, offset, length, .. } = record;
         debug!(&ctx, "process {} thread {} mapped file {} from {} for {}", tgid, tid, file, offset, length);
@@ -100,10 +109,13 @@ pub(crate) fn process_exec(ctx: RawTracePointContext) {
 /// in user code, and for faults of the kernel in a buffer that was passed to a system call.
 #[raw_tracepoint]
 pub(crate) fn page_fault(ctx: RawTracePointContext) {
-    let (thread, address) = (Thread::current(), ctx.arg(0));
-    if concerns(thread.tgid(), address, 1) {
+    let thread = Thread::current();
+    let address = ctx.arg(0);
+
+    if overlaps_watched(thread.tgid(), address, 1) {
         let mut record = thread.record(NO_FILE, KIND_PAGE_FAULT);
-        (record.address, record.length) = (address, ctx.arg(2));
+        record.address = address;
+        record.length = ctx.arg(2);
         send(&record);
     }
 }
@@ -112,7 +124,7 @@ pub(crate) fn page_fault(ctx: RawTracePointContext) {
 fn widen(tgid: u32, address: u64, length: u64) {
     let end = address.saturating_add(length);
     match MAPPED.get_ptr_mut(tgid) {
-        // SAFETY: two threads of the process may be here at once; one mapping is then not seen to be touched.
+        // SAFETY: if two threads of the process race here, the faults in one of their mappings may go unreported.
         Some(span) => unsafe {
             if address < (*span).begin {
                 (*span).begin = address;
@@ -129,23 +141,28 @@ fn widen(tgid: u32, address: u64, length: u64) {
 fn unmap(address: u64, length: u64) {
     let thread = Thread::current();
     let page = 1_u64 << setting!(page_shift);
-    // The kernel refuses what does not begin at a page, and unmaps whole pages.
-    if concerns(thread.tgid(), address, length) && address & (page - 1) == 0 {
+
+    // The kernel rejects an address that is not page-aligned.
+    if overlaps_watched(thread.tgid(), address, length) && address & (page - 1) == 0 {
         let mut record = thread.record(NO_FILE, KIND_UNMAP);
-        (record.address, record.length) = (address, length);
+        record.address = address;
+        record.length = length;
         send(&record);
     }
 }
 
 /// Reports that a child inherits its parent's mappings.
 pub(crate) fn copy(parent: u32, child: u32) {
-    // SAFETY: a span that another thread changes meanwhile is widened by one mapping more or less.
-    if let Some(span) = unsafe { MAPPED.get(parent) }.copied() {
-        let mut record = Thread::current().record(NO_FILE, KIND_FORK);
-        (record.offset, record.tgid, record.tid) = (parent.into(), child, child);
-        if MAPPED.insert(child, span, 0).is_ok() {
-            send(&record);
-        }
+    // SAFETY: if another thread widens the span meanwhile, the copy merely lacks that thread's new mapping.
+    let Some(span) = unsafe { MAPPED.get(parent) }.copied() else { return };
+
+    let mut record = Thread::current().record(NO_FILE, KIND_FORK);
+    record.offset = parent.into();
+    record.tgid = child;
+    record.tid = child;
+
+    if MAPPED.insert(child, span, 0).is_ok() {
+        send(&record);
     }
 }
 
@@ -159,7 +176,7 @@ pub(crate) fn end(tgid: u32) {
 }
 
 /// Whether the range may contain mappings of watched files.
-fn concerns(tgid: u32, address: u64, length: u64) -> bool {
+fn overlaps_watched(tgid: u32, address: u64, length: u64) -> bool {
     // SAFETY: as in `copy`.
     let span = unsafe { MAPPED.get(tgid) };
     span.is_some_and(|span| address < span.end && span.begin < address.saturating_add(length))

@@ -16,9 +16,12 @@ use crate::{paths, syscall};
 #[tracepoint]
 pub(crate) fn open_exit(ctx: TracePointContext) -> Option<()> {
     paths::exit(&ctx);
+
     let descriptor = syscall::result(&ctx)?;
-    let thread = Thread::of_target()?;
-    let file = watched(inode_of_file(file_of_descriptor(descriptor)?)?)?;
+    let thread = Thread::current_target()?;
+    let inode = inode_of_file(file_of_descriptor(descriptor)?)?;
+    let file = watched(inode)?;
+
     let record = thread.record(file, KIND_OPEN);
     send(&record);
     debug!(&ctx, "process {} thread {} opened file {}", record.tgid, record.tid, file);

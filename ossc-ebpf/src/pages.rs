@@ -11,7 +11,7 @@ use ossc_common::{KIND_FAULT, KIND_READ};
 
 use crate::filter::{Thread, watched};
 use crate::kernel::{
-    Address, file_of_request, inode_of_file, inode_of_mapping, position_of_request, wanted_by_buffers,
+    Address, bytes_to_read, file_of_request, inode_of_file, inode_of_mapping, position_of_request,
 };
 use crate::maps::{Call, LAST_CALLS, send, setting};
 use crate::{folio, stall};
@@ -21,13 +21,16 @@ use crate::{folio, stall};
 #[raw_tracepoint]
 pub(crate) fn get_pages(ctx: RawTracePointContext) -> Option<()> {
     let (begin, end) = pages(ctx.arg(1), ctx.arg(2));
-    let thread = Thread::of_target()?;
+    let thread = Thread::current_target()?;
     let inode = inode_of_mapping(ctx.arg(0))?;
-    if is_told(thread, inode, begin, end) {
+    if is_reported(thread, inode, begin, end) {
         return None;
     }
+
     let mut record = thread.record(watched(inode)?, KIND_READ);
-    (record.offset, record.length) = (begin, end.wrapping_sub(begin));
+    record.offset = begin;
+    record.length = end.wrapping_sub(begin);
+
     stall::remember(thread, Call { inode: inode as u64, begin, end, began_ns: 0 });
     send(&record);
     Some(())
@@ -52,28 +55,31 @@ pub(crate) fn map_pages(ctx: RawTracePointContext) -> Option<()> {
 #[raw_tracepoint]
 pub(crate) fn direct(ctx: RawTracePointContext) -> Option<()> {
     let request: Address = ctx.arg(0);
-    let thread = Thread::of_target()?;
-    let length = wanted_by_buffers(ctx.arg(1))?;
+    let thread = Thread::current_target()?;
+    let length = bytes_to_read(ctx.arg(1))?;
     let inode = inode_of_file(file_of_request(request)?)?;
     let begin = position_of_request(request)?;
-    if length == 0 || is_told(thread, inode, begin, begin.wrapping_add(length)) {
+    if length == 0 || is_reported(thread, inode, begin, begin.wrapping_add(length)) {
         return None;
     }
+
     let mut record = thread.record(watched(inode)?, KIND_READ);
-    (record.offset, record.length) = (begin, length);
+    record.offset = begin;
+    record.length = length;
     send(&record);
     Some(())
 }
 
 /// Whether the range belongs to the thread's last call, which was already reported. If so, that call has reached
 /// the file, and its stall ends.
-fn is_told(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
+fn is_reported(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
     let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) else { return false };
     // SAFETY: as in `stall::remember`.
     let last = unsafe { &mut *last };
     if !covers(last, inode, begin, end) {
         return false;
     }
+
     if last.began_ns != 0
         && let Some(file) = watched(inode)
     {
@@ -84,18 +90,24 @@ fn is_told(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
 
 /// Reports a page fault that mapped the pages `first..=last`.
 fn touch(mapping: Address, mut first: u64, mut last: u64) -> Option<()> {
-    let thread = Thread::of_target()?;
-    let mut record = thread.record(watched(inode_of_mapping(mapping)?)?, KIND_FAULT);
+    let thread = Thread::current_target()?;
+    let file = watched(inode_of_mapping(mapping)?)?;
+    let mut record = thread.record(file, KIND_FAULT);
+
     if first != last
         && let Some((folio_first, folio_last)) = folio::mapped_whole(mapping, first)
     {
         // The fault-around window may extend beyond a small folio.
-        (first, last) = (first.min(folio_first), last.max(folio_last));
+        first = first.min(folio_first);
+        last = last.max(folio_last);
     }
+
     let (begin, end) = pages(first, last);
-    (record.offset, record.length) = (begin, end.wrapping_sub(begin));
+    record.offset = begin;
+    record.length = end.wrapping_sub(begin);
+
     // A fault within mmap(2), as with MAP_POPULATE, shows that the call has passed the gate.
-    stall::mmap_over(thread, record.file);
+    stall::end_mmap(thread, record.file);
     send(&record);
     Some(())
 }
@@ -109,6 +121,8 @@ fn pages(first: u64, last: u64) -> (u64, u64) {
 /// Whether the bytes `begin..end` lie within the pages of the call `last`.
 fn covers(last: &Call, inode: Address, begin: u64, end: u64) -> bool {
     let page = 1_u64 << setting!(page_shift);
-    let (first, behind) = (last.begin & !(page - 1), last.end.wrapping_add(page - 1) & !(page - 1));
-    last.inode == inode as u64 && first <= begin && end <= behind
+    let aligned_begin = last.begin & !(page - 1);
+    let aligned_end = last.end.wrapping_add(page - 1) & !(page - 1);
+
+    last.inode == inode as u64 && aligned_begin <= begin && end <= aligned_end
 }

@@ -73,21 +73,24 @@ fn call(path: u32) -> Record {
 #[inline(always)]
 fn enter(path: Address) -> Option<()> {
     let activity = threads::current()?;
+
     let mut copy = MaybeUninit::<[u8; PATH_BYTES]>::uninit();
     // SAFETY: the buffer has this size, and the helper checks the address itself.
     let length =
         unsafe { generated::bpf_probe_read_user_str(copy.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
     let length = usize::try_from(length).ok().filter(|length| (5..PATH_BYTES).contains(length));
     let kind = length.and_then(|length| classify(path.wrapping_add(length - 1))).unwrap_or(PATH_OTHER);
+
     if kind != PATH_OTHER || activity.path != BEHIND_PLACEHOLDER {
         activity.path = kind;
     }
     activity.awaits_model = 0;
+
     if kind >= PATH_WEIGHTS {
-        send_path(kind, copy.as_ptr().cast())
+        send_path(kind, copy.as_ptr().cast());
     } else {
-        send(&call(kind))
-    };
+        send(&call(kind));
+    }
     Some(())
 }
 
@@ -95,12 +98,17 @@ fn enter(path: Address) -> Option<()> {
 /// stack is too small for it.
 #[inline(always)]
 fn send_path(kind: u32, path: Address) {
-    let Some(mut entry) = RECORDS.reserve::<RecordWithPath>(0) else { return count_loss(LOST_RECORDS) };
+    let Some(mut entry) = RECORDS.reserve::<RecordWithPath>(0) else {
+        count_loss(LOST_RECORDS);
+        return;
+    };
+
     // SAFETY: the entry is reserved for this program, and any bytes are a valid one.
     let RecordWithPath { record, path: to } = unsafe { entry.assume_init_mut() };
     *record = call(kind);
     // SAFETY: the buffer has this size, and the helper checks the address itself.
     unsafe { generated::bpf_probe_read_kernel_str(to.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
+
     entry.submit(wake(now_ns()).into());
 }
 
@@ -111,24 +119,29 @@ fn classify(end: Address) -> Option<u32> {
     let before = |bytes| unsafe { bpf_probe_read_user::<[u8; 4]>(end.wrapping_sub(bytes).cast()) }.ok();
     // A blob's name is a SHA-256 or a SHA-1 in hexadecimal digits.
     let is_blob_lock = || matches!(before(70), Some([b'/', ..])) || matches!(before(46), Some([b'/', ..]));
-    Some(match &before(4)? {
+
+    let kind = match &before(4)? {
         [_, b'.', b'p', b'y'] => PATH_SOURCE,
         b".pyc" => PATH_BYTECODE,
         b"sors" | b"gguf" | b"onnx" | b".bin" | b".pth" | [_, b'.', b'p', b't'] => PATH_WEIGHTS,
         b"lock" if is_blob_lock() => PATH_HUB_LOCK,
         _ => PATH_OTHER,
-    })
+    };
+    Some(kind)
 }
 
 /// Handles the result of an open(2).
 #[inline(always)]
 pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
     let activity = threads::current()?;
-    match (activity.path, argument::<0>(ctx).wrapping_neg()) {
+    let errno = argument::<0>(ctx).wrapping_neg();
+
+    match (activity.path, errno) {
         (PATH_BYTECODE, ENOENT) => send(&Thread::current().record(NO_FILE, KIND_NO_BYTECODE)),
         (PATH_WEIGHTS, ELOOP) => activity.path = BEHIND_PLACEHOLDER,
         (PATH_WEIGHTS | BEHIND_PLACEHOLDER, _) => {
-            watch(inode_of_file(file_of_descriptor(result(ctx)?)?)?)?;
+            let file = file_of_descriptor(result(ctx)?)?;
+            watch(inode_of_file(file)?)?;
             activity.path = PATH_OTHER;
         }
         _ => {}
@@ -141,13 +154,18 @@ pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
 #[inline(always)]
 pub(crate) fn watch_if_in_memory(file: Address, inode: Address) -> Option<u32> {
     const PREFIX: &[u8; 16] = b"memfd:ossc-model";
+
+    // A file in anonymous memory has no links.
     if setting!(starts) == 0 || member::<u32>(inode, setting!(offsets.inode_links))? != 0 {
         return None;
     }
-    let name: Address = member(member(file, setting!(offsets.file_dentry))?, setting!(offsets.dentry_name))?;
+
+    let dentry: Address = member(file, setting!(offsets.file_dentry))?;
+    let name: Address = member(dentry, setting!(offsets.dentry_name))?;
     if read::<u128>(name)? != u128::from_ne_bytes(*PREFIX) {
         return None;
     }
+
     send_path(PATH_WEIGHTS, name);
     threads::current()?.path = PATH_OTHER;
     watch(inode)
@@ -156,11 +174,17 @@ pub(crate) fn watch_if_in_memory(file: Address, inode: Address) -> Option<u32> {
 /// Watches a file unless it is too small to be weights. Returns its file id.
 #[inline(always)]
 fn watch(inode: Address) -> Option<u32> {
-    let size = member(inode, setting!(offsets.inode_size)).filter(|size| *size >= WEIGHTS_BYTES_MIN)?;
+    let size: u64 = member(inode, setting!(offsets.inode_size))?;
+    if size < WEIGHTS_BYTES_MIN {
+        return None;
+    }
+
+    // The id is derived from the inode, because Linux 5.10 lacks an atomic increment that returns its value.
     let key = identity(inode)?;
-    // Linux 5.10 has no atomic counter that returns its value.
     #[expect(clippy::cast_possible_truncation, reason = "the lower half tells the files of a model apart")]
-    let file = watched(inode).unwrap_or(key.number as u32 ^ key.device.rotate_left(7) | FOUND);
+    let new_id = (key.number as u32 ^ key.device.rotate_left(7)) | FOUND;
+    let file = watched(inode).unwrap_or(new_id);
+
     WATCHED.insert(key, file, 0).ok()?;
     send(&Record { length: size, ..Thread::current().record(file, KIND_WEIGHTS) });
     Some(file)

@@ -8,7 +8,7 @@ use ossc_common::KIND_READ;
 use crate::filter::{Thread, watched};
 use crate::kernel::{Address, file_of_descriptor, inode_of_file, position_of_file};
 use crate::maps::{Call, send};
-use crate::syscall::argument;
+use crate::syscall::{argument, int_argument};
 use crate::{paths, stall};
 
 /// Maximum number of buffers of a vectored read whose lengths are summed. Model loaders use only a few.
@@ -50,13 +50,15 @@ pub(crate) fn preadv_enter(ctx: TracePointContext) -> Option<()> {
 /// calls do not read a watched file.
 #[inline(always)]
 fn record(ctx: &TracePointContext, offset: u64, length: impl FnOnce() -> u64) -> Option<()> {
-    let thread = Thread::of_target()?;
-    let file: Address = file_of_descriptor(argument::<0>(ctx) & u64::from(u32::MAX))?;
+    let thread = Thread::current_target()?;
+    let file: Address = file_of_descriptor(int_argument::<0>(ctx))?;
     let inode = inode_of_file(file)?;
-    let mut record =
-        thread.record(watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?, KIND_READ);
+    let file_id = watched(inode).or_else(|| paths::watch_if_in_memory(file, inode))?;
+
+    let mut record = thread.record(file_id, KIND_READ);
     record.offset = if offset == AT_POSITION { position_of_file(file)? } else { offset };
     record.length = length();
+
     if record.length > 0 {
         let end = record.offset.wrapping_add(record.length);
         let began_ns = if stall::is_timed(inode) { record.at_ns } else { 0 };
@@ -73,6 +75,7 @@ fn total(list: u64, count: u64) -> u64 {
         if index as u64 >= count {
             break;
         }
+
         let address = (list as *const Buffer).wrapping_add(index);
         // SAFETY: the helper checks the address itself.
         match unsafe { bpf_probe_read_user(address) } {

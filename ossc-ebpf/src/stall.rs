@@ -28,10 +28,11 @@ pub(crate) fn remember(thread: Thread, call: Call) {
 }
 
 /// Ends the stall of the thread's mmap(2), if it is in one.
-pub(crate) fn mmap_over(thread: Thread, file: u32) {
+pub(crate) fn end_mmap(thread: Thread, file: u32) {
     if setting!(stalls) == 0 {
         return;
     }
+
     if let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) {
         // SAFETY: as in `remember`.
         let last = unsafe { &mut *last };
@@ -47,10 +48,12 @@ pub(crate) fn end(thread: Thread, file: u32, call: &mut Call) {
     if setting!(stalls) == 0 || call.began_ns == 0 {
         return;
     }
+
     let mut record = thread.record(file, KIND_STALL);
     record.length = now_ns().saturating_sub(call.began_ns);
     record.offset = call.begin;
     record.at_ns = call.began_ns;
+
     call.began_ns = 0;
     send(&record);
 }

@@ -20,6 +20,12 @@ pub(crate) fn argument<const N: usize>(ctx: &TracePointContext) -> u64 {
     unsafe { address.cast::<u64>().read() }
 }
 
+/// Returns argument `N` of the call if its type is `int`. The kernel ignores the upper half of such an argument.
+#[inline(always)]
+pub(crate) fn int_argument<const N: usize>(ctx: &TracePointContext) -> u64 {
+    argument::<N>(ctx) & u64::from(u32::MAX)
+}
+
 /// Returns the result of the call, or `None` if it failed. Valid only at a `sys_exit_` tracepoint.
 pub(crate) fn result(ctx: &TracePointContext) -> Option<u64> {
     let result = argument::<0>(ctx);

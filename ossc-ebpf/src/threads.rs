@@ -36,24 +36,36 @@ const FRAMES: usize = 12;
 /// TP_PROTO(bool preempt, struct task_struct *prev, struct task_struct *next, ...), include/trace/events/sched.h.
 #[raw_tracepoint]
 pub(crate) fn thread_switch(ctx: RawTracePointContext) -> Option<()> {
+    // The thread that leaves the CPU is still the current one.
     if let Some(activity) = current() {
-        report(ctx.arg(1), activity, state_after_switch(&ctx, activity).unwrap_or(STATE_ASLEEP));
+        let state = state_after_switch(&ctx, activity).unwrap_or(STATE_ASLEEP);
+        report(ctx.arg(1), activity, state);
     }
-    report(ctx.arg(2), activity_of(thread_of_task(ctx.arg(2))?)?, STATE_RUNNING)
+
+    let next: Address = ctx.arg(2);
+    let activity = activity_of(thread_of_task(next)?)?;
+    report(next, activity, STATE_RUNNING)
 }
 
 /// TP_PROTO(struct task_struct *p). The kernel also wakes threads that have not gone to sleep yet.
 #[raw_tracepoint]
 pub(crate) fn thread_wakeup(ctx: RawTracePointContext) -> Option<()> {
-    let activity = activity_of(thread_of_task(ctx.arg(0))?).filter(|it| it.state != STATE_RUNNING)?;
-    report(ctx.arg(0), activity, STATE_RUNNABLE)
+    let task: Address = ctx.arg(0);
+    let activity = activity_of(thread_of_task(task)?)?;
+    if activity.state == STATE_RUNNING {
+        return None;
+    }
+    report(task, activity, STATE_RUNNABLE)
 }
 
 /// TP_PROTO(struct task_struct *p), in the parent of a new thread or process.
 #[raw_tracepoint]
 pub(crate) fn thread_new(ctx: RawTracePointContext) -> Option<()> {
-    Thread::of_target()?;
-    report(ctx.arg(0), add(thread_of_task(ctx.arg(0))?)?, STATE_RUNNABLE)
+    Thread::current_target()?;
+
+    let task: Address = ctx.arg(0);
+    let activity = add(thread_of_task(task)?)?;
+    report(task, activity, STATE_RUNNABLE)
 }
 
 #[tracepoint]
@@ -84,7 +96,7 @@ pub(crate) fn flock_exit(ctx: TracePointContext) -> Option<()> {
 #[raw_tracepoint]
 pub(crate) fn socket_state(ctx: RawTracePointContext) -> Option<()> {
     if ctx.arg::<u32>(2) == TCP_LISTEN {
-        let mut record = Thread::of_target()?.record(NO_FILE, KIND_LISTEN);
+        let mut record = Thread::current_target()?.record(NO_FILE, KIND_LISTEN);
         record.address = member::<u16>(ctx.arg(0), SOCKET_PORT)?.into();
         send(&record);
     }
@@ -96,9 +108,11 @@ pub(crate) fn exec(old_tid: u32) -> Option<()> {
     let thread = Thread::current();
     if old_tid != thread.tid() && THREADS.remove(old_tid).is_ok() {
         let mut record = thread.record(NO_FILE, KIND_STATE);
-        (record.tid, record.address) = (old_tid, STATE_ENDED.into());
+        record.tid = old_tid;
+        record.address = STATE_ENDED.into();
         send(&record);
     }
+
     report(current_task(), current()?, STATE_RUNNING)
 }
 
@@ -108,9 +122,17 @@ pub(crate) fn current() -> Option<&'static mut Activity> {
     if setting!(starts) == 0 {
         return None;
     }
+
     let tid = Thread::current().tid();
-    // The idle threads of all processors have the id 0.
-    activity_of(tid).or_else(|| Thread::of_target().filter(|_| tid != 0).and_then(|_| add(tid)))
+    if let Some(activity) = activity_of(tid) {
+        return Some(activity);
+    }
+
+    // The idle threads of all CPUs share the id 0.
+    if Thread::current_target().is_none() || tid == 0 {
+        return None;
+    }
+    add(tid)
 }
 
 #[inline(always)]
@@ -128,21 +150,33 @@ fn add(tid: u32) -> Option<&'static mut Activity> {
 /// Returns the `STATE_` value of the thread that leaves the CPU.
 #[inline(always)]
 fn state_after_switch(ctx: &RawTracePointContext, activity: &Activity) -> Option<u32> {
-    let (task, iowait_bit) = (ctx.arg(1), setting!(offsets.task_iowait_bit));
-    let state: u32 = member(task, setting!(offsets.task_state))?;
-    Some(if ctx.arg::<u8>(0) != 0 || state == 0 {
+    let was_preempted = ctx.arg::<u8>(0) != 0;
+    let task: Address = ctx.arg(1);
+    let task_state: u32 = member(task, setting!(offsets.task_state))?;
+    let is_uninterruptible = task_state & TASK_UNINTERRUPTIBLE != 0;
+
+    let state = if was_preempted || task_state == 0 {
         STATE_RUNNABLE
-    } else if state & TASK_DEAD != 0 {
+    } else if task_state & TASK_DEAD != 0 {
         STATE_ENDED
-    } else if member::<u8>(task, iowait_bit / 8)? >> (iowait_bit % 8) & 1 != 0 {
+    } else if is_in_iowait(task)? {
         STATE_DISK
-    } else if activity.awaits_model != 0 || state & TASK_UNINTERRUPTIBLE != 0 && is_at_gate(ctx) {
+    } else if activity.awaits_model != 0 || (is_uninterruptible && is_at_gate(ctx)) {
         STATE_MODEL
-    } else if state & TASK_UNINTERRUPTIBLE != 0 {
+    } else if is_uninterruptible {
         STATE_BLOCKED
     } else {
         STATE_ASLEEP
-    })
+    };
+    Some(state)
+}
+
+/// Reads the bit field `in_iowait` of a `task_struct`.
+#[inline(always)]
+fn is_in_iowait(task: Address) -> Option<bool> {
+    let bit = setting!(offsets.task_iowait_bit);
+    let byte: u8 = member(task, bit / 8)?;
+    Some((byte >> (bit % 8)) & 1 != 0)
 }
 
 /// Whether the current thread waits for a fanotify permission. There is no tracepoint for that, so this searches
@@ -154,7 +188,9 @@ fn is_at_gate(ctx: &RawTracePointContext) -> bool {
     let bytes = size_of_val(&frames) as u32;
     // SAFETY: the buffer has this size.
     unsafe { bpf_get_stack(ctx.as_ptr(), frames.as_mut_ptr().cast(), bytes, 0) };
-    let (begin, length) = (setting!(gate_function), setting!(gate_function_bytes));
+
+    let begin = setting!(gate_function);
+    let length = setting!(gate_function_bytes);
     #[expect(clippy::cast_possible_truncation, reason = "the setting is the lower half of an address")]
     frames.iter().any(|frame| (*frame as u32).wrapping_sub(begin) < length)
 }
@@ -163,9 +199,14 @@ fn is_at_gate(ctx: &RawTracePointContext) -> bool {
 #[inline(always)]
 fn report(task: Address, activity: &mut Activity, state: u32) -> Option<()> {
     let mut record = Thread::current().record(NO_FILE, KIND_STATE);
-    (record.tgid, record.tid, record.address) = (process_of_task(task)?, thread_of_task(task)?, state.into());
+    record.tgid = process_of_task(task)?;
+    record.tid = thread_of_task(task)?;
+    record.address = state.into();
+
+    // The 16 bytes of the process name fill two fields.
     let leader = member(task, setting!(offsets.task_leader))?;
     [record.offset, record.length] = member(leader, setting!(offsets.task_name)).unwrap_or_default();
+
     activity.state = state;
     if state == STATE_ENDED {
         THREADS.remove(record.tid).ok();

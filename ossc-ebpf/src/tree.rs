@@ -15,13 +15,18 @@ use crate::memory;
 /// TP_PROTO(struct task_struct *parent, struct task_struct *child), include/trace/events/sched.h.
 #[raw_tracepoint]
 pub(crate) fn process_fork(ctx: RawTracePointContext) -> Option<()> {
-    let (parent, child): (Address, Address) = (ctx.arg(0), ctx.arg(1));
+    let parent: Address = ctx.arg(0);
+    let child: Address = ctx.arg(1);
+
+    // A new thread belongs to a process that is already known.
     let process = process_of_task(child)?;
     if thread_of_task(child)? != process {
         return None;
     }
+
     let parent = process_of_task(parent)?;
     memory::copy(parent, process);
+
     if !is_target(parent) {
         return None;
     }
@@ -37,10 +42,12 @@ pub(crate) fn process_fork(ctx: RawTracePointContext) -> Option<()> {
 pub(crate) fn process_exit(ctx: RawTracePointContext) -> Option<()> {
     let task: Address = ctx.arg(0);
     let process = process_of_task(task)?;
-    // The first thread may end before the others; the process is gone when the last one is.
+
+    // The main thread may exit first. The process is gone only when its last thread exits.
     if live_threads(task)? != 0 {
         return None;
     }
+
     memory::end(process);
     TARGETS.remove(process).ok()
 }

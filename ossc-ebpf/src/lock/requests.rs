@@ -37,10 +37,11 @@ fn lock_request(ctx: LsmContext) -> i32 {
     if request & !0xff != LOCK_REQUESTS {
         return 0;
     }
+
     let id: u64 = ctx.arg(2);
     let Some(lock) = LOCKS.get_ptr_mut(id) else { return 0 };
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
-    match carry_out(request, id, unsafe { &mut *lock }, ctx.arg(0)) {
+    match execute(request, id, unsafe { &mut *lock }, ctx.arg(0)) {
         Some(()) => -LOCK_DONE,
         None => -LOCK_FULL,
     }
@@ -54,14 +55,16 @@ fn is_loop_refused(request: u32, argument: u64) -> Option<bool> {
     } else {
         argument & u64::from(u32::MAX)
     };
+
     let inode = inode_of_file(file_of_descriptor(descriptor)?)?;
     Some(is_refused(&locked_file(inode)?, refused_now()))
 }
 
 /// Executes a request to the lock `id`. Returns `None` if it fails.
 #[inline(always)]
-fn carry_out(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> {
+fn execute(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> {
     let identity = identify(file);
+
     let when = match request {
         LOCK_ADD => REFUSE_ALL,
         LOCK_ADD_CLOSED => REFUSE_ALL | REFUSE_CLOSED,
@@ -89,6 +92,7 @@ fn carry_out(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()
         LOCK_DISABLE => return disable(id, *lock),
         _ => return None,
     };
+
     add(&identity, Claim { lock: id, when })
 }
 
@@ -98,12 +102,15 @@ fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
     // SAFETY: a torn read cannot happen on a u64.
     let known = unsafe { LOCK_GROUPS.get(address) }.copied().filter(|group| group.token != 0);
     let Group { token, locks } = known.unwrap_or(Group { token: id, locks: 0 });
+
     match LOCK_GROUPS.get_ptr_mut(address) {
         // SAFETY: the kernel keeps the memory of an entry while a program runs.
         Some(group) => unsafe { *group = Group { token, locks: locks + 1 } },
         None => LOCK_GROUPS.insert(address, Group { token, locks: 1 }, 0).ok()?,
     }
-    (lock.group, lock.token) = (address, token);
+
+    lock.group = address;
+    lock.token = token;
     Some(())
 }
 
@@ -111,6 +118,7 @@ fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
 #[inline(always)]
 fn disable(id: u64, lock: Lock) -> Option<()> {
     LOCKS.remove(id).ok()?;
+
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
     let group = LOCK_GROUPS.get_ptr_mut(lock.group).map(|group| unsafe { &mut *group });
     if let Some(group) = group.filter(|group| group.token == lock.token) {
@@ -127,10 +135,12 @@ fn disable(id: u64, lock: Lock) -> Option<()> {
 #[inline(always)]
 fn add(file: &LockedFile, claim: Claim) -> Option<()> {
     let Some([earlier, later]) = claims(file) else { return insert_file(file, claim) };
+
     if earlier.lock == claim.lock {
         earlier.when = claim.when;
         return Some(());
     }
+
     if later.lock != claim.lock && lock(earlier.lock).is_none() {
         *earlier = *later;
     }
@@ -142,12 +152,14 @@ fn add(file: &LockedFile, claim: Claim) -> Option<()> {
 #[inline(always)]
 fn release(file: &LockedFile, id: u64) {
     let Some([earlier, later]) = claims(file) else { return };
+
     if earlier.lock == id {
         earlier.lock = 0;
     }
     if later.lock == id {
         later.lock = 0;
     }
+
     if lock(earlier.lock).is_none() && lock(later.lock).is_none() {
         remove_file(file);
     }

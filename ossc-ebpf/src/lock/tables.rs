@@ -5,7 +5,7 @@
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    helpers::{bpf_get_current_pid_tgid, generated::bpf_get_current_task},
+    helpers::bpf_get_current_pid_tgid,
     macros::map,
     maps::{Array, HashMap},
 };
@@ -14,7 +14,7 @@ use ossc_common::{
     LOCKS_MAX, Lock, LockedFile, REFUSE_ALL, REFUSE_UNHELD,
 };
 
-use crate::kernel::{Address, member};
+use crate::kernel::{Address, current_task, member};
 use crate::maps::setting;
 
 /// State that all locks share, indexed by the `LOCK_` slot constants.
@@ -63,12 +63,14 @@ pub(super) fn refusals(file: &LockedFile, refused: u64, event_bits: u64) -> u64 
 #[inline(never)]
 fn refusals_of(id: u64, mut refused: u64, event_bits: u64) -> u64 {
     let Some(lock) = lock(id) else { return 0 };
+
     if !is_abandoned(&lock) {
         refused &= !REFUSE_ALL;
     }
     if event_bits != 0 && event_bits == lock.event_bits {
         refused &= !REFUSE_UNHELD;
     }
+
     if refused == 0 || is_exempt(id) { 0 } else { refused }
 }
 
@@ -132,9 +134,7 @@ fn process() -> u64 {
 /// The start time of the current process's main thread.
 #[inline(always)]
 fn process_start() -> Option<u64> {
-    // SAFETY: a helper without arguments.
-    let task = unsafe { bpf_get_current_task() } as Address;
-    let leader: Address = member(task, setting!(offsets.task_leader))?;
+    let leader: Address = member(current_task(), setting!(offsets.task_leader))?;
     member(leader, setting!(offsets.task_started))
 }
 

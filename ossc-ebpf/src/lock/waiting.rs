@@ -5,7 +5,7 @@
 //! search the file for holes, as cp(1) does, and would copy only zeros.
 
 use aya_ebpf::{
-    helpers::generated::{bpf_get_current_task, bpf_send_signal, bpf_send_signal_thread},
+    helpers::generated::{bpf_send_signal, bpf_send_signal_thread},
     macros::{fentry, raw_tracepoint},
     programs::{FEntryContext, RawTracePointContext},
 };
@@ -15,7 +15,8 @@ use ossc_common::{REFUSE_ALL, REFUSE_UNHELD};
 use super::{is_refused, refused_now};
 use crate::holes::SEEKS;
 use crate::kernel::{
-    Address, file_of_descriptor, file_of_request, inode_of_file, inode_of_mapping, locked_file, member,
+    Address, current_task, file_of_descriptor, file_of_request, inode_of_file, inode_of_mapping, locked_file,
+    member,
 };
 use crate::maps::setting;
 
@@ -52,12 +53,14 @@ fn lock_mapping(ctx: FEntryContext) {
 #[fentry]
 fn lock_seek(ctx: FEntryContext) {
     let registers: Address = ctx.arg(0);
-    // While the file is loaded, its holes are bytes to come.
+
+    // While the file is loading, its holes are bytes that have not arrived yet.
     end_reader(REFUSE_ALL | REFUSE_UNHELD, || {
         let whence: u64 = member(registers, setting!(offsets.third_argument))?;
         if !SEEKS.contains(&(whence & u64::from(u32::MAX))) {
             return None;
         }
+
         let descriptor: u64 = member(registers, setting!(offsets.first_argument))?;
         inode_of_file(file_of_descriptor(descriptor & u64::from(u32::MAX))?)
     });
@@ -68,7 +71,7 @@ fn lock_seek(ctx: FEntryContext) {
 fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
     let refused = refused_now() & refused;
     if refused != 0 && inode().and_then(locked_file).is_some_and(|file| is_refused(&file, refused)) {
-        // SAFETY: a helper without pointers.
+        // SAFETY: the helpers take no pointers.
         unsafe {
             // The thread runs no further instruction.
             if ends_by_sigbus().unwrap_or(false) {
@@ -83,10 +86,11 @@ fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
 /// Whether SIGBUS kills the current thread immediately. The thread may block the signal, as the workers of io_uring
 /// do, or handle it and return, as all Rust programs do.
 fn ends_by_sigbus() -> Option<bool> {
-    // SAFETY: a helper without arguments.
-    let task = unsafe { bpf_get_current_task() } as Address;
+    let task = current_task();
     let blocked: u64 = member(task, setting!(offsets.task_blocked))?;
     let handlers: Address = member(task, setting!(offsets.task_handlers))?;
     let handler: u64 = member(handlers, setting!(offsets.sigbus_handler))?;
-    Some(blocked & 1 << (SIGBUS - 1) == 0 && handler == SIG_DFL)
+
+    let is_blocked = blocked & (1 << (SIGBUS - 1)) != 0;
+    Some(!is_blocked && handler == SIG_DFL)
 }
