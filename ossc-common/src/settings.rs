@@ -132,10 +132,7 @@ const _: () = assert!(size_of::<Offsets>() == 47 * 4);
 const _: () = assert!(size_of::<Settings>() == 8 * 4 + size_of::<Offsets>());
 
 #[cfg(feature = "user")]
-#[expect(
-    unsafe_code,
-    reason = "aya requires this marker trait for globals, and for keys and values of maps"
-)]
+#[expect(unsafe_code, reason = "aya requires this marker trait for globals, and for keys and values of maps")]
 mod pod {
     // SAFETY: repr(C), only integers, no padding (asserted above), Copy and 'static.
     unsafe impl aya::Pod for super::Settings {}

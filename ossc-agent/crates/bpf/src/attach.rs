@@ -58,7 +58,7 @@ enum AttachPoint {
     Raw(&'static str),
 }
 
-const NO_TRACEFS: &str = "tracefs is not mounted; run `mount -t tracefs tracefs /sys/kernel/tracing`";
+const NO_TRACEFS: &str = "tracefs is not mounted; hint: run `mount -t tracefs tracefs /sys/kernel/tracing`";
 
 // What the agent misses if a probe cannot be attached.
 const MISSES_EVERYTHING: &str = "everything that the probes observe";

@@ -16,16 +16,18 @@ use ossc_common::{TARGETS_MAX, WATCHED_MAX};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The kernel rejects all eBPF programs of this process.
-    #[error("cannot load the eBPF programs; they need Linux 5.8 and CAP_BPF with CAP_PERFMON, or root")]
+    #[error(
+        "cannot load the eBPF programs; hint: they need Linux 5.8 or newer, and root or CAP_BPF with CAP_PERFMON"
+    )]
     Load(#[source] EbpfError),
     /// eBPF programs may not read kernel memory.
     #[error(
         "the kernel is locked down for confidentiality, which forbids eBPF programs to read its memory \
-         (kernel_lockdown(7)); boot with lockdown=integrity to observe readers"
+         (kernel_lockdown(7)); hint: boot with lockdown=integrity to observe readers"
     )]
     LockedDown,
     /// The compiled eBPF object and this agent do not match.
-    #[error("the eBPF object has no usable map {name}: it does not match the agent; build both again")]
+    #[error("cannot use the eBPF map {name}: the eBPF object does not match the agent; hint: rebuild both")]
     Map {
         /// Name of the map.
         name: &'static str,
@@ -33,7 +35,7 @@ pub enum Error {
         source: Option<MapError>,
     },
     /// The cgroup cannot be opened.
-    #[error("cannot open cgroup {}; name an existing directory of the cgroup v2 tree, such as the slice of a service that starts later", path.display())]
+    #[error("cannot open cgroup {}; hint: name an existing directory of the cgroup v2 tree, such as the slice of a service that starts later", path.display())]
     NoCgroup {
         /// As configured.
         path: PathBuf,
@@ -41,7 +43,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The directory is not in the cgroup v2 tree.
-    #[error("cannot trace cgroup {}; name a directory of the cgroup v2 tree", path.display())]
+    #[error("cannot trace cgroup {}; hint: name a directory of the cgroup v2 tree", path.display())]
     Cgroup {
         /// As configured.
         path: PathBuf,
@@ -49,9 +51,7 @@ pub enum Error {
         source: MapError,
     },
     /// More cgroups than the programs support.
-    #[error(
-        "{given} cgroups are named as targets, but at most {max} are possible; name a common parent instead"
-    )]
+    #[error("cannot trace {given} cgroups: the limit is {max}; hint: name a common parent instead")]
     TooManyCgroups {
         /// How many were configured.
         given: usize,
@@ -59,7 +59,9 @@ pub enum Error {
         max: u32,
     },
     /// The process cannot be a target.
-    #[error("cannot trace process {pid}; check that it runs, and that this is its process id on the host")]
+    #[error(
+        "cannot trace process {pid}; hint: check that it is running, and that this is its process id on the host"
+    )]
     Process {
         /// The process.
         pid: u32,
@@ -69,7 +71,7 @@ pub enum Error {
     /// eBPF programs see other process ids than this agent.
     #[error(
         "cannot trace process {pid}: the agent runs in its own pid namespace, and eBPF programs see the process ids \
-         of the host; run the agent in the host's pid namespace (hostPID, --pid=host), or name a cgroup"
+         of the host; hint: run the agent in the host's pid namespace (hostPID, --pid=host), or name a cgroup"
     )]
     PidNamespace {
         /// The process.
@@ -77,7 +79,7 @@ pub enum Error {
     },
     /// The map of target processes is full.
     #[error(
-        "cannot trace process {pid}: at most {TARGETS_MAX} processes can be traced; name a cgroup instead"
+        "cannot trace process {pid}: at most {TARGETS_MAX} processes can be traced; hint: name a cgroup instead"
     )]
     TargetsFull {
         /// The process.
@@ -126,7 +128,8 @@ mod tests {
         let io_error = io::Error::other("out of locked memory");
         let error = Error::Load(MapError::CreateError { name: "TARGETS".to_owned(), io_error }.into());
         let chain = error_chain(&error);
-        let (_, causes) = chain.split_once("or root: ").unwrap();
+        let (problem, _) = chain.split_once("; hint: ").unwrap();
+        let (_, causes) = problem.split_once("the eBPF programs: ").unwrap();
         assert_eq!(causes, "map error: failed to create map `TARGETS`: out of locked memory");
     }
 }

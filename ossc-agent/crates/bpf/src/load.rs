@@ -51,7 +51,7 @@ pub(super) fn load(
     let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
     if gate.is_none() {
         let why =
-            "/proc/kallsyms shows no address of it; that needs root, and kernel.kptr_restrict below 2".into();
+            "/proc/kallsyms hides its address; hint: run as root, with kernel.kptr_restrict below 2".into();
         summary.add_missing(
             GATE_FUNCTION,
             why,
@@ -161,7 +161,8 @@ fn check_pid_namespace(summary: &mut ProbeSummary) {
     if !procfs::is_initial_pid_namespace() {
         summary.add_missing(
             "process ids",
-            "the agent runs in its own pid namespace; run it in the host's (hostPID, --pid=host)".into(),
+            "the agent runs in its own pid namespace; hint: run it in the host's (hostPID, --pid=host)"
+                .into(),
             "which processes are targets, if they are named by process id",
         );
     }

@@ -53,7 +53,7 @@ fn a_lock_leaves_other_subvolumes_alone() -> anyhow::Result<()> {
     let abandoned = model.abandon(&site.agent());
     if !Kernel::running()?.describes_modules() {
         let error = abandoned.err().context("btrfs has a lock")?;
-        ensure!(error.to_string().contains("does not describe btrfs"), "{error:#}");
+        ensure!(error.to_string().contains("lacks type information for btrfs"), "{error:#}");
         return Ok(());
     }
     abandoned?;

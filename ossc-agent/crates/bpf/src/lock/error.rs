@@ -11,21 +11,21 @@ use aya::maps::MapError;
 pub enum LockError {
     /// There is no bpf file system.
     #[error(
-        "no bpf file system is mounted at /sys/fs/bpf; run `mount -t bpf bpf /sys/fs/bpf`, or give the container the node's"
+        "no bpf file system is mounted at /sys/fs/bpf; hint: run `mount -t bpf bpf /sys/fs/bpf`, or mount the node's /sys/fs/bpf into the container"
     )]
     NoFileSystem,
     /// The kernel's BTF is missing or incomplete.
-    #[error("the kernel has no type information for eBPF programs (CONFIG_DEBUG_INFO_BTF): {0}")]
+    #[error("cannot read the kernel's type information: {0}; hint: use a kernel with CONFIG_DEBUG_INFO_BTF")]
     NoBtf(String),
     /// The lock would also refuse files of other subvolumes.
     #[error(
-        "the kernel does not describe btrfs, so the lock cannot tell subvolumes apart; use a kernel with \
-         CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system: {0}"
+        "the kernel lacks type information for btrfs, so the lock cannot tell subvolumes apart: {0}; hint: use a \
+         kernel with CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system"
     )]
     NoSubvolumes(String),
     /// The kernel cannot attach programs to its functions (`ENOTSUPP`).
     #[error(
-        "the kernel cannot run eBPF programs at its functions (error 524); on 64-bit Arm, that takes Linux 6.4 or newer, \
+        "the kernel cannot run eBPF programs at its functions (error 524); hint: on 64-bit Arm, use Linux 6.4 or newer, \
          with CONFIG_DYNAMIC_FTRACE_WITH_DIRECT_CALLS"
     )]
     NoTrampolines,
@@ -35,10 +35,10 @@ pub enum LockError {
     )]
     LockedDown,
     /// The kernel refuses eBPF altogether.
-    #[error("the kernel refuses eBPF maps; they need CAP_BPF and CAP_PERFMON, or root")]
+    #[error("the kernel refuses eBPF maps; hint: they need root, or CAP_BPF and CAP_PERFMON")]
     Maps(#[source] EbpfError),
     /// The compiled eBPF object and this agent do not match.
-    #[error("the eBPF object is not usable: {0}; build it again")]
+    #[error("cannot use the eBPF object: {0}; hint: rebuild it")]
     Object(String),
     /// The kernel refuses a program.
     #[error("the kernel refuses the program {program}{}", explanation(log))]
@@ -54,7 +54,7 @@ pub enum LockError {
     #[error("cannot use the maps of the lock")]
     State(#[from] MapError),
     /// The programs of another lock cannot be shared.
-    #[error("the programs of {} take no further lock", .0.display())]
+    #[error("cannot add another lock to the programs of {}", .0.display())]
     NotShared(PathBuf),
     /// The locks of the machine cannot be examined.
     #[error("cannot examine the locks in /sys/fs/bpf")]
@@ -67,7 +67,7 @@ pub enum LockError {
     ModelDir(#[source] io::Error),
     /// The lock's directory cannot be created.
     #[error(
-        "cannot create a directory in /sys/fs/bpf; make it writable, and run a container without AppArmor's default profile"
+        "cannot create a directory in /sys/fs/bpf; hint: make it writable, and run a container without AppArmor's default profile"
     )]
     Create(#[source] io::Error),
     /// The programs cannot be pinned.
@@ -79,13 +79,13 @@ pub enum LockError {
         source: io::Error,
     },
     /// The programs do not answer.
-    #[error("the lock does not accept a file; it was removed, or is full")]
+    #[error("cannot add a file to the lock, which was removed or is full")]
     Request(#[source] io::Error),
     /// Reads of some descriptors would send no permission event.
     #[error("the kernel does not show which descriptors send events")]
     Indistinguishable,
     /// The lock cannot be removed.
-    #[error("cannot remove the lock {}; run `ossc-agent hide` as root with a writable /sys/fs/bpf, or reads of its files may fail", path.display())]
+    #[error("cannot remove the lock {}, so reads of its files may fail; hint: run `ossc-agent hide` as root with a writable /sys/fs/bpf", path.display())]
     Remove {
         /// Where.
         path: PathBuf,
