@@ -112,7 +112,7 @@ class SharedCluster(ClusterTest):
         installed.upgrade(volumes={"directories": [root]})
         installed.wait()
         reader.start(volume(f"{root}/model", secret="")).expect(model)
-        causes = {"link": "leads out", "folder": "leads out", "closed": "user 65534", "../ossc": "volumes.directories"}
+        causes = {"link": "points outside", "folder": "points outside", "closed": "user 65534", "../ossc": "volumes.directories"}
         pods = {reader.start(volume(f"{root}/{name}", secret="")): cause for name, cause in causes.items()}
         for pod, cause in pods.items():
             self.report(pod.expect_refusal(cause))

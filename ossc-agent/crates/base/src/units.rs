@@ -34,7 +34,7 @@ pub fn millis(duration: Duration) -> u64 {
 
 /// Why a text is not a count of bytes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not a size: give bytes or a number with K, M, G or T (powers of 1024)")]
+#[error("'{0}' is not a size; hint: use bytes, or a number with K, M, G or T (powers of 1024)")]
 pub struct ParseByteSizeError(String);
 
 impl FromStr for ByteSize {

@@ -104,7 +104,8 @@ impl ModelCopy {
                 event = "disk_copy_damaged",
                 name = copy.file.name(),
                 %damage,
-                "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the source"
+                "a file's copy on the disk is damaged or unreadable; fetching the rest of the file from \
+                 the source"
             ),
         }
         copy.file.invalidate();
@@ -206,7 +207,8 @@ impl Fetcher {
                     tracing::warn!(
                         event = "copied_block_failed",
                         %error,
-                        "cannot write a block from the copy on the disk; the rest of the model comes from the source"
+                        "cannot write a block from the copy on the disk; fetching the rest of the model \
+                         from the source"
                     );
                 }
             };

@@ -15,7 +15,7 @@ use ossc_origin::{Error as OriginError, ServiceError};
 
 /// A worker thread could not be started.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot start fetch thread {number}; check the limits on threads and open files")]
+#[error("cannot start fetch thread {number}; hint: check the limits on threads and open files")]
 pub struct StartError {
     pub(super) number: u32,
     pub(super) source: io::Error,
@@ -33,7 +33,7 @@ pub(super) enum RequestError {
     /// The body ends before its range, although the response promised the whole range.
     #[error("the response body ended at byte {at} of the object, {missing} bytes too early")]
     ShortBody { at: u64, missing: u64 },
-    #[error("the file has lost bytes, because another program has shortened it")]
+    #[error("the file has lost bytes, because another program truncated it")]
     LostBytes,
     /// `silent` means that the request's NIC receives nothing.
     #[error("the request stalled: the source or its name server does not answer")]
@@ -91,24 +91,25 @@ pub struct FetchError(Arc<Cause>);
 pub(super) enum Cause {
     #[error(transparent)]
     Changed(RequestError),
-    #[error("cannot fetch bytes {range} of '{key}'; a new read tries again")]
+    #[error("cannot fetch bytes {range} of '{key}' (a new read retries)")]
     Origin { key: String, range: ByteRange, source: RequestError },
     #[error(
-        "readers of '{key}' have waited {seconds} s (--reader-timeout) for bytes that do not arrive; a new read \
-         tries again"
+        "readers of '{key}' timed out after {seconds} s (--reader-timeout) waiting for data (a new read \
+         retries)"
     )]
     Timeout { key: String, seconds: u64, source: LastFailure },
     #[error(
-        "cannot write bytes {range} of '{key}' to its file; free space on the disk or repair it, then read \
-         again"
+        "cannot write bytes {range} of '{key}' to its file; \
+         hint: free space on the disk or repair it, then read again"
     )]
     Write { key: String, range: ByteRange, source: ossc_modeldir::Error },
     #[error(
-        "'{key}' has {} {found} instead of {expected}, also after fetching it again; the source is damaged, or a proxy changes bytes",
+        "'{key}' has {} {found} instead of {expected}, even after fetching it again; the source is \
+         damaged, or a proxy changes bytes",
         found.algorithm()
     )]
     Checksum { key: String, expected: Digest, found: Digest },
-    #[error("cannot complete '{key}', although all its bytes are there; start again")]
+    #[error("cannot complete '{key}', although all its bytes have arrived; hint: start again")]
     Finalize { key: String, source: BoxError },
     #[error("there is no file number {}", .0.0)]
     UnknownFile(FileId),
@@ -194,7 +195,7 @@ impl LastFailure {
 
 impl Default for LastFailure {
     fn default() -> Self {
-        Self { cause: "nothing arrives".to_owned(), refused_at: None, answer: None }
+        Self { cause: "no data is arriving".to_owned(), refused_at: None, answer: None }
     }
 }
 
@@ -213,6 +214,7 @@ mod tests {
                     target: target(),
                     expected: "a".into(),
                     found: "b".into(),
+                    cause: "",
                     advice: "",
                 },
                 RetryAction::GiveUpFile,

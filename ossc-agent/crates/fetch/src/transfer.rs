@@ -764,7 +764,7 @@ struct FileSink<'a> {
 impl FileSink<'_> {
     fn fail(&mut self, error: FileError) -> io::Error {
         self.error = Some(error);
-        io::Error::other("the file does not take the bytes")
+        io::Error::other("cannot write the bytes to the file")
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
                 errno = %FetchError::ERRNO,
                 cause = failure.error_chain(),
                 readers = readers.len(),
-                "readers have waited too long for bytes that do not arrive, and get an error"
+                "readers timed out waiting for data, and get an error"
             );
 
             for reader in readers {
@@ -87,7 +87,7 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
             cause = shared.last_failure.with(|last| last.cause.clone()),
             readers,
             ?reader_timeout,
-            "requests have failed for {} s and are sent again; readers wait up to the reader timeout",
+            "requests have been failing for {} s; retrying while readers wait up to the reader timeout",
             REPORT_AFTER.as_secs()
         );
     } else {

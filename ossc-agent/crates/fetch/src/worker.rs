@@ -464,7 +464,7 @@ impl<C: Connection + 'static> Worker<C> {
             range = %transfer.failed_range(),
             from = self.nic,
             to = nic,
-            "the request continues through a NIC that is faster, or that is tried again"
+            "moving the request to a NIC that is faster, or that is being retried"
         );
         self.connect(nic);
         self.shared.queue.count_retry(false);
@@ -504,7 +504,7 @@ impl<C: Connection + 'static> Worker<C> {
         tracing::warn!(
             event = "ranges_ignored",
             object = file.object().key,
-            "the server ignores the header Range; fetching the file in order, over one connection"
+            "the server ignores the Range header; fetching the file in order, over one connection"
         );
         *transfer = Transfer::new(shared, file, Extent { file: file.id(), blocks }, None);
         transfer.choose_chunk_size(self.request_sizer.is_fast());

@@ -65,7 +65,7 @@ impl WorkerThreads {
                     tracing::error!(
                         event = "fetch_thread_panicked",
                         %error,
-                        "a fetch thread panicked; start again to fetch its blocks"
+                        "a fetch thread panicked; hint: start again to fetch its blocks"
                     );
                 }
             };
@@ -99,7 +99,7 @@ impl WorkerThreads {
             if handle.join().is_err() {
                 tracing::error!(
                     event = "fetch_thread_panicked",
-                    "a fetch thread panicked during the load; please report this bug"
+                    "a fetch thread panicked during the load; hint: please report this bug"
                 );
             }
         }
@@ -180,7 +180,7 @@ async fn supervise<C: Connection + 'static>(
                 Err(error) => tracing::error!(
                     event = "connection_panicked",
                     %error,
-                    "the task of a connection panicked; start again to fetch its blocks"
+                    "a connection's task panicked; hint: start again to fetch its blocks"
                 ),
             },
         }

@@ -232,12 +232,16 @@ fn with_tls_advice(error: io::Error) -> io::Error {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let advice = match tls_error {
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "the server does not use TLS; if it is an http server, write http:// before its name in the endpoint"
+            "the server does not use TLS; hint: if it is an http server, write http:// before its name in \
+             the endpoint"
                 .to_owned()
         }
-        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) => {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::Other(_),
+        )) => {
             format!(
-                "{error}; to trust the server, give its certificate or that of its authority with --ca-file"
+                "{error}; hint: to trust the server, pass its certificate or its CA's certificate with \
+                 --ca-file"
             )
         }
         _ => return error,

@@ -337,6 +337,7 @@ fn missing_response(error: hyper::Error) -> io::Error {
         return io::Error::new(io::ErrorKind::ConnectionAborted, error);
     }
     io::Error::other(
-        "the answer is not HTTP; if the server uses TLS, write https:// before its name in the endpoint",
+        "the response is not HTTP; hint: if the server uses TLS, write https:// before its name in the \
+         endpoint",
     )
 }

@@ -134,10 +134,10 @@ impl fmt::Debug for Proxy {
 /// What to do about an error status from the proxy, with the separator in front.
 pub fn advice(status: u16) -> &'static str {
     match status {
-        407 => "; check user and password in the origin proxy's address",
-        403 => "; the proxy forbids this host or port: allow it in the proxy's rules",
+        407 => "; hint: check the user and password in the origin proxy's address",
+        403 => "; hint: the proxy forbids this host or port: allow it in the proxy's rules",
         502..=504 => {
-            "; the proxy cannot reach the store: check the endpoint, and the proxy's own network access"
+            "; hint: the proxy cannot reach the store: check the endpoint, and the proxy's own network access"
         }
         _ => "",
     }

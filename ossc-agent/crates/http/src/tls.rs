@@ -33,8 +33,8 @@ pub enum TlsError {
     #[error("cannot read certificates from the CA file {}", path.display())]
     CaFile { path: PathBuf, source: io::Error },
     #[error(
-        "no trusted root certificates on this machine: install the ca-certificates package, set --ca-file, \
-         or use an http:// endpoint"
+        "no trusted root certificates on this machine; \
+         hint: install the ca-certificates package, set --ca-file, or use an http:// endpoint"
     )]
     NoRoots,
     #[error("cannot set up TLS")]

@@ -203,7 +203,7 @@ impl Records {
 
             let received = match recv(socket.as_raw_fd(), free, MsgFlags::MSG_DONTWAIT) {
                 Ok(0) if room.filled().is_empty() => {
-                    let reason = "the other end closed the connection without a close_notify of TLS";
+                    let reason = "the other end closed the connection without sending a TLS close_notify";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
                 }
                 Ok(0) | Err(Errno::EAGAIN) if !room.filled().is_empty() => return Ok(()),

@@ -42,7 +42,8 @@ pub enum Error {
     },
     /// Another user could have written the file, or it does not belong here.
     #[error(
-        "cannot use the learned order {}: {problem}; remove the file, or make this user its owner with mode 0600",
+        "cannot use the learned order {}: {problem}; \
+         hint: remove the file, or make this user its owner with mode 0600",
         path.display()
     )]
     Untrusted {
@@ -52,7 +53,7 @@ pub enum Error {
         problem: &'static str,
     },
     /// The file does not parse.
-    #[error("cannot use the learned order {}; `ossc-agent order forget` removes it", path.display())]
+    #[error("cannot use the learned order {}; hint: remove it with `ossc-agent order forget`", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

@@ -90,7 +90,7 @@ impl StartRecord {
         let are_valid = |steps: &[StartStep]| steps.len() <= max_steps && steps.iter().all(is_valid_step);
         if record.format != FORMAT || !are_valid(&record.steps) || !are_valid(&record.earlier) {
             return Err(PlanFileError::Invalid(
-                "it has another format than ossc-start-1, too many steps, or a relative or long path",
+                "its format is not ossc-start-1, or it has too many steps, or a relative or overlong path",
             ));
         }
 

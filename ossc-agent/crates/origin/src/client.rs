@@ -223,8 +223,8 @@ impl Client {
             tracing::warn!(
                 event = "archived_objects_found",
                 objects = summarize_names(&keys, keys.len()),
-                "archived objects cannot be read: restore them, or allow real-time access of archived objects for the \
-                 bucket"
+                "archived objects cannot be read; \
+                 hint: restore them, or enable real-time access to archived objects for the bucket"
             );
         }
         Ok(listing)
@@ -269,7 +269,7 @@ impl Client {
 
         let url = |object| source_of(&self.sources, object).map(|found| found.source.url(&object.key));
         let reason = format!(
-            "{} would be the same file of the model: remove one of them, or leave out both with --exclude",
+            "{} would be the same file of the model; hint: remove one of them, or skip both with --exclude",
             url(other)?
         );
         Err(Error::Listing { target: url(one)?, reason })

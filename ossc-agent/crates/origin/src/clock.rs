@@ -48,8 +48,8 @@ impl ServerClock {
         tracing::warn!(
             event = "clock_skew_corrected",
             offset_seconds = seconds,
-            "this machine's clock differs from that of the server; signing requests with its time. Correct the clock, \
-             for example with NTP"
+            "this machine's clock differs from the server's; signing requests with the server's time; \
+             hint: correct the clock, for example with NTP"
         );
         true
     }

@@ -356,7 +356,8 @@ impl Connection {
                 error.retry_after = None;
             }
             if is_in_storage && error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
-                let advice = "the hub may send a file of this size only through Xet: unset HF_HUB_DISABLE_XET, and use no mirror";
+                let advice = "the hub may serve a file of this size only through Xet: unset HF_HUB_DISABLE_XET, and \
+                     do not use a mirror";
                 error.wrong_settings.push(advice.to_owned());
             } else if error.is_refused_address() {
                 session.routes.of(&object.key).forget(&route);
@@ -421,7 +422,7 @@ impl Connection {
                         event = "idle_connection_closed",
                         %error,
                         object = target,
-                        "the server had closed the kept-alive connection; connecting again"
+                        "the server closed the keep-alive connection; reconnecting"
                     );
                 }
                 Err(error) => return Err(observed.fail(error)),
@@ -456,7 +457,7 @@ impl Get<'_> {
 
         let length = if head.is_whole() { object.size } else { range.len() };
         if !head.is_chunked() && stream.received.len() as u64 > length {
-            return Err(Error::protocol(target, "the response has more bytes than the range"));
+            return Err(Error::protocol(target, "the response is longer than the requested range"));
         }
         if length == range.len() {
             return Ok(());

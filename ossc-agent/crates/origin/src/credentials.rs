@@ -72,7 +72,7 @@ impl Credentials {
         if printable(&self.access_key_id) && secrets.all(printable) {
             Ok(())
         } else {
-            Err("the access key id, secret or token is empty or has spaces or control characters")
+            Err("the access key id, secret or token is empty or contains spaces or control characters")
         }
     }
 }

@@ -53,16 +53,16 @@ pub enum Error {
     Protocol { target: String, reason: String },
     /// The store sends this object only as a whole, and unpacked.
     #[error(
-        "{target}: the object has Content-Encoding: gzip, so the store unpacks it and sends no ranges of it; upload it \
-         without compression"
+        "{target}: the object has Content-Encoding: gzip, so the store unpacks it and does not serve \
+         ranges of it; hint: upload it without compression"
     )]
     Unpacked { target: String },
     /// The server sends the whole object instead of a range.
-    #[error("{target}: the server ignores the header Range")]
+    #[error("{target}: the server ignores the Range header")]
     NoRanges { target: String },
     /// The object is not the version that was listed.
-    #[error("{target}: {advice} (expected ETag {expected}, found {found})")]
-    Changed { target: String, expected: String, found: String, advice: &'static str },
+    #[error("{target}: {cause} (expected ETag {expected}, found {found}){advice}")]
+    Changed { target: String, expected: String, found: String, cause: &'static str, advice: &'static str },
     /// A range that is empty or extends beyond the object.
     #[error("{target}: range {start}..{end} is not inside the object of {size} bytes")]
     Range { target: String, start: u64, end: u64, size: u64 },
@@ -71,12 +71,12 @@ pub enum Error {
     Listing { target: String, reason: String },
     /// A manifest, a page of a listing or another document is larger than the client accepts.
     #[error(
-        "{target}: the response exceeds the limit of {limit} for a manifest or a page of a listing; check the URL and the \
-         endpoint, or publish the model in fewer files"
+        "{target}: the response exceeds the limit of {limit} for a manifest or a page of a listing; \
+         hint: check the URL and the endpoint, or publish the model in fewer files"
     )]
     ResponseTooLarge { target: String, limit: ByteSize },
     /// The URL of the model matches no object.
-    #[error("{target} matches no object: {}", hint(target))]
+    #[error("{target} matches no object; hint: {}", hint(target))]
     NoObject { target: String },
 }
 
@@ -111,16 +111,18 @@ impl Error {
 
     /// Builds the error for a response with another ETag. `looks_same` means that size and time match the listing.
     pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
-        let advice = if looks_same {
-            "its size and time are unchanged, so the store or a cache in front of it sends other ETags than it lists, unless it was \
-             replaced during the load within a second; set --endpoint to the store itself"
+        let (cause, advice) = if looks_same {
+            let cause = "its size and time are unchanged, so the store or a cache in front of it sends other ETags \
+                         than it lists, unless it was replaced during the load within a second";
+            (cause, "; hint: set --endpoint to the store itself")
         } else {
-            "replaced during the load"
+            ("replaced during the load", "")
         };
         Self::Changed {
             target: target.to_owned(),
             expected: expected.to_string(),
             found: found.to_string(),
+            cause,
             advice,
         }
     }
@@ -197,7 +199,7 @@ impl Error {
 /// Advice about frequent mistakes in a path that matches nothing.
 fn hint(target: &str) -> &'static str {
     if target.starts_with("file:") {
-        "the folder is empty; check that the share is mounted"
+        "the folder is empty, so check that the share is mounted"
     } else if target.ends_with('*') {
         "check bucket and prefix; write only the folder, and select files with --include"
     } else if target.contains('%') {
@@ -245,7 +247,11 @@ impl CredentialsError {
 
     /// Adds advice to a permanent failure.
     pub(crate) fn with_advice(self, advice: &str) -> Self {
-        if self.is_retryable() { self } else { Self { reason: format!("{}; {advice}", self.reason), ..self } }
+        if self.is_retryable() {
+            self
+        } else {
+            Self { reason: format!("{}; hint: {advice}", self.reason), ..self }
+        }
     }
 
     /// Whether a retry may help.

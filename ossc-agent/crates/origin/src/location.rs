@@ -72,10 +72,8 @@ impl<'a> WebAddress<'a> {
     /// latest.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
         if self.parameter("versionId")?.or(self.parameter("snapshot")?).is_some() {
-            return Err(
-                "only the latest version of an object can be loaded: remove the version from the URL, or copy that \
-                        version to another key",
-            );
+            return Err("only the latest version of an object can be loaded; \
+                 hint: remove the version from the URL, or copy that version to another key");
         }
         decode(self.path)
     }

@@ -53,7 +53,7 @@ pub(crate) type Row = (&'static str, Reaction, &'static str);
 
 /// Codes with the same meaning in all stores.
 const COMMON: &[Row] = &[
-    ("NoSuchKey", Reaction::ByStatus, "the object does not exist (any more)"),
+    ("NoSuchKey", Reaction::ByStatus, "the object does not exist, or was deleted"),
     ("InvalidObjectState", Reaction::ByStatus, "the object is archived: restore it first"),
     ("PreconditionFailed", Reaction::ByStatus, "the object was replaced during the load: load again"),
     ("RequestTimeTooSkewed", Reaction::SetClock, ""),

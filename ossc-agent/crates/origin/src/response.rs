@@ -237,8 +237,9 @@ fn warn_of_bandwidth_limit(delay_ms: &str) {
         tracing::warn!(
             event = "store_bandwidth_limited",
             delay_ms,
-            "OSS delays responses, because the account has reached its bandwidth limit, 5 or 10 Gbit/s in most regions; let the nodes \
-             share blocks (--peers), use an OSS accelerator, or ask Alibaba Cloud for a higher limit"
+            "OSS delays responses, because the account has reached its bandwidth limit, 5 or 10 Gbit/s in \
+             most regions; hint: let the nodes share blocks (--peers), use an OSS accelerator, or ask \
+             Alibaba Cloud for a higher limit"
         );
     });
 }

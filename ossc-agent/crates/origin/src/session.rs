@@ -222,7 +222,8 @@ impl Session {
             tracing::warn!(
                 event = "hub_limit_reached",
                 wait_ms = millis(wait),
-                "the server limits the number of requests; waiting as long as it asks for. With a token it allows more"
+                "the server is rate limiting requests; waiting as long as it asks; \
+                 hint: with a token, the server allows more requests"
             );
         }
         *until = (*until).max(Some(now + wait));
@@ -270,7 +271,7 @@ impl Session {
                 event = "control_request_failed",
                 error = error_chain(&error),
                 wait_ms = millis(wait),
-                "a listing or metadata request failed; trying again"
+                "a listing or metadata request failed; retrying"
             );
             tokio::time::sleep(wait).await;
             // A later attempt may recover again: one server with a wrong clock must not fail all attempts that follow.

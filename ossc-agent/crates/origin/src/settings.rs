@@ -36,13 +36,13 @@ pub trait Variables {
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum SettingError {
     /// A required setting is missing.
-    #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
+    #[error("no {what}; hint: pass {flag}, set {env}, or write \"{key}\" in the configuration file")]
     Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
     /// A value that its setting does not accept.
     #[error("{name} = '{value}': {wanted}")]
     InvalidValue { name: &'static str, value: String, wanted: String },
     /// Only one half of a key pair is set.
-    #[error("{given} is set but {missing} is not; set both, or neither for anonymous access")]
+    #[error("{given} is set but {missing} is not; hint: set both, or neither for anonymous access")]
     IncompleteKeyPair { given: &'static str, missing: &'static str },
 }
 

@@ -171,7 +171,7 @@ fn number(digits: &[u8]) -> io::Result<u64> {
 
 fn invalid(fault: &str) -> io::Error {
     io::Error::other(format!(
-        "a sparse file {fault}; pack it again, with `bsdtar --no-read-sparse` or GNU tar"
+        "a sparse file {fault}; hint: pack it again, with `bsdtar --no-read-sparse` or GNU tar"
     ))
 }
 

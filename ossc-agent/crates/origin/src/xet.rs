@@ -205,7 +205,7 @@ impl Xet {
             tracing::info!(
                 event = "xet_failed",
                 cause = error_chain(error),
-                "a request to Xet has failed; using plain HTTP where the hub allows it"
+                "a request to Xet failed; falling back to plain HTTP where the hub allows it"
             );
         }
     }
@@ -275,7 +275,7 @@ impl Xet {
         }
 
         *kept_token = Some(token);
-        tracing::debug!(event = "xet_queried", object = object.key, %range, terms = terms.len(), "Xet has listed terms");
+        tracing::debug!(event = "xet_queried", object = object.key, %range, terms = terms.len(), "Xet listed terms");
 
         let kept = &mut lock(&self.state).reconstructions;
         kept.push_back(Reconstruction { key: object.key.clone(), range, terms, response_bytes: body.len() });

@@ -461,7 +461,7 @@ impl BlockFetch {
             tracing::error!(
                 event = "peer_quarantined",
                 node = %scheduler.name(node),
-                "peer sent several corrupt blocks; no more blocks are taken from it; check that node"
+                "peer sent several corrupt blocks; no more blocks are taken from it; hint: check that node"
             );
         }
     }

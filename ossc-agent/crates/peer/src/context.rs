@@ -115,8 +115,8 @@ impl PeerContext {
                     // A warning, because `run` hides lower levels, and the store's traffic may cost money.
                     tracing::warn!(
                         event = "store_faster_than_peers",
-                        "the store is faster than the peers, so this node also reads the store; to limit that \
-                         traffic, set --origin-max-rate"
+                        "the store is faster than the peers, so this node also reads the store; \
+                         hint: to limit that traffic, set --origin-max-rate"
                     );
                 }
 
@@ -140,13 +140,17 @@ impl PeerContext {
         if bytes.received >= min_received || self.refusals.was_refused() {
             None
         } else if bytes.fallback > 0 || requests.failed > 0 {
-            Some("peers have answered, but no full block has arrived in time; check the MTU between the nodes, and their --peers-serve-rate".to_owned())
+            Some(
+                "peers answered, but no full block arrived in time; \
+                 hint: check the MTU between the nodes, and their --peers-serve-rate"
+                    .to_owned(),
+            )
         } else if scheduler.nodes.peers().next().is_none() {
             lock(&self.discovery_failure).clone()
         } else if scheduler.nodes.has_shared_files() {
             None
         } else {
-            Some("the peers have another model, version, --block-size or --peers-zone".to_owned())
+            Some("the peers use a different model, version, --block-size or --peers-zone".to_owned())
         }
     }
 

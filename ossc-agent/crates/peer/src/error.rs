@@ -12,22 +12,23 @@ pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The agent cannot listen on the address.
-    #[error("cannot listen for peers on {0}; set another address with --peers-listen")]
+    #[error("cannot listen for peers on {0}; hint: set another address with --peers-listen")]
     Listen(SocketAddr, #[source] io::Error),
     /// The agent listens on every address, so it does not know the one at which other nodes reach it.
     #[error(
-        "other nodes cannot connect to {0}; set an address of this machine that they can reach with --peers-advertise"
+        "other nodes cannot connect to {0}; \
+         hint: set an address of this machine that they can reach with --peers-advertise"
     )]
     UnspecifiedAddress(SocketAddr),
     /// A certificate or its key cannot be used.
     #[error(
-        "cannot use {} for connections to peers; create certificates with `ossc-agent peers issue`", .0.display()
+        "cannot use {} for connections to peers; hint: create certificates with `ossc-agent peers issue`", .0.display()
     )]
     Certificate(PathBuf, #[source] Cause),
     /// The certificate was not issued for this node and cluster.
     #[error(
-        "the certificate {} was not issued for node '{}' of cluster '{}'; set its names with --peers-node and \
-         --peers-cluster, or issue another certificate", .0.display(), .1, .2
+        "the certificate {} was not issued for node '{}' of cluster '{}'; \
+         hint: set its names with --peers-node and --peers-cluster, or issue another certificate", .0.display(), .1, .2
     )]
     CertificateMismatch(PathBuf, Name, Name),
     /// An operation on a key, a manifest or a file of the certificate authority failed.
@@ -37,7 +38,7 @@ pub enum Error {
     #[error("cannot use OSSC_PEERS_KEY")]
     Key(#[source] Cause),
     /// The threads of the exchange cannot be started.
-    #[error("cannot start the threads that serve peers; check the limits on threads and open files")]
+    #[error("cannot start the threads that serve peers; hint: check the limits on threads and open files")]
     Runtime(#[source] io::Error),
 }
 

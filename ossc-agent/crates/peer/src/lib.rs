@@ -477,8 +477,9 @@ fn expected_hashes(
             let etag = object.etag.as_str();
             let block_size = layout.block_size().bytes();
             format!(
-                "it does not list {key} (version {etag}, blocks of {block_size} bytes); create a new one with \
-                 `ossc-agent manifest create`, with the same --block-size if one is set"
+                "it does not list {key} (version {etag}, blocks of {block_size} bytes); \
+                 hint: create a new one with `ossc-agent manifest create`, with the same --block-size if \
+                 one is set"
             )
         });
         hashes.map_err(Error::file("use the manifest", &files.manifest))

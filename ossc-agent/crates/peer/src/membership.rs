@@ -145,7 +145,8 @@ impl Membership {
                     tracing::error!(
                         event = "gossip_failed",
                         error = error_chain(&*error),
-                        "cannot start gossip; only the seeds are used as peers; list all nodes in --peers"
+                        "cannot start gossip; only the seeds are used as peers; \
+                         hint: list all nodes in --peers"
                     );
                     None
                 }
@@ -290,7 +291,8 @@ impl Membership {
             && self.seed_addresses.contains(&member)
         {
             *lock(&self.inner.discovery_failure) = Some(format!(
-                "{member} does not answer: {error}; if a node runs there, check the firewall and the MTU"
+                "{member} does not answer: {error}; \
+                 hint: if a node runs there, check the firewall and the MTU"
             ));
         }
         on_reply(&self.inner, member, state, result);
@@ -425,7 +427,8 @@ fn on_own_name(
             event = "node_name_taken",
             node = %inner.me,
             address = %member,
-            "another node has the name of this one, so they share no blocks; give each its own --peers-node"
+            "another node has the same name as this one, so they share no blocks; \
+             hint: give each its own --peers-node"
         );
     }
 }
@@ -513,12 +516,12 @@ async fn look_up(inner: &PeerContext, seeds: &[String]) -> (BTreeSet<SocketAddr>
             Err(error) => {
                 interval = RETRY_INTERVAL;
                 *lock(&inner.discovery_failure) =
-                    Some(format!("{seed} has no address: {error}; check OSSC_PEERS"));
+                    Some(format!("cannot resolve {seed}: {error}; hint: check OSSC_PEERS"));
                 tracing::debug!(
                     event = "seed_lookup_failed",
                     %error,
                     seed,
-                    "cannot look up the address of a seed; trying again"
+                    "cannot resolve the address of a seed; retrying"
                 );
             }
         }

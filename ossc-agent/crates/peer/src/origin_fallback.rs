@@ -196,7 +196,7 @@ impl OriginFallback {
             tracing::debug!(
                 event = "origin_fallback_changed",
                 ?phase,
-                "the use of the store beside peers has changed"
+                "changed how this node reads from the store alongside its peers"
             );
             if matches!(phase, Phase::Recheck { .. }) {
                 self.recheck_price *= RECHECK_BACKOFF;

@@ -18,19 +18,22 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Why a node refuses another one.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("the nodes belong to different clusters; set the same --peers-cluster on both")]
+    #[error("the nodes belong to different clusters; hint: set the same --peers-cluster on both")]
     Cluster,
     #[error(
-        "the nodes have different keys; if they belong to one job, give both the same OSSC_PEERS_KEY or --peers-psk-file; separate jobs need no change"
+        "the nodes have different keys; hint: if they belong to one job, give both the same OSSC_PEERS_KEY \
+         or --peers-psk-file; separate jobs need no change"
     )]
     Key,
     /// Difference in seconds.
-    #[error("the clocks of the nodes are {0} s apart; synchronize them")]
+    #[error("the clocks of the nodes are {0} s apart; hint: synchronize them")]
     Clocks(u64),
-    #[error("the certificate does not prove the name of the node; create one for this node and cluster")]
+    #[error(
+        "the certificate does not prove the name of the node; hint: create one for this node and cluster"
+    )]
     Certificate,
     /// The TLS handshake failed, for this reason.
-    #[error("{0}; both nodes need certificates of the same authority, and the right time")]
+    #[error("{0}; hint: both nodes need certificates from the same authority, and correct clocks")]
     Handshake(rustls::Error),
     #[error("{0}")]
     Other(&'static str),
@@ -58,7 +61,10 @@ impl Refusal {
             Some("cluster") => Self::Cluster,
             Some("key") => Self::Key,
             Some("certificate") => Self::Certificate,
-            _ => Self::Other("check that both nodes have the same cluster name, key or authority, and time"),
+            _ => Self::Other(
+                "the peer gave no reason; hint: check that both nodes have the same cluster name, key or \
+                 authority, and time",
+            ),
         }
     }
 

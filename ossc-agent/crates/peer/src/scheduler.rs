@@ -134,7 +134,8 @@ impl PeerScheduler {
         if is_avoided && !was_draining && self.nodes.is_draining(now) {
             tracing::warn!(
                 event = "node_sends_slowly",
-                "most peers avoid this node as a slow sender, so it leaves the store to them; check its network and --peers-serve-rate"
+                "most peers avoid this node as a slow sender, so it leaves reading the store to them; \
+                 hint: check its network and --peers-serve-rate"
             );
         }
 

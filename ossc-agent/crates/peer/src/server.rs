@@ -63,7 +63,7 @@ pub(super) async fn serve(inner: Arc<PeerContext>, listener: TcpListener) {
                 tracing::warn!(
                     event = "peer_accept_failed",
                     %error,
-                    "cannot accept a connection from a peer; trying again; check the limit on open files"
+                    "cannot accept a connection from a peer; retrying; hint: check the limit on open files"
                 );
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }

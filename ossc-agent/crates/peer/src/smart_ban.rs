@@ -125,7 +125,8 @@ impl PeerContext {
             tracing::error!(
                 event = "peer_quarantined",
                 node = %name,
-                "peer sent a wrong block with a matching checksum; no more blocks are taken from it; check that node"
+                "peer sent a wrong block with a matching checksum; no more blocks are taken from it; \
+                 hint: check that node"
             );
         }
     }

@@ -187,7 +187,7 @@ impl Warmer {
                         event = "warmup_threads_limited",
                         %error,
                         threads = number,
-                        "fewer threads read ahead"
+                        "reading ahead with fewer threads"
                     );
                     break;
                 }
@@ -220,7 +220,7 @@ impl Drop for Warmer {
             if thread.join().is_err() {
                 tracing::error!(
                     event = "warmup_thread_panicked",
-                    "a thread that reads ahead panicked; please report this bug"
+                    "a read-ahead thread panicked; hint: please report this bug"
                 );
             }
         }
@@ -328,7 +328,8 @@ impl SharedState {
                         file = source.name,
                         %range,
                         %error,
-                        "cannot read a complete file from the disk, and neither can its readers; check the disk"
+                        "cannot read a complete file from the disk, and neither can its readers; \
+                         hint: check the disk"
                     );
                 }
             }

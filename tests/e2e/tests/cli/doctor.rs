@@ -195,7 +195,10 @@ fn doctor_names_what_is_wrong_with_a_hub() -> anyhow::Result<()> {
         let report = DoctorReport::run(&site, ANONYMOUS)?;
         report.expect_finding(("read", "fail", "GatedRepo"))?;
         let read = report.check("read")?;
-        ensure!(read["advice"].as_str().is_some_and(|text| text.contains("accept the terms")), "{read}");
+        ensure!(
+            read["advice"].as_str().is_some_and(|text| text.contains("accept the model's terms")),
+            "{read}"
+        );
         Ok(())
     })
 }

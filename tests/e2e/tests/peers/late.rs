@@ -78,7 +78,7 @@ fn one_warning_says_why_the_peers_have_given_nothing() -> anyhow::Result<()> {
     let _silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
     for (node, command, reason) in [
         (2, beside(2, 0), None),
-        (3, beside(3, 1), Some("no full block has arrived")),
+        (3, beside(3, 1), Some("no full block arrived")),
         (4, beside(4, 5), Some("does not answer")),
         (5, beside(5, 0).option("--peers-zone", "other"), Some("--peers-zone")),
     ] {

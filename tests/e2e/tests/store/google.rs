@@ -123,7 +123,7 @@ fn a_key_that_fails_is_an_error_although_the_bucket_is_public() -> anyhow::Resul
     )?;
     expect_tokens(&site, &download.clone().option("--credentials", "anonymous"), 0)?;
     site.write("key.json", "{\"private_key\": HUSH}")?;
-    let log = expect_failure(&download, exit::USAGE, "not JSON from line 1")?;
+    let log = expect_failure(&download, exit::USAGE, "not valid JSON at line 1")?;
     ensure!(!log.contains("HUSH"), "{log}");
     Ok(())
 }

@@ -191,7 +191,7 @@ fn keys_come_from_dockers_file_its_helper_or_a_pull_secret() -> anyhow::Result<(
         site.write(".docker/config.json", &named)?;
         site.expect_loaded(&with_helper)?;
         site.write(".docker/config.json", r#"{"credsStore": "missing"}"#)?;
-        expect_failure(&with_helper, exit::REFUSED, "docker-credential-missing has failed")?;
+        expect_failure(&with_helper, exit::REFUSED, "docker-credential-missing failed")?;
     }
     Ok(())
 }

@@ -271,10 +271,22 @@ mod tests {
             ("m-1-of-2.gguf m-2-of-2.gguf", "m-1-of-2.gguf", "only 1 of them"),
             (SHARDS, "*config.json m.bin.index.json m-1-of-2.bin m-2-of-2.bin m-2-of-3.bin", "one of 3"),
             (SINGLE, "config.json *m.safetensors=lfs", "git lfs pull"),
-            (SHARDS, "config.json m.bin.index.json=m-1-of-2.bin,m-2-of-2.bin *m-1-of-2.bin", "absent: m-2"),
-            (SHARDS, "config.json *m.bin.index.json=m-1-of-1.bin m-1-of-2.bin m-2-of-2.bin", "absent: m-1"),
-            (PIPELINE, "model_index.json=unet,vae unet/m.safetensors vae/:0", "absent: vae/"),
-            (PIPELINE, "model_index.json=unet,vae unet/m.safetensors vae/config.json", "absent: vae/"),
+            (
+                SHARDS,
+                "config.json m.bin.index.json=m-1-of-2.bin,m-2-of-2.bin *m-1-of-2.bin",
+                "missing shards: m-2",
+            ),
+            (
+                SHARDS,
+                "config.json *m.bin.index.json=m-1-of-1.bin m-1-of-2.bin m-2-of-2.bin",
+                "missing shards: m-1",
+            ),
+            (PIPELINE, "model_index.json=unet,vae unet/m.safetensors vae/:0", "missing component: vae/"),
+            (
+                PIPELINE,
+                "model_index.json=unet,vae unet/m.safetensors vae/config.json",
+                "missing component: vae/",
+            ),
         ] {
             let fault = update(loaded, listed).find_fault();
             assert!(fault.as_ref().is_some_and(|it| it.contains(words)), "{loaded} -> {listed}: {fault:?}");

@@ -135,11 +135,7 @@ impl CredentialCache {
         let old = self.cached();
         if let (Ok(found), None) = (&result, &old) {
             let source = if found.is_some() { &self.source } else { &CredentialSource::Anonymous };
-            tracing::info!(
-                event = "credentials_found",
-                source = source.name(),
-                "source of the access keys or the token"
-            );
+            tracing::info!(event = "credentials_found", source = source.name(), "using credentials");
         }
 
         let next = match (result, old) {
@@ -148,7 +144,7 @@ impl CredentialCache {
                 tracing::warn!(
                     event = "credentials_renewal_failed",
                     %error,
-                    "cannot renew the credentials; using the old ones while they are valid, and trying again"
+                    "cannot renew the credentials; using the old ones while they are valid, and retrying"
                 );
                 CachedCredentials { renew_at: Some(now + MIN_RENEWAL_INTERVAL), ..old }
             }

@@ -92,7 +92,8 @@ impl ParsedKeys {
         if !ACCESS_KEY_TYPES.contains(&normalize_key(&self.kind).as_str()) {
             let kind = sanitize_for_log(&self.kind);
             return Err(format!(
-                "credentials of type '{kind}' cannot be read from a file; choose that source with --credentials"
+                "credentials of type '{kind}' cannot be read from a file; \
+                 hint: choose that source with --credentials"
             ));
         }
 
@@ -133,7 +134,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
             let is_field = found.set_field(name, value.as_str().unwrap_or_default())?;
             if is_field && let Some(first) = spellings.insert(normalize_key(name), name) {
                 return Err(format!(
-                    "\"{first}\" and \"{name}\" {place} are the same key; remove one of them"
+                    "\"{first}\" and \"{name}\" {place} are the same key; hint: remove one of them"
                 ));
             }
         }
@@ -165,7 +166,8 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             // ossfs 1: `[BUCKET:]ID:SECRET`.
             if found.id.is_some() {
                 return Err(
-                    "the file has keys of several buckets; keep only the line of your bucket".to_owned()
+                    "the file contains keys for several buckets; hint: keep only the line for your bucket"
+                        .to_owned(),
                 );
             }
             let (id, secret) = value.split_once(':').unwrap_or((name, value));
@@ -190,7 +192,10 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     if names.is_empty() {
         return Err("access_key_id and access_key_secret are missing in section [default]".to_owned());
     }
-    Err(format!("the keys are in {}, but ossc reads section [default]; rename the section", names.join(", ")))
+    Err(format!(
+        "the keys are in {}, but ossc reads section [default]; hint: rename the section",
+        names.join(", ")
+    ))
 }
 
 /// Strips the trailing comment from a value. Keys contain neither spaces nor quotes.

@@ -86,7 +86,7 @@ impl InstanceRole {
         let role = roles
             .lines()
             .next()
-            .ok_or(CredentialsError::permanent("the instance has no role; bind one to it"))?;
+            .ok_or(CredentialsError::permanent("the instance has no role; hint: attach one to it"))?;
 
         let path = format!("{roles_path}{}", uri::component(role));
         let document = self.request(client, Method::GET, &path, header).await?;
@@ -133,7 +133,7 @@ impl InstanceRole {
         match response.status {
             200 => Ok(String::from_utf8_lossy(&response.body).trim().to_owned().into()),
             404 => Err(CredentialsError::permanent(
-                "the metadata service knows no such role; bind the role to the instance",
+                "the metadata service knows no such role; hint: attach the role to the instance",
             )),
             status => Err(format!("metadata service answered {status}").into()),
         }

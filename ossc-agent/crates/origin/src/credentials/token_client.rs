@@ -87,7 +87,7 @@ impl<'a> TokenClient<'a> {
         exchange::send(self.dialer, request, limits).await.map_err(|error| {
             let server = authority.origin();
             if error.kind() == io::ErrorKind::FileTooLarge {
-                CredentialsError::permanent(format!("{server} sends no usable token: {error}"))
+                CredentialsError::permanent(format!("{server} sent no usable token: {error}"))
             } else {
                 format!("{server} does not answer: {error}").into()
             }

@@ -107,7 +107,7 @@ impl Shell {
         limited.read_until(0, &mut output)?;
         if output.pop() != Some(0) {
             return Err(io::Error::other(format!(
-                "it printed more than {MAX_OUTPUT_BYTES} bytes, or its shell has ended"
+                "it printed more than {MAX_OUTPUT_BYTES} bytes, or its shell exited"
             )));
         }
 

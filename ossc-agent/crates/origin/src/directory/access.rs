@@ -36,7 +36,8 @@ impl DirectoryAccess {
             source.starts_with(root) && source.components().all(|part| part != Component::ParentDir)
         };
         if roots.as_ref().is_some_and(|roots| !roots.iter().any(is_below)) {
-            let wanted = "pods may not read this directory: an administrator can add it to volumes.directories in the values of the chart";
+            let wanted = "pods may not read this directory; \
+                 hint: an administrator can add it to volumes.directories in the chart's values";
             return Err(SettingError::invalid("from", &source.to_string_lossy(), wanted));
         }
 
@@ -62,7 +63,7 @@ impl DirectoryAccess {
         let pinned = fd_path(&file);
         let real = fs::read_link(&pinned)?;
         if !roots.iter().any(|root| real.starts_with(root)) {
-            return Err(io::Error::other("a link leads out of volumes.directories"));
+            return Err(io::Error::other("a link points outside volumes.directories"));
         }
         action(&pinned)
     }

@@ -151,9 +151,9 @@ impl Directory {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
             _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
             Some((user, _)) => format!(" as user {user} (the caller of sudo)"),
-            None if nix::unistd::geteuid().is_root() => {
-                " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
-            }
+            None if nix::unistd::geteuid().is_root() => " as root, whom NFS refuses with root_squash; \
+                 hint: start ossc-agent as a user, with or without sudo"
+                .to_owned(),
             None => String::new(),
         };
         Error::File { target, step, source, advice }
@@ -192,8 +192,11 @@ impl Directory {
         let main_commit = commits.iter().find(|commit| commit.as_encoded_bytes() == main.trim_ascii());
         let only_commit = if commits.len() == 1 { commits.first() } else { None };
         let commit = main_commit.or(only_commit);
-        let unknown =
-            || io::Error::other("refs/main names none of its snapshots; name a folder below `snapshots`");
+        let unknown = || {
+            io::Error::other(
+                "refs/main points to none of its snapshots; hint: specify a folder below `snapshots`",
+            )
+        };
         Ok(snapshots.join(commit.ok_or_else(unknown)?))
     }
 
@@ -232,7 +235,7 @@ impl Directory {
     /// Builds the object of a regular file, without its name.
     fn describe(&self, path: &Path, key: String, metadata: &Metadata) -> io::Result<Object> {
         if !metadata.is_file() {
-            return refuse("it is a FIFO, a socket or a device; leave it out with --exclude");
+            return refuse("it is a FIFO, a socket or a device; hint: skip it with --exclude");
         }
         // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
         let blob =
@@ -324,7 +327,7 @@ impl Directory {
                 count += 1;
                 if count > MAX_ENTRIES {
                     return refuse(&format!(
-                        "it has more than {MAX_ENTRIES} files; check that the path names one model"
+                        "it has more than {MAX_ENTRIES} files; hint: check that the path names one model"
                     ));
                 }
 
@@ -332,13 +335,13 @@ impl Directory {
                 let key = format!("{above}/{name}");
                 let object = match access.metadata(&path) {
                     _ if entry.file_name().to_str().is_none() => {
-                        refuse("its name is not UTF-8; leave it out with --exclude")
+                        refuse("its name is not UTF-8; hint: skip it with --exclude")
                     }
                     Ok(metadata) if inodes.contains(&inode(&metadata)) => {
-                        refuse("it is a link to a folder above it; leave it out with --exclude")
+                        refuse("it is a link to a folder above it; hint: skip it with --exclude")
                     }
                     Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
-                        refuse("it is a link into the model directory; name another model directory")
+                        refuse("it is a link into the model directory; hint: use another model directory")
                     }
                     Ok(metadata) if metadata.is_dir() => {
                         folders.push((path, key, [&inodes[..], &[inode(&metadata)]].concat()));
@@ -386,7 +389,7 @@ impl Walked {
             chosen.extract_if(.., is_dangling).map(|one| directory.url(&one.object.key)).collect();
         if !names.is_empty() {
             let links = summarize_names(&names, names.len());
-            tracing::warn!(event = "broken_links_skipped", links, "left out links that lead to no file");
+            tracing::warn!(event = "skipped broken links", links, "left out links that lead to no file");
         }
 
         if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {

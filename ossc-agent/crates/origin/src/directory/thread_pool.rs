@@ -115,7 +115,7 @@ impl<T> JobHandle<T> {
                 Err(_) => {
                     let secs = timeout.as_secs();
                     let text = format!(
-                        "the file system has not answered for {secs} s; check its server and its mount"
+                        "the file system has not answered for {secs} s; hint: check its server and its mount"
                     );
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }

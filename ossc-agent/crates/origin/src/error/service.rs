@@ -233,10 +233,11 @@ impl ServiceError {
     /// What to do, for frequent codes.
     fn advice(&self) -> &'static str {
         if self.proxy.is_some() {
-            return proxy::advice(self.status).trim_start_matches("; ");
+            return proxy::advice(self.status).trim_start_matches("; hint: ");
         }
         if self.is_outage {
-            return "the storage refuses an address that the hub or registry has just issued: this is a fault of that service";
+            return "the storage rejects an address that the hub or registry has just issued: this is a fault \
+                 of that service";
         }
         if let Some((_, advice)) = self.provider.finer_codes.iter().find(|(ec, _)| *ec == self.ec) {
             return advice;
@@ -265,7 +266,7 @@ impl fmt::Display for ServiceError {
 
         let advice = std::iter::once(self.advice()).chain(self.wrong_settings.iter().map(String::as_str));
         for advice in advice.filter(|advice| !advice.is_empty()) {
-            write!(f, "; {advice}")?;
+            write!(f, "; hint: {advice}")?;
         }
         Ok(())
     }

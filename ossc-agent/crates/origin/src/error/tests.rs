@@ -33,9 +33,12 @@ fn error_document_is_read_from_body_or_header() {
         ErrorResponse { status: 404, err: Some(&header), ..ErrorResponse::new(&PROVIDER, 0) },
     ] {
         assert_eq!(
-            parse(&facts).to_string(),
-            "GET oss://b/a.gguf: OSS answered 404 NoSuchKey: The specified key does not exist. \
-             (request id 57ABD896CCB80C366955AAAA, EC 0026-00000001); the object does not exist (any more)"
+            parse(&facts).to_string().split_once("; hint: "),
+            Some((
+                "GET oss://b/a.gguf: OSS answered 404 NoSuchKey: The specified key does not exist. \
+                 (request id 57ABD896CCB80C366955AAAA, EC 0026-00000001)",
+                "the object does not exist, or was deleted"
+            ))
         );
     }
 }

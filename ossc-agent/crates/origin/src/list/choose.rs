@@ -81,7 +81,7 @@ impl Skipped {
             tracing::info!(
                 event = "folder_markers_skipped",
                 objects = folders.summary(),
-                "left out empty objects that only mark folders; the files in the folders are loaded"
+                "skipped empty objects that only mark folders; the files in the folders are loaded"
             );
         }
         if tool_files.objects > 0 {
@@ -90,7 +90,7 @@ impl Skipped {
             objects = tool_files.objects,
             bytes = %ByteSize(tool_files.bytes),
             names = tool_files.summary(),
-            "left out files that tools keep beside a model; to load one, name it with --include"
+            "skipped files that tools keep next to a model; hint: to load one, name it with --include"
             );
         }
         if excluded.objects > 0 {
@@ -106,7 +106,8 @@ impl Skipped {
             tracing::warn!(
                 event = "invalid_objects_skipped",
                 objects = invalid.summary(),
-                "left out objects that cannot be stored as files; rename them in the source if the model needs them"
+                "skipped objects that cannot be stored as files; \
+                 hint: rename them in the source if the model needs them"
             );
         }
     }
@@ -136,7 +137,7 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
     let count = listed.len();
     let (chosen, excluded) = select_model_objects(listed, patterns);
     if chosen.is_empty() && count > 0 {
-        return Err(format!("all of its {count} objects are left out; check --include and --exclude"));
+        return Err(format!("all of its {count} objects are excluded; hint: check --include and --exclude"));
     }
     Ok((chosen, excluded))
 }
@@ -191,7 +192,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         tracing::warn!(
             event = "pattern_unmatched",
             pattern,
-            "the pattern of --include or --exclude matches no object; check its spelling"
+            "the pattern of --include or --exclude matches no object; hint: check its spelling"
         );
     }
     (chosen, left_out)

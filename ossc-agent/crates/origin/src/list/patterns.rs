@@ -151,7 +151,8 @@ impl ObjectFilter {
 impl GlobList {
     fn new(setting: &'static str, texts: Vec<String>) -> Result<Self> {
         let mut set = GlobSetBuilder::new();
-        let reason = "it is not a valid pattern: close brackets and braces, and put '**' between slashes";
+        let reason =
+            "it is not a valid pattern; hint: close brackets and braces, and put '**' between slashes";
         for text in &texts {
             let name = text.trim_start_matches("./").trim_matches('/');
             for glob in [name.to_owned(), format!("{name}/**")] {
@@ -162,7 +163,11 @@ impl GlobList {
         }
 
         let set = set.build().map_err(|_| {
-            Error::setting(setting, &texts.join(" "), "the patterns are too long; use fewer or shorter ones")
+            Error::setting(
+                setting,
+                &texts.join(" "),
+                "the patterns are too long; hint: use fewer or shorter ones",
+            )
         })?;
         Ok(Self { texts, set })
     }

@@ -85,8 +85,9 @@ pub(super) struct Scope<'a> {
 
 impl<'a> Scope<'a> {
     pub(super) fn new(scheme: &'a Scheme<'a>, now: SystemTime, region: &str) -> Result<Self> {
-        let now = Timestamp::try_from(now)
-            .map_err(|_| Error::Signing { reason: "the clock of this machine is out of range: set it" })?;
+        let now = Timestamp::try_from(now).map_err(|_| Error::Signing {
+            reason: "this machine's clock is out of range; hint: set the clock",
+        })?;
         Ok(Self {
             scheme,
             time: now.strftime("%Y%m%dT%H%M%SZ").to_string(),

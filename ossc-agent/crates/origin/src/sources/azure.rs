@@ -79,7 +79,7 @@ static PROVIDER: Provider = Provider {
             Reaction::Refuse,
             "check the network rules of the account, and the credentials",
         ),
-        ("ContainerNotFound", Reaction::Refuse, "check the names of container and account"),
+        ("ContainerNotFound", Reaction::Refuse, "check the container and account names"),
         ("ConditionNotMet", Reaction::ByStatus, "the blob was replaced during the load: load again"),
         ("BlobArchived", Reaction::Refuse, "the blob is archived: rehydrate it first"),
         // "Scalability and performance targets for Blob storage" names both for a busy partition.
@@ -104,7 +104,7 @@ fn advice(error: &Error, config: &Config, _: bool) -> Option<String> {
     }
 
     Some(format!(
-        "check account, container and path, and the rights of the credentials ({})",
+        "check the account, container and path, and the permissions of the credentials ({})",
         config.credentials.name()
     ))
 }

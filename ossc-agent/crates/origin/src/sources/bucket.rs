@@ -47,7 +47,9 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     if name.starts_with('-') || name.ends_with('-') {
         Err("the bucket name must not begin or end with '-'")
     } else if name.ends_with(EXPRESS_SUFFIX) {
-        Err("directory buckets of S3 Express are not supported; copy the model to a general purpose bucket")
+        Err(
+            "S3 Express directory buckets are not supported; hint: copy the model to a general purpose bucket",
+        )
     } else {
         Ok(())
     }

@@ -91,7 +91,7 @@ impl Config {
 }
 
 fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
-    let step = "change to the user who called sudo to read";
+    let step = "switch to the user who called sudo to read";
     let failed = |source| Error::File { target: config.url(), step, source, advice: String::new() };
     let Config { bucket, prefix, access, request_timeout, .. } = config.clone();
     Directory::open(bucket, prefix, access, request_timeout, observer).map(Source::Directory).map_err(failed)

@@ -22,7 +22,7 @@ const CODES: &[Row] = &[
     (
         "GatedRepo",
         Reaction::Refuse,
-        "accept the terms of the model on its web page, and set the token of that account, such as HF_TOKEN",
+        "accept the model's terms on its web page, and set that account's token, such as HF_TOKEN",
     ),
     (
         "RepoNotFound",
@@ -31,8 +31,8 @@ const CODES: &[Row] = &[
     ),
     ("RevisionNotFound", Reaction::Refuse, "the model has no such branch, tag or commit"),
     ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
-    ("NotFound", Reaction::ByStatus, "check the names of model, revision and file"),
-    ("Forbidden", Reaction::Refuse, "the account of the token may not read the model"),
+    ("NotFound", Reaction::ByStatus, "check the model, revision and file names"),
+    ("Forbidden", Reaction::Refuse, "the token's account may not read the model"),
     // Codes of the storage behind the hub: that of S3, and the suffix of OSS's codes.
     ("SlowDown", Reaction::SlowDown, ""),
     ("LimitExceeded", Reaction::SlowDown, ""),
@@ -75,16 +75,15 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
     let answer = error.service().map(|service| (service.status, service.code.as_str()));
     Some(match answer {
         Some((_, "GatedRepo")) => {
-            format!("accept the terms of the model at {endpoint}/{model}, and set {token} of that account")
+            format!("accept the model's terms at {endpoint}/{model}, and set {token} to that account's token")
         }
         Some((_, "RepoNotFound")) => format!(
-            "there is no model {model}, or it is private: check the name, or set {token} of an account that may read it"
+            "there is no model {model}, or it is private: check the name, or set {token} to the token of \
+             an account that may read it"
         ),
         Some((_, "RevisionNotFound")) => {
             let revision = source.revision.as_deref().unwrap_or_default();
-            format!(
-                "the model has no branch, tag or commit '{revision}': correct it, or leave out '@{revision}'"
-            )
+            format!("the model has no branch, tag or commit '{revision}': correct it, or omit '@{revision}'")
         }
         Some((401 | 403, _)) => {
             format!("check that the token ({token}) is valid and its account may read {model}")

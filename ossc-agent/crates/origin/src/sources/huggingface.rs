@@ -185,7 +185,8 @@ impl HuggingFace {
             tracing::warn!(
                 event = "token_rejected",
                 source = credentials.source.name(),
-                "the hub rejects the stored token, so requests are anonymous; `hf auth login` renews it"
+                "the hub rejects the stored token, so requests are anonymous; \
+                 hint: run `hf auth login` to renew it"
             );
             return Ok(response);
         }

@@ -70,7 +70,7 @@ fn parse(text: &str) -> Option<Parsed> {
 }
 
 fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
-    let bucket = domain.bucket.ok_or("the URL names no bucket: it has the form https://BUCKET.ENDPOINT/")?;
+    let bucket = domain.bucket.ok_or("the URL names no bucket; hint: write https://BUCKET.ENDPOINT/")?;
     let endpoint = Some(format!("{}://{}{}", address.scheme, domain.endpoint, address.port));
     Ok(Location { bucket, prefix: address.object_path()?, endpoint, ..Location::default() })
 }

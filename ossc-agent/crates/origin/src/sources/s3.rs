@@ -74,7 +74,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
 fn in_arn(text: &str) -> Parsed {
     match text.splitn(6, ':').nth(5) {
         Some(resource) if text.to_ascii_lowercase().contains(":s3:::") => Ok(Location::in_bucket(resource)),
-        _ => Err("of ARNs, only those of buckets have a name to load from; an access point has an alias"),
+        _ => Err("only the ARN of a bucket can be loaded; hint: for an access point, use its alias"),
     }
 }
 
@@ -104,16 +104,16 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
     if host.ends_with("console.aws.amazon.com") {
         let path = address.object_path()?;
         let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
-        let bucket = bucket.ok_or("the page of the console is not that of a bucket or an object")?;
+        let bucket = bucket.ok_or("this console page is not that of a bucket or an object")?;
         let prefix = address.parameter("prefix")?.unwrap_or_default();
         let region = address.parameter("region")?;
         Ok(Some(Location { prefix, region, ..Location::in_bucket(bucket.trim_end_matches('/')) }))
     } else if let Some(labels) = strip_aws_domain(host) {
-        in_aws(labels, &address.object_path()?).map(Some).ok_or("the host name is not one of S3")
+        in_aws(labels, &address.object_path()?).map(Some).ok_or("this is not an S3 host name")
     } else if host == "console.cloud.google.com" {
         let path = address.object_path()?;
         let page =
-            path.strip_prefix("storage/browser/").ok_or("the page of the console is not that of a bucket")?;
+            path.strip_prefix("storage/browser/").ok_or("this console page is not that of a bucket")?;
         google(page.trim_start_matches("_details/").split(';').next().unwrap_or(page))
     } else if let Some(bucket) = host.strip_suffix(".storage.googleapis.com") {
         google(&format!("{bucket}/{}", address.object_path()?))

@@ -92,7 +92,7 @@ fn incomplete_settings_are_errors_that_show_no_secret() {
     let account = ("AZURE_STORAGE_ACCOUNT", "one");
     for (env, words) in [
         (&[][..], "AZURE_STORAGE_ACCOUNT_NAME"),
-        (&[("AZURE_STORAGE_ACCOUNT", "HUSH==")], "name of the account"),
+        (&[("AZURE_STORAGE_ACCOUNT", "HUSH==")], "account name"),
         (&[account, ("AZURE_STORAGE_SAS_TOKEN", "sv=HUSH")], "the whole SAS"),
         (
             &[account, ("AZURE_STORAGE_CONNECTION_STRING", "DefaultEndpointsProtocol=HUSH")],

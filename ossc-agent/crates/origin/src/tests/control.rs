@@ -78,7 +78,10 @@ async fn listing_rejects_repeated_continuation_tokens() {
 async fn an_empty_listing_is_an_error() {
     let server = MockServer::start(|_| page(&[], None));
     let error = list(&server, "").await.unwrap_err();
-    assert_eq!(error.to_string(), "oss://examplebucket/ matches no object: check bucket and prefix");
+    assert_eq!(
+        error.to_string().split_once("; hint: "),
+        Some(("oss://examplebucket/ matches no object", "check bucket and prefix"))
+    );
 }
 
 #[tokio::test]
@@ -189,9 +192,11 @@ async fn head_errors_are_read_from_the_error_header() {
     let client = Client::new(config(&server.url, "")).unwrap();
     let error = client.head(&Object { key: "m/x".to_owned(), ..object(0) }).await.unwrap_err();
     assert_eq!(
-        error.to_string(),
-        "HEAD oss://examplebucket/m/x: OSS answered 403 InvalidObjectState: archived (request id RID, EC 0003); \
-         the object is archived: restore it first"
+        error.to_string().split_once("; hint: "),
+        Some((
+            "HEAD oss://examplebucket/m/x: OSS answered 403 InvalidObjectState: archived (request id RID, EC 0003)",
+            "the object is archived: restore it first"
+        ))
     );
 }
 

@@ -322,8 +322,9 @@ async fn refusals_of_a_hub_say_what_to_do() {
         ),
         (
             Config { bucket: "org/other".to_owned(), ..config.clone() },
-            "404 RepoNotFound: Repository not found (request id none); check the name",
+            "404 RepoNotFound: Repository not found (request id none)",
         ),
+        (Config { bucket: "org/other".to_owned(), ..config.clone() }, "check the name"),
         (
             Config { revision, ..anonymous },
             "hf://org/model-1.5@refs/pr/1/: Hugging Face answered 404 RevisionNotFound",

@@ -69,7 +69,7 @@ async fn http_proxy_gets_absolute_urls_signed_for_the_origin() {
 #[tokio::test]
 async fn proxy_error_response_names_the_proxy() {
     for (status, retryable, advice) in
-        [(407, false, "check user and password"), (502, true, "cannot reach the store")]
+        [(407, false, "check the user and password"), (502, true, "cannot reach the store")]
     {
         let server = MockServer::start(move |_| {
             MockResponse::Send(format!("HTTP/1.1 {status} X\r\nContent-Length: 4\r\n\r\nbusy").into_bytes())

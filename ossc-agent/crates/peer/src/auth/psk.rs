@@ -53,7 +53,7 @@ impl PreSharedKey {
 
         let metadata = std::fs::metadata(path)?;
         if metadata.permissions().mode() & 0o027 != 0 {
-            return Err("other users have access to the file; set its mode to 0600 or 0440".into());
+            return Err("other users have access to the file; hint: set its mode to 0600 or 0440".into());
         }
 
         let bytes = small_file::read(path, MAX_KEY)?;
@@ -68,7 +68,7 @@ impl PreSharedKey {
     /// The key from an environment variable. It equals the key from a file with the same text.
     pub(crate) fn of_text(text: &str) -> Result<Self, Cause> {
         if text.starts_with('/') && Path::new(text).is_file() {
-            return Err("it is the path of a file; set OSSC_PEERS_PSK_FILE instead".into());
+            return Err("it is the path of a file; hint: set OSSC_PEERS_PSK_FILE instead".into());
         }
         Self::new(text.as_bytes())
     }
@@ -77,7 +77,7 @@ impl PreSharedKey {
         let secret = Zeroizing::new(content.trim_ascii().to_vec());
         if secret.len() < MIN_KEY {
             return Err(format!(
-                "the key has fewer than {MIN_KEY} bytes; create one with `openssl rand -hex 32`"
+                "the key has fewer than {MIN_KEY} bytes; hint: create one with `openssl rand -hex 32`"
             )
             .into());
         }
@@ -140,7 +140,7 @@ impl PreSharedKey {
         }
         match seen.insert(nonce, time) {
             None => Ok(()),
-            Some(_) => Err(Refusal::Other("the request was sent again")),
+            Some(_) => Err(Refusal::Other("the request was replayed")),
         }
     }
 
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(ours.check(&request(Some(signature.clone()))), Ok(()));
         assert_eq!(
             ours.check(&request(Some(signature.clone()))),
-            Err(Refusal::Other("the request was sent again"))
+            Err(Refusal::Other("the request was replayed"))
         );
         assert_eq!(other.check(&request(Some(signature.clone()))), Err(Refusal::Key));
         assert!(ours.check(&request(Some(ours.sign_request(&["something else".to_owned()])))).is_err());

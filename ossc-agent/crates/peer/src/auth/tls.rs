@@ -77,14 +77,15 @@ impl Certificates {
                 tracing::info!(
                     event = "peer_certificates_reloaded",
                     certificate = %self.files.certificate.display(),
-                    "changed certificates for peers loaded"
+                    "reloaded the certificates for peers"
                 );
             }
             Err(error) => {
                 tracing::warn!(
                     event = "peer_certificates_rejected",
                     error = error_chain(&error),
-                    "cannot use the changed certificates for peers; correct the files; the old ones stay in use"
+                    "cannot use the changed certificates for peers; the old ones stay in use; \
+                     hint: correct the files"
                 );
             }
         }

@@ -256,7 +256,7 @@ fn persistent_faults(when: FaultPosition) -> Vec<Row> {
     let mut flipped = Row::new(
         "a flipped byte, permanent",
         when,
-        ExpectedOutcome::FailsPermanently(&["CRC-64", "also after fetching it again"]),
+        ExpectedOutcome::FailsPermanently(&["CRC-64", "even after fetching it again"]),
     );
     flipped.reads_early = false;
     rows.push(flipped.with_fault(Fault::Flip { offset: after }, PERSISTENT_HITS));
@@ -374,7 +374,7 @@ fn listing_faults() -> Vec<Row> {
         let row = Row::new(
             name,
             FaultPosition::First,
-            ExpectedOutcome::Exits(exit::REFUSED, &["all of its 1 objects are left out"]),
+            ExpectedOutcome::Exits(exit::REFUSED, &["all of its 1 objects are excluded"]),
         );
         rows.push(row.with_rule(document(&listing_page(key, "1"))));
     }

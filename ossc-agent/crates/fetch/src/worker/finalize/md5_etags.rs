@@ -92,8 +92,8 @@ fn ignore_all(shared: &FetchContext, file: &File) {
         tracing::warn!(
             event = "etag_is_no_md5",
             object = file.object().key,
-            "the object came twice with the same bytes, whose MD5 is not its ETag, and no other file has its ETag as its MD5; \
-             files of this source that have no other checksum are not verified"
+            "two downloads of the object gave the same bytes, but their MD5 is not the ETag, and no other \
+             file's ETag is its MD5; files of this source that have no other checksum are not verified"
         );
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn ignore_guess(file: &File) {
     tracing::warn!(
         event = "etag_is_no_md5",
         object = file.object().key,
-        "the object came twice with the same bytes, whose MD5 by parts of a usual size is not its ETag; the store does not tell \
-         the size of the parts, so the file is not verified"
+        "two downloads of the object gave the same bytes, but their multipart MD5 with a common part size \
+         is not the ETag; the store does not report the part size, so the file is not verified"
     );
 }

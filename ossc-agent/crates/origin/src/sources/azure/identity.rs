@@ -62,8 +62,9 @@ impl Selection {
             Some("dev" | "azureclicredential") => Self::Login,
             Some(_) => {
                 settings.warn(format!(
-                    "no identity of Azure is used, because {SELECTION} names none that is supported: write prod, dev, \
-                     EnvironmentCredential, WorkloadIdentityCredential, ManagedIdentityCredential or AzureCliCredential"
+                    "no Azure identity is used, because {SELECTION} names none that is supported; \
+                     hint: set it to prod, dev, EnvironmentCredential, WorkloadIdentityCredential, \
+                     ManagedIdentityCredential or AzureCliCredential"
                 ));
                 Self::Unsupported
             }
@@ -218,7 +219,8 @@ impl CredentialProvider for Machine {
                 Err(error) if response.status == 400 && !has_client_id => tracing::warn!(
                     event = "managed_identity_unavailable",
                     error = error.reason,
-                    "no managed identity is used; if this machine has several, set AZURE_CLIENT_ID to one of them"
+                    "no managed identity is used; hint: if this machine has several, set AZURE_CLIENT_ID \
+                     to one of them"
                 ),
                 token => return token.map(Some),
             }
@@ -230,7 +232,9 @@ impl CredentialProvider for Machine {
 
         let advice = "run `az login`, or set --credentials anonymous for a public container";
         let refuse = |_| {
-            CredentialsError::permanent(format!("`az` printed no token (exit status: {status}): {advice}"))
+            CredentialsError::permanent(format!(
+                "`az` printed no token (exit status: {status}); hint: {advice}"
+            ))
         };
         parse_token(&output, client.clock.now()).map(Some).map_err(refuse)
     }

@@ -34,7 +34,7 @@ impl AzureSigner {
     fn create_sas(&self, keys: &Credentials, now: SystemTime) -> Result<String> {
         let key = STANDARD.decode(keys.access_key_secret.expose()).map(Zeroizing::new);
         let key = key.map_err(|_| Error::Signing {
-            reason: "the key of the storage account is not base64: copy it again",
+            reason: "the storage account key is not base64; hint: copy it again",
         })?;
 
         let [start, end] = [now - VALIDITY, now + VALIDITY].map(format_time);

@@ -59,9 +59,8 @@ fn with_host(location: Location) -> Parsed {
 
     let endpoint = format!("https://{}", host.replacen(".dfs.", ".blob.", 1));
     if !is_of_azure(&endpoint) {
-        return Err(
-            "this is not an Azure Storage host; write az://CONTAINER/PREFIX/, and the server as --endpoint",
-        );
+        return Err("this is not an Azure Storage host; \
+             hint: write az://CONTAINER/PREFIX/, and pass the server as --endpoint");
     }
     Ok(Location { bucket: format!("{container}@{account}"), endpoint: Some(endpoint), ..location })
 }
@@ -108,9 +107,9 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     };
 
     if !is_name(container, 63, "-$") {
-        Err("the name of the container must be 3 to 63 of a-z, 0-9 and '-'")
+        Err("the container name must be 3 to 63 characters from a-z, 0-9 and '-'")
     } else if account.is_some_and(|account| !is_name(account, 24, "")) {
-        Err("the name of the account must be 3 to 24 of a-z and 0-9")
+        Err("the account name must be 3 to 24 characters from a-z and 0-9")
     } else {
         Ok(())
     }

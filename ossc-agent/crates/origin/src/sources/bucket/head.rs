@@ -13,8 +13,9 @@ use ossc_base::{Object, SourceId};
 use ossc_http::exchange::Response;
 
 /// Describes the response of a server that is not a store.
-pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console. Set it to host and port of the store's API \
-                                   (MinIO has its console at port 9001, and its API at 9000)";
+pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console; \
+     hint: set it to the host and port of the store's API (MinIO serves its console on port 9001, and its \
+     API on 9000)";
 
 /// Whether an object must be restored before it can be read. This depends on its storage class, and on `x-oss-restore`
 /// or `RestoreInfo`, which exist after a restore was requested. S3 reads GLACIER_IR at once.

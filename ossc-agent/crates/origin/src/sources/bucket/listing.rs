@@ -80,7 +80,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
             tracing::info!(
                 event = "folder_markers_skipped",
                 object = session.object_url(prefix),
-                "left out an empty object that only marks a folder; the files in the folder are loaded"
+                "skipped an empty object that only marks a folder; the files in the folder are loaded"
             );
             Ok(below)
         }
@@ -158,7 +158,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
         objects.extend(page.objects);
         if objects.len() > MAX_OBJECTS {
             return Err(refuse(format!(
-                "it has more than {MAX_OBJECTS} objects; check that the path names a model, not a whole bucket"
+                "it has more than {MAX_OBJECTS} objects; \
+                 hint: check that the path names a model, not a whole bucket"
             )));
         }
 
@@ -187,7 +188,7 @@ async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> R
                 tracing::warn!(
                     event = "symlink_skipped",
                     %error,
-                    "left out a symbolic link whose target cannot be read; check the link in the bucket"
+                    "skipped a symbolic link whose target cannot be read; hint: check the link in the bucket"
                 );
             }
             (Err(error), _) => return Err(error),

@@ -93,7 +93,8 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
             objects = skipped.objects,
             bytes = %ByteSize(skipped.bytes),
             names = skipped.summary(),
-            "left out copies of the weights in other formats; to load them, name the files with --include"
+            "skipped copies of the weights in other formats; \
+             hint: to load them, name the files with --include"
         );
     }
 

@@ -83,7 +83,7 @@ impl Repository {
             if !route.is_at_hub && self.is_hub {
                 let host = &route.server.host;
                 return Err(
-                    self.bad_listing(&format!("the hub redirects to {host}: set that as its endpoint"))
+                    self.bad_listing(&format!("the hub redirects to {host}; hint: set that as its endpoint"))
                 );
             }
         }

@@ -132,7 +132,7 @@ impl Repository {
         {
             return Err(Error::protocol(
                 url,
-                format!("the hub has {size} bytes, but listed {}", object.size),
+                format!("the hub serves {size} bytes, but listed {}", object.size),
             ));
         }
         Ok(())

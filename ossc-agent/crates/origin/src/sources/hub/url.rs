@@ -78,7 +78,7 @@ fn parse_page(path: &str) -> Parsed {
 fn refuse_other_kinds(path: &str) -> Result<(), &'static str> {
     match path.split('/').next() {
         Some("datasets" | "spaces" | "buckets" | "studios" | "collections") => {
-            Err("only models can be loaded, not data sets, spaces and buckets of a hub")
+            Err("only models can be loaded, not a hub's datasets, spaces or buckets")
         }
         _ => Ok(()),
     }
@@ -87,7 +87,8 @@ fn refuse_other_kinds(path: &str) -> Result<(), &'static str> {
 fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
     if repository.contains(':') {
         return Err(
-            "instead of a ':' behind the name, write @ before a branch, tag or commit; to choose a quantization, write --include '*Q4_K_M*'",
+            "a ':' cannot follow the name; hint: write @ before a branch, tag or commit; to choose a \
+             quantization, write --include '*Q4_K_M*'",
         );
     }
     if !is_repository(repository) {

@@ -91,7 +91,7 @@ pub(super) async fn find(
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
         (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(of_user(user, secret))),
         _ if status == "0" || output.starts_with(b"credentials not found") => Ok(entry.stored_keys()),
-        _ => Err(format!("docker-credential-{helper} has failed with status {status}")),
+        _ => Err(format!("docker-credential-{helper} failed with status {status}")),
     }
 }
 
@@ -114,8 +114,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
         own_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
     if helper.is_some_and(|name| !is_host_name(name)) {
         return Err(
-            "the name of a credential helper has other characters than letters, digits, '.', '_' and '-'"
-                .to_owned(),
+            "the name of a credential helper may contain only letters, digits, '.', '_' and '-'".to_owned()
         );
     }
 

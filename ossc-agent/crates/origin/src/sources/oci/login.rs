@@ -48,13 +48,14 @@ impl Login {
     async fn log_in(&self, client: TokenClient<'_>) -> Fetched {
         let host = self.server.host_header();
         let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
-        let hint = if self.server.tls { "; a registry without TLS needs --endpoint http://HOST" } else { "" };
+        let hint =
+            if self.server.tls { "; hint: a registry without TLS needs --endpoint http://HOST" } else { "" };
         let response = response.map_err(|error| format!("{}{hint}", error.reason))?;
 
         let challenge = match response.status {
             401 => response.header("www-authenticate").unwrap_or_default(),
             status @ (429 | 500..) => {
-                return Err(format!("the registry answered {status}; try again later").into());
+                return Err(format!("the registry answered {status}; hint: try again later").into());
             }
             _ => return Ok(None),
         };
@@ -88,7 +89,9 @@ impl Login {
         match response.status {
             // Some registries hide a private repository behind 404.
             401 | 403 | 404 => Ok(None),
-            status @ (429 | 500..) => Err(format!("the registry answered {status}; try again later").into()),
+            status @ (429 | 500..) => {
+                Err(format!("the registry answered {status}; hint: try again later").into())
+            }
             _ => Ok(Some(token)),
         }
     }

@@ -102,7 +102,7 @@ impl Overlay {
 }
 
 fn dangling(name: &str, target: &str) -> String {
-    format!("{name} is a link to {target}, which is not a file of the model: pack the files themselves")
+    format!("{name} is a link to {target}, which is not a file of the model; hint: pack the files themselves")
 }
 
 #[cfg(test)]

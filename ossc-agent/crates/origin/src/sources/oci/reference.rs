@@ -40,7 +40,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
         )
     } else if !name.split('/').all(is_word) {
         // Docker allows no capitals, but Ollama does (`types/model/name.go`), and Hugging Face's names have them.
-        Err("the name of a repository has letters, digits, '.', '_', '-' and '/': oci://HOST/NAME:TAG")
+        Err("a repository name may contain only letters, digits, '.', '_', '-' and '/'; \
+             hint: write oci://HOST/NAME:TAG")
     } else if !is_word(tag) || digest.is_some_and(|digest| sha256(digest).is_none()) {
         Err("the version must be :TAG, or @sha256: and 64 hexadecimal digits")
     } else {

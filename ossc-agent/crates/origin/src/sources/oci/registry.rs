@@ -140,7 +140,7 @@ impl Registry {
         if expected.is_some_and(|expected| *expected.value() != *found) {
             return Err(Error::protocol(
                 &self.session().object_url(""),
-                "the manifest does not have its digest",
+                "the manifest does not match its digest",
             ));
         }
 
@@ -295,7 +295,7 @@ impl Registry {
         }
 
         if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
-            return Err(invalid("it does not have its digest"));
+            return Err(invalid("it does not match its digest"));
         }
         Ok(index)
     }
@@ -307,7 +307,7 @@ impl Registry {
         if *Sha256::digest(&*response.body) != *digest.value() {
             return Err(Error::protocol(
                 &self.session().object_url(""),
-                "the Kitfile does not have its digest",
+                "the Kitfile does not match its digest",
             ));
         }
         Ok(manifest.base_kit(Some(&response.body)))
@@ -446,8 +446,8 @@ impl HttpSource for Registry {
         }
 
         Err(self.repository.bad_listing(&format!(
-            "this ModelKit lacks its model: load oci://{} into the same folder first, or name it with another --from; \
-             --include '*' loads only the files of this kit",
+            "this ModelKit lacks its model; hint: load oci://{} into the same folder first, or name it \
+             with another --from; --include '*' loads only the files of this kit",
             sanitize_for_log(base)
         )))
     }
@@ -480,8 +480,10 @@ impl HttpSource for Registry {
     /// (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         if object.is_unpacked() {
-            let reason =
-                format!("{} exists only inside of a layer; load the model again to unpack that", object.key);
+            let reason = format!(
+                "{} exists only inside a layer; hint: load the model again to unpack that layer",
+                object.key
+            );
             return Err(self.repository.bad_listing(&reason));
         }
 

@@ -95,7 +95,7 @@ impl TarIndex {
                 Ok(entry) => entry,
                 // The range may end within the headers of this entry.
                 Err(_) if self.position > start => return Ok(()),
-                Err(error) => return Err(format!("it is no tar archive at byte {first}: {error}")),
+                Err(error) => return Err(format!("it is not a tar archive at byte {first}: {error}")),
             };
 
             // The size of such an entry includes its holes, so it does not tell where the next one begins.
@@ -154,7 +154,7 @@ impl TarIndex {
 
         if is_at_end || end == size && self.position <= end {
             if end < size {
-                return Err("it has further data after the end of its archive".to_owned());
+                return Err("it has more data after the end of its archive".to_owned());
             }
             self.tail.extend(part(self.position, end));
             self.position = end;
@@ -237,9 +237,9 @@ pub(crate) mod tests {
         }
         for (layer, words) in [
             (whole[..1 << 19].to_vec(), "ends after the layer"),
-            ([whole, vec![0; 1 << 20]].concat(), "further data"),
-            (flipped, "no tar archive at byte 1024"),
-            (vec![1; 100], "no tar archive at byte 0"),
+            ([whole, vec![0; 1 << 20]].concat(), "more data"),
+            (flipped, "not a tar archive at byte 1024"),
+            (vec![1; 100], "not a tar archive at byte 0"),
         ] {
             let reason = index(&layer, "models/").unwrap_err();
             assert!(reason.contains(words), "{reason}");

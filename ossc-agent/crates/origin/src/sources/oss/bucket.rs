@@ -166,8 +166,8 @@ async fn discover_style(session: &Session) {
             event = "path_style_selected",
             endpoint = path_style.host,
             bucket = session.endpoint.bucket,
-            "the host name BUCKET.ENDPOINT does not exist; putting the bucket into the path of requests. If the \
-                 endpoint is a domain name bound to the bucket, set --cname"
+            "the host name BUCKET.ENDPOINT does not exist; falling back to path-style requests; \
+             hint: if the endpoint is a domain name bound to the bucket, set --cname"
         );
         session.endpoint.switch_to_path_style();
     }
@@ -210,8 +210,8 @@ async fn discover_region(session: &Session) -> bool {
     tracing::warn!(
         event = "region_unknown",
         why,
-        "cannot detect the bucket's region; using signature V1, which OSS refuses for new accounts and \
-             buckets: set OSS_REGION, such as cn-hangzhou"
+        "cannot detect the bucket's region; falling back to signature V1, which OSS refuses for new \
+         accounts and buckets; hint: set OSS_REGION, such as cn-hangzhou"
     );
     true
 }

@@ -38,7 +38,7 @@ pub(crate) fn resolve(
         && style != Some(AddressingStyle::Cname)
     {
         if official.bucket.as_ref().is_some_and(|other| other != bucket) {
-            let reason = "it is the domain name of another bucket than the one in OSS_PATH";
+            let reason = "it is the domain name of a different bucket from the one in OSS_PATH";
             return Err(Error::setting("endpoint", text, reason));
         }
         authority.host.clone_from(&official.endpoint);
@@ -97,7 +97,7 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let is_valid = (3..=63).contains(&name.len()) && name.bytes().all(is_plain);
-    if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 63 of a-z, 0-9 and '-'") }
+    if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 63 characters from a-z, 0-9 and '-'") }
 }
 
 /// Parses an endpoint in any form that users copy: a region alone, or a URL with the path to the bucket.
@@ -204,7 +204,7 @@ mod tests {
             assert_eq!(endpoint.authority().host_header(), host, "{text}");
         }
         let error = resolve("other.oss-cn-beijing.aliyuncs.com", "buck", None, None).unwrap_err();
-        assert!(error.to_string().contains("another bucket"), "{error}");
+        assert!(error.to_string().contains("a different bucket"), "{error}");
     }
 
     #[test]

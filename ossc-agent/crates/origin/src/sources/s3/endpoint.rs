@@ -93,7 +93,11 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
     let is_valid = (3..=255).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('.');
-    if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 255 of A-Z, a-z, 0-9, '-', '.' and '_'") }
+    if is_valid {
+        Ok(())
+    } else {
+        Err("the bucket name must be 3 to 255 characters from A-Z, a-z, 0-9, '-', '.' and '_'")
+    }
 }
 
 #[cfg(test)]

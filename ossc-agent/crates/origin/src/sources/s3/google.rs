@@ -43,7 +43,7 @@ pub(super) fn locate(mut location: Location) -> Parsed {
     }
 
     if location.revision.is_some() && (location.prefix.is_empty() || location.prefix.ends_with('/')) {
-        return Err("a generation is that of one object, not of a folder");
+        return Err("a generation applies to one object, not to a folder");
     }
     Ok(Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location })
 }

@@ -143,14 +143,14 @@ impl CredentialProvider for AwsProfile {
             ProfileKeys::Process(command, user) => self.shell.run(&command, user).await?,
             ProfileKeys::Login(command, user) => {
                 let expired =
-                    "the login has expired, or the `aws` command is not in the PATH: run `aws login`";
+                    "the login has expired, or the `aws` command is not in the PATH; hint: run `aws login`";
                 self.shell.run(&command, user).await.or(Err(expired))?
             }
             ProfileKeys::Sso(role, renewal) => {
                 match role.cached_token(&self.home, client.clock.now()).await {
                     Some(token) => role.fetch(&token, client).await?,
                     None => {
-                        let expired = "the login is missing or has expired: run `aws sso login`";
+                        let expired = "the login is missing or has expired; hint: run `aws sso login`";
                         let (command, user) = renewal.ok_or(expired)?;
                         self.shell.run(&command, user).await.or(Err(expired))?
                     }

@@ -61,7 +61,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     }
     if settings.profile.is_some() && !section.exists() {
         settings.warn(format!(
-            "the shared files of AWS's clients have no profile '{}'",
+            "the AWS config and credentials files have no profile '{}'",
             text::escape_control(&name)
         ));
     }
@@ -151,7 +151,8 @@ fn credentials(
         "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
         // The role of EC2 belongs to another cloud, and any server that receives Google's token could use it.
         "instance" if settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) => {
-            let wanted = "the service account of this machine goes only to Google's endpoint; leave out --endpoint, or use a key";
+            let wanted = "this machine's service account is used only with Google's endpoint; \
+                 hint: omit --endpoint, or use a key";
             Err(SettingError::invalid("credentials", settings.credentials, wanted))
         }
         "instance" => Ok(instance(env)),

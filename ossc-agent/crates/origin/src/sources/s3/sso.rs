@@ -75,7 +75,10 @@ impl SsoRole {
         let response = client.get(&url, &[("x-amz-sso_bearer_token", token.expose())]).await?;
 
         let Reply { role_credentials: keys } = serde_json::from_slice(&response.body).map_err(|_| {
-            format!("{portal} answered {}: run `aws sso login`, and check account and role", response.status)
+            format!(
+                "{portal} answered {}; hint: run `aws sso login`, and check the account and role",
+                response.status
+            )
         })?;
         Ok(Credentials {
             access_key_id: keys.access_key_id,

@@ -195,7 +195,10 @@ async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String
 /// Parses a key file, which must have one of these types.
 fn parse(text: &str, types: &[&str]) -> Result<Value, String> {
     let document: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
-        format!("it is not JSON from line {} on: use the key as Google has issued it", error.line())
+        format!(
+            "it is not valid JSON at line {}; hint: use the key exactly as Google issued it",
+            error.line()
+        )
     })?;
     let is_known = types.iter().any(|kind| document["type"] == *kind);
     if !is_known {
