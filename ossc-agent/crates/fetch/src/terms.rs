@@ -146,21 +146,9 @@ pub(super) async fn choose(
         return Choice::Fetch(None);
     };
 
-    limiter.files.with(|files| files.push(file.id()));
-    let for_path = limiter.for_path();
-    shared.connections.with(|path| path.keep_at_least(for_path));
+    let request = TermRequest::start(shared, xet, file.id(), end, priority);
     prepare_next_files(shared, source, file);
-
-    Choice::Fetch(Some(TermRequest {
-        xet,
-        priority,
-        end,
-        is_last: false,
-        on_time_at: Instant::now(),
-        on_time_bytes: limiter.bytes(),
-        file: file.id(),
-        running: Arc::clone(&limiter.files),
-    }))
+    Choice::Fetch(Some(request))
 }
 
 /// The number of terms that may run; `None` if plain requests are better for this file.
@@ -232,6 +220,25 @@ fn give_back(shared: &FetchContext, extent: &Extent, priority: Priority) {
 }
 
 impl TermRequest {
+    /// Counts a term that ends at `end` as running, until the request is dropped.
+    fn start(shared: &FetchContext, xet: Arc<Xet>, file: FileId, end: u64, priority: Priority) -> Self {
+        let limiter = &shared.term_limiter;
+        limiter.files.with(|files| files.push(file));
+        let for_path = limiter.for_path();
+        shared.connections.with(|path| path.keep_at_least(for_path));
+
+        Self {
+            xet,
+            priority,
+            end,
+            is_last: false,
+            on_time_at: Instant::now(),
+            on_time_bytes: limiter.bytes(),
+            file,
+            running: Arc::clone(&limiter.files),
+        }
+    }
+
     /// Adapts the `remaining` blocks after each block: adds the next term, or returns some or all of them to the queue.
     /// False if all were returned, for a reader or for peers.
     pub(super) fn adapt(&mut self, shared: &FetchContext, file: &File, remaining: &mut Extent) -> bool {

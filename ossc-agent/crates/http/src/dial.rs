@@ -129,24 +129,9 @@ impl Dialer {
         let none_tried = Mutex::default();
         let tried = tried.unwrap_or(&none_tried);
 
-        let name = match &to.proxy {
-            Some(proxy) => proxy.to_string(),
-            None => to.next_hop().0.to_owned(),
-        };
-        let mut candidates =
-            self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
-
-        if let Some(hub) = hub
-            && to.proxy.is_none()
-            && any_is_local(&candidates)
-            && (hub.proxy.is_some() || !any_is_local(&self.resolve(hub).await?))
-        {
-            let reason = format!("{name}: the hub redirects to this machine or its metadata service");
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
-        }
-
+        let mut candidates = self.resolve_allowed(to, hub).await?;
         let context = match (&to.proxy, source) {
-            (Some(_), _) => format!("through {name}: "),
+            (Some(proxy), _) => format!("through {proxy}: "),
             (None, Some(source)) => format!("from source {source}: "),
             (None, None) => String::new(),
         };
@@ -154,16 +139,7 @@ impl Dialer {
         candidates.retain(|address| !lock(tried).contains(address));
         loop {
             // Race the dial against the pool, in which another request may leave its connection.
-            let is_allowed = |pooled: SocketAddr| {
-                candidates.contains(&pooled)
-                    || !(address::is_local(pooled.ip()) || lock(tried).contains(&pooled))
-            };
-            let idle = async {
-                if !self.stats.is_scarce() {
-                    tokio::time::sleep(stats::OVERDUE).await;
-                }
-                self.pool.next(to, source, is_allowed).await
-            };
+            let idle = self.wait_for_pooled(to, source, &candidates, tried);
             let connected = tokio::select! {
                 biased;
                 stream = idle, if is_for_request => {
@@ -198,6 +174,44 @@ impl Dialer {
                 }
             }
         }
+    }
+
+    /// Like [`Self::resolve`], but fails if a `hub` on another machine named a server on this one.
+    async fn resolve_allowed(&self, to: &Authority, hub: Option<&Authority>) -> io::Result<Vec<SocketAddr>> {
+        let name = match &to.proxy {
+            Some(proxy) => proxy.to_string(),
+            None => to.next_hop().0.to_owned(),
+        };
+        let addresses = self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
+
+        if let Some(hub) = hub
+            && to.proxy.is_none()
+            && any_is_local(&addresses)
+            && (hub.proxy.is_some() || !any_is_local(&self.resolve(hub).await?))
+        {
+            let reason = format!("{name}: the hub redirects to this machine or its metadata service");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        }
+        Ok(addresses)
+    }
+
+    /// Waits for a connection in the pool that can replace a dial to `candidates`. Unless connections are scarce, it
+    /// first waits until that dial is overdue.
+    async fn wait_for_pooled(
+        &self,
+        to: &Authority,
+        source: Option<&Nic>,
+        candidates: &[SocketAddr],
+        tried: &Mutex<Vec<SocketAddr>>,
+    ) -> Stream {
+        if !self.stats.is_scarce() {
+            tokio::time::sleep(stats::OVERDUE).await;
+        }
+
+        let is_allowed = |pooled: SocketAddr| {
+            candidates.contains(&pooled) || !(address::is_local(pooled.ip()) || lock(tried).contains(&pooled))
+        };
+        self.pool.next(to, source, is_allowed).await
     }
 
     /// Addresses of the server, or of the proxy in front of it.

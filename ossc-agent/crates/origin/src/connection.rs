@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Received, Response};
 use super::credentials::Credentials;
-use super::error::{Error, ErrorResponse, Result};
+use super::error::{Error, ErrorResponse, Result, ServiceError};
 use super::http_source::{Archive, Ask, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
@@ -32,7 +32,7 @@ use ossc_base::{ByteRange, Digest, Nic, Object, Priority, SourceId};
 use ossc_http::authority::Authority;
 use ossc_http::chunked::ChunkedDecoder;
 use ossc_http::dial::{DialStats, Stream};
-use ossc_http::request_observer::{Operation, RequestInfo};
+use ossc_http::request_observer::{ObservedRequest, Operation, RequestInfo};
 use ossc_http::with_timeout;
 
 /// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from
@@ -202,28 +202,33 @@ impl Connection {
             accepts_whole,
         };
 
-        let response = loop {
-            let error = match self.attempt(&mut get).await {
-                Ok(Some(response)) => break response,
-                Ok(None) => continue,
-                Err(error) => error,
-            };
-            let is_bad_request = error.service().is_some_and(|service| service.status == 400);
-            if get.recovery.recover(session, &error).await {
-                self.signed_head = None;
-            } else if is_bad_request && get.form.headers != source.get_headers(false) {
-                // Some stores reject the request for checksums.
-                get.form.headers = source.get_headers(false);
-            } else {
-                self.recover_etag(&get, error).await?;
-            }
-        };
-
+        let response = self.attempt_with_recovery(&mut get).await?;
         if get.form != form {
             source.on_refused_headers();
         }
         let digest = source.digest_in(&|name| response.head.header(name), is_whole);
         Ok(Received { response, length: range.len(), digest, term: None })
+    }
+
+    /// Sends the request, and resends it after each fault that can be corrected.
+    async fn attempt_with_recovery(&mut self, get: &mut Get<'_>) -> Result<Response> {
+        loop {
+            let error = match self.attempt(get).await {
+                Ok(Some(response)) => return Ok(response),
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+
+            let is_bad_request = error.service().is_some_and(|service| service.status == 400);
+            if get.recovery.recover(get.session, &error).await {
+                self.signed_head = None;
+            } else if is_bad_request && get.form.headers != get.source.get_headers(false) {
+                // Some stores reject the request for checksums.
+                get.form.headers = get.source.get_headers(false);
+            } else {
+                self.recover_etag(get, error).await?;
+            }
+        }
     }
 
     fn request_info<'a>(&self, object: &'a Object, range: ByteRange) -> RequestInfo<'a> {
@@ -317,59 +322,38 @@ impl Connection {
             };
         }
 
-        let mut body = error_body(&mut response, session.request_timeout).await;
-        let is_complete = response.head.error_body_length() == Some(body.len() as u64);
-        let Response { stream, head, mut observed } = response;
-        self.idle = (is_complete && head.keep_alive).then_some(stream);
-        observed.on_bytes(body.len() as u64);
-
-        let mut server = session.endpoint.authority();
-        if let Some(route) = &route {
-            // The body of a redirect contains the next address, which may be a secret.
-            body = if head.location.is_some() { Vec::new() } else { route.redact(&body) };
-            server = &route.server;
-        }
-
-        let response = ErrorResponse::of(
-            session.endpoint.provider,
-            head.status,
-            |name| head.header(name),
-            server.forward_proxy(),
-            &body,
-        );
-        let mut error = session.service_error("GET", target, &response, is_signed);
+        let (head, body, mut observed) = self.finish_error_response(response, session.request_timeout).await;
+        let mut error = get.parse_error(&head, body, route.as_deref(), is_signed);
 
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
-            let follow = if object.is_layer() { Session::follow_anywhere } else { Session::follow };
-            let next = follow(session, location.expose(), &route.server);
-            session.routes.of(&object.key).set(next.map_err(|reason| Error::protocol(target, reason))?);
-            get.redirects += 1;
+            get.follow_redirect(route, location.expose())?;
             if get.redirects <= MAX_REDIRECTS {
                 observed.finish();
                 return Ok(None);
             }
         } else if let Some(route) = route
             && route.is_from_redirect
+            && get.on_redirect_target_error(&route, &mut error)
         {
-            if is_in_storage {
-                // The limits of the hub are not those of its storage.
-                error.retry_after = None;
-            }
-            if is_in_storage && error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
-                let advice = "the hub may serve a file of this size only through Xet: unset HF_HUB_DISABLE_XET, and \
-                     do not use a mirror";
-                error.wrong_settings.push(advice.to_owned());
-            } else if error.is_refused_address() {
-                session.routes.of(&object.key).forget(&route);
-                if !std::mem::replace(&mut get.has_renewed_route, true) {
-                    observed.fail(Error::Service(Box::new(error)));
-                    return Ok(None);
-                }
-                // The hub just granted this address. Only its own 401 is about the token, which is then renewed.
-                error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
-            }
+            observed.fail(Error::Service(Box::new(error)));
+            return Ok(None);
         }
         Err(observed.fail(Error::Service(Box::new(error))))
+    }
+
+    /// Reads the body of an error response or a redirect, and keeps the connection if it can serve another request.
+    async fn finish_error_response(
+        &mut self,
+        mut response: Response,
+        timeout: Duration,
+    ) -> (ResponseHead, Vec<u8>, ObservedRequest) {
+        let body = error_body(&mut response, timeout).await;
+        let Response { stream, head, mut observed } = response;
+        observed.on_bytes(body.len() as u64);
+
+        let is_complete = head.error_body_length() == Some(body.len() as u64);
+        self.idle = (is_complete && head.keep_alive).then_some(stream);
+        (head, body, observed)
     }
 
     /// Builds the whole request head. Signs again only if the last signature is for another object, clock offset or
@@ -448,6 +432,73 @@ impl Connection {
 }
 
 impl Get<'_> {
+    /// Parses the error in a response, without the secrets of its `route`.
+    fn parse_error(
+        &self,
+        head: &ResponseHead,
+        mut body: Vec<u8>,
+        route: Option<&Route>,
+        is_signed: bool,
+    ) -> ServiceError {
+        let endpoint = &self.session.endpoint;
+        let mut server = endpoint.authority();
+        if let Some(route) = route {
+            // The body of a redirect contains the next address, which may be a secret.
+            body = if head.location.is_some() { Vec::new() } else { route.redact(&body) };
+            server = &route.server;
+        }
+
+        let proxy = server.forward_proxy();
+        let response =
+            ErrorResponse::of(endpoint.provider, head.status, |name| head.header(name), proxy, &body);
+        self.session.service_error("GET", self.target, &response, is_signed)
+    }
+
+    /// Makes `location`, to which the server of `route` redirects, the object's route.
+    fn follow_redirect(&mut self, route: &Route, location: &str) -> Result<()> {
+        let next = if self.object.is_layer() {
+            self.session.follow_anywhere(location, &route.server)
+        } else {
+            self.session.follow(location, &route.server)
+        };
+        let next = next.map_err(|reason| Error::protocol(self.target, reason))?;
+
+        self.session.routes.of(&self.object.key).set(next);
+        self.redirects += 1;
+        Ok(())
+    }
+
+    /// Handles an error from an address that a redirect named, and adds to it what that implies.
+    ///
+    /// Returns whether to resend the request, because the address may have expired. That is done once.
+    fn on_redirect_target_error(&mut self, route: &Arc<Route>, error: &mut ServiceError) -> bool {
+        let is_in_storage = !route.is_at_hub;
+        if is_in_storage {
+            // The limits of the hub are not those of its storage.
+            error.retry_after = None;
+        }
+
+        if is_in_storage && error.status == 400 && self.object.size > MAX_HUB_HTTP_BYTES {
+            let advice = "the hub may serve a file of this size only through Xet: unset HF_HUB_DISABLE_XET, and do \
+                          not use a mirror";
+            error.wrong_settings.push(advice.to_owned());
+            return false;
+        }
+        if !error.is_refused_address() {
+            return false;
+        }
+
+        self.session.routes.of(&self.object.key).forget(route);
+        if !self.has_renewed_route {
+            self.has_renewed_route = true;
+            return true;
+        }
+
+        // The hub just granted this address. Only its own 401 is about the token, which is then renewed.
+        error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
+        false
+    }
+
     /// Checks a successful response. If the server sent the whole object, discards the bytes before the range, and
     /// closes the connection if more follow it. That is done only for a small object, or if the caller accepts it.
     async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<()> {

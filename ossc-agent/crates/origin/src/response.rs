@@ -191,41 +191,52 @@ impl ResponseHead {
         if let (Some(expected), Some(found)) = (expected, &etag)
             && found != expected
         {
-            let modified = self.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
-            let size = match &self.content_range {
-                Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
-                None => self.content_length,
-            };
-            let looks_same = pin.is_none()
-                && size == Some(object.size)
-                && modified.is_some_and(|modified| is_same_second(object.modified, modified));
+            let looks_same = pin.is_none() && self.has_size_and_time(object);
             return Err(Error::changed(target, expected, found, looks_same));
         }
 
-        let range = if is_whole { ByteRange::new(0, object.size) } else { range };
-        let expected = format!("bytes {}-{}/{}", range.start(), range.end() - 1, object.size);
-        let found = self.content_range.as_deref().unwrap_or("none");
-        if found != expected && !is_whole {
-            return refuse(format!("Content-Range '{found}' instead of '{expected}'"));
+        if let Err(reason) = self.check_length(object, range) {
+            return refuse(reason);
         }
 
-        let fits = match (self.content_length, &self.transfer_encoding) {
-            (Some(length), None) if length == range.len() => Ok(()),
-            (Some(length), None) => {
-                refuse(format!("Content-Length {length} for a range of {} bytes", range.len()))
-            }
-            // The range gives the length.
-            (None, encoding) if encoding.is_none() || self.is_chunked() => Ok(()),
-            (_, encoding) => {
-                refuse(format!("Transfer-Encoding '{}'", encoding.as_deref().unwrap_or_default()))
-            }
-        };
-
-        if let (Ok(()), Some(pin), Some(found)) = (&fits, pin, etag) {
+        if let (Some(pin), Some(found)) = (pin, etag) {
             // Only the first response sets the pin.
             pin.set(found).ok();
         }
-        fits
+        Ok(())
+    }
+
+    /// Whether the response reports the size and the modification time that the listing has for `object`.
+    fn has_size_and_time(&self, object: &Object) -> bool {
+        let modified = self.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
+        let size = match &self.content_range {
+            Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
+            None => self.content_length,
+        };
+        size == Some(object.size)
+            && modified.is_some_and(|modified| is_same_second(object.modified, modified))
+    }
+
+    /// Checks the headers that give the position and the length of the body. The error says which one is wrong.
+    fn check_length(&self, object: &Object, range: ByteRange) -> Result<(), String> {
+        let is_whole = self.is_whole();
+        let range = if is_whole { ByteRange::new(0, object.size) } else { range };
+
+        let expected = format!("bytes {}-{}/{}", range.start(), range.end() - 1, object.size);
+        let found = self.content_range.as_deref().unwrap_or("none");
+        if found != expected && !is_whole {
+            return Err(format!("Content-Range '{found}' instead of '{expected}'"));
+        }
+
+        match (self.content_length, &self.transfer_encoding) {
+            (Some(length), None) if length == range.len() => Ok(()),
+            (Some(length), None) => {
+                Err(format!("Content-Length {length} for a range of {} bytes", range.len()))
+            }
+            // The range gives the length.
+            (None, encoding) if encoding.is_none() || self.is_chunked() => Ok(()),
+            (_, encoding) => Err(format!("Transfer-Encoding '{}'", encoding.as_deref().unwrap_or_default())),
+        }
     }
 }
 

@@ -286,63 +286,85 @@ impl Session {
         attempt: u32,
         recovery: &mut AuthRecovery,
     ) -> Result<Response> {
-        let &ControlRequest { ref method, key, query, headers, route } = request;
         self.wait_for_pause().await;
 
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
-        let in_storage = route.filter(|route| !route.is_at_hub);
-        let credentials = if in_storage.is_some() { None } else { credentials };
+        // The storage behind a hub must not receive the hub's token.
+        let credentials = if request.storage_route().is_some() { None } else { credentials };
 
-        let operation = if *method == Method::HEAD { "HEAD" } else { "GET" };
-        let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
-        let headers: Vec<(&str, &str)> =
-            headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let target = match route {
-            Some(route) => route.target().to_owned(),
-            None => self.target(key, query, credentials.as_deref())?,
-        };
+        let mut response = self.exchange(request, attempt, credentials.as_deref()).await?;
 
-        let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
-        let kind = if key.is_empty() { Operation::List } else { Operation::Head };
-        let request = exchange::Request {
-            method: method.clone(),
-            authority: route.map_or_else(|| self.endpoint.authority(), |route| &route.server),
-            hub: in_storage.and(Some(self.endpoint.authority())),
-            target: &target,
-            headers: &headers,
-            body: Bytes::new(),
-            info: RequestInfo::control(kind, prefix, attempt),
-        };
-
-        let url = self.object_url(prefix);
-        // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
-        let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
-        let mut response = exchange::send(&self.dialer, request, limits)
-            .await
-            .map_err(|error| exchange_error(&url, operation, error))?;
-
-        let is_redirect = route.is_some() && (300..400).contains(&response.status);
+        let is_redirect = request.route.is_some() && (300..400).contains(&response.status);
         // A part of an object has status 206.
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
         }
 
-        if let Some(route) = in_storage {
+        if let Some(route) = request.storage_route() {
             *response.body = route.redact(&response.body);
         }
+        let error = self.parse_error(request, &response, credentials.is_some());
+        Err(response.observed.fail(Error::Service(Box::new(error))))
+    }
+
+    /// Signs and sends a request, and receives its response, whatever the status.
+    async fn exchange(
+        &self,
+        request: &ControlRequest<'_>,
+        attempt: u32,
+        credentials: Option<&Credentials>,
+    ) -> Result<Response> {
+        let &ControlRequest { ref method, key, query, headers, route } = request;
+        let operation = request.operation();
+
+        let headers = self.signed_headers(operation, key, query, headers, credentials)?;
+        let headers: Vec<(&str, &str)> =
+            headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let target = match route {
+            Some(route) => route.target().to_owned(),
+            None => self.target(key, query, credentials)?,
+        };
+
+        let kind = if key.is_empty() { Operation::List } else { Operation::Head };
+        let http_request = exchange::Request {
+            method: method.clone(),
+            authority: route.map_or_else(|| self.endpoint.authority(), |route| &route.server),
+            hub: request.storage_route().and(Some(self.endpoint.authority())),
+            target: &target,
+            headers: &headers,
+            body: Bytes::new(),
+            info: RequestInfo::control(kind, request.subject(), attempt),
+        };
+
+        // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
+        let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
+        exchange::send(&self.dialer, http_request, limits)
+            .await
+            .map_err(|error| exchange_error(&self.object_url(request.subject()), operation, error))
+    }
+
+    /// Parses the error in the response to `request`.
+    fn parse_error(
+        &self,
+        request: &ControlRequest<'_>,
+        response: &Response,
+        is_signed: bool,
+    ) -> ServiceError {
         let provider = self.endpoint.provider;
         let proxy = self.endpoint.authority().forward_proxy();
         let error_response =
             ErrorResponse::of(provider, response.status, |name| response.header(name), proxy, &response.body);
-        let mut error = self.service_error(operation, &url, &error_response, credentials.is_some());
+        let url = self.object_url(request.subject());
+        let mut error = self.service_error(request.operation(), &url, &error_response, is_signed);
+
         let is_to_https =
             response.header("location").is_some_and(|location| location.starts_with("https://"));
         if is_to_https && (300..400).contains(&response.status) && !self.endpoint.authority().tls {
-            error.message = "the server redirects to https".to_owned();
+            "the server redirects to https".clone_into(&mut error.message);
             error.wrong_settings.push("write https:// instead of http:// in the endpoint".to_owned());
         }
-        Err(response.observed.fail(Error::Service(Box::new(error))))
+        error
     }
 }
 
@@ -366,6 +388,26 @@ pub(crate) struct ControlRequest<'a> {
     pub(crate) headers: &'a [(&'static str, &'a str)],
     /// Address of a request to a hub or a registry, whose redirects are not errors; None for a bucket.
     pub(crate) route: Option<&'a Route>,
+}
+
+impl ControlRequest<'_> {
+    /// The name of the HTTP method.
+    fn operation(&self) -> &'static str {
+        if self.method == Method::HEAD { "HEAD" } else { "GET" }
+    }
+
+    /// What messages and the audit log name: the prefix of a listing, or else the key.
+    fn subject(&self) -> &str {
+        match self.query.iter().find(|(name, _)| *name == "prefix") {
+            Some((_, prefix)) => prefix,
+            None => self.key,
+        }
+    }
+
+    /// The route, if it leads to the storage behind a hub or registry.
+    fn storage_route(&self) -> Option<&Route> {
+        self.route.filter(|route| !route.is_at_hub)
+    }
 }
 
 /// Corrects clock skew and region and renews rejected credentials, each once per attempt of a request.

@@ -1,25 +1,26 @@
 //! Finalizes a full file by comparing its checksum with that of its object.
 //!
-//! A file with wrong bytes is fetched again.
+//! This file gathers what the comparison needs: the checksum from the origin, and the hash of the file. `outcome` acts
+//! on the result.
 
 mod archives;
 mod md5_etags;
+mod outcome;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 
+use self::outcome::{fail_to_finalize, try_finalize};
 use super::Worker;
 use crate::connection::Connection;
 use crate::context::{FetchContext, ShutdownPhase};
-use crate::error::{BoxError, Cause, FetchError, RetryAction};
+use crate::error::{Cause, RetryAction};
 use crate::nic_balancer::NicFailure;
-use crate::progress::Event;
 use crate::retry::Retry;
-use ossc_base::{Algorithm, Certainty, Digest, FileId, error_chain};
-use ossc_modeldir::{File, FinalizeOutcome};
+use ossc_base::{FileId, error_chain};
+use ossc_modeldir::File;
 
 /// Wait before the origin is asked again for a checksum that it did not return.
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -118,154 +119,5 @@ async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
         if try_finalize(&shared, &file).await {
             return;
         }
-    }
-}
-
-/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
-/// False if the file must be hashed first.
-async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
-    let id = file.id();
-    let full_file = Arc::clone(file);
-
-    match spawn_blocking(move || full_file.finalize()).await {
-        Ok(Ok(outcome @ (FinalizeOutcome::Verified | FinalizeOutcome::Unverified))) => {
-            tracing::debug!(
-                event = "file_finalized",
-                object = file.object().key,
-                verified = outcome == FinalizeOutcome::Verified,
-                "all blocks of the file are ready, and its checksum matches if the source has one"
-            );
-            shared.send_event(Event::Complete(id));
-            shared.notify_completion(id);
-            // A virus scanner may delay the write, so a separate task does it while readers and this worker continue.
-            tokio::task::spawn_local(write_ready_file(Arc::clone(shared), Arc::clone(file)));
-        }
-        Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
-        Ok(Ok(FinalizeOutcome::Mismatch { expected, found })) => {
-            return on_mismatch(shared, file, expected, found).await;
-        }
-        Ok(Err(error)) => fail_to_finalize(shared, file, error.into()),
-        Err(error) => fail_to_finalize(shared, file, error.into()),
-    }
-    true
-}
-
-fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxError) {
-    shared.fail_file(file.id(), Cause::Finalize { key: file.object().key.clone(), source });
-}
-
-/// Fetches a file with a wrong checksum again, or fails it, unless the expected checksum may be at fault. False if it
-/// is at fault, and the file can be finalized.
-async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
-    let id = file.id();
-    if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
-        shared.queue.retry_finalize(id);
-        return true;
-    }
-
-    let suspects = match &shared.peers {
-        Some(peers) => peers.suspect_blocks(id).await,
-        None => Vec::new(),
-    };
-    if !suspects.is_empty() {
-        let what = "the suspect blocks, which peers sent, again from the source";
-        log_mismatch(file, &expected, &found, Some(suspects.len()), what);
-        file.invalidate_blocks(&suspects);
-        refetch(shared, file);
-        return true;
-    }
-
-    let earlier = shared.checksums.record_mismatch(id, &found);
-    let is_first = earlier.is_none();
-    let is_repeated = earlier.as_ref() == Some(&found);
-
-    if expected.certainty() == Certainty::Guessed {
-        if is_repeated {
-            md5_etags::ignore_guess(file);
-            return false;
-        }
-    } else if found.algorithm() == Algorithm::Md5
-        // Azure reports the MD5 in a separate property. Its ETags are shorter than the 32 digits of an MD5.
-        && file.object().etag.as_str().len() > 32
-        && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
-    {
-        let shared = Arc::clone(shared);
-        let file = Arc::clone(file);
-        tokio::task::spawn_local(async move {
-            if md5_etags::decide(&shared, &file).await {
-                refetch_or_fail(&shared, &file, expected, found, is_first);
-            } else {
-                shared.queue.retry_finalize(id);
-            }
-        });
-        return true;
-    }
-
-    refetch_or_fail(shared, file, expected, found, is_first);
-    true
-}
-
-/// Fetches a file again after its first mismatch, and fails it after the second one.
-fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: Digest, is_first: bool) {
-    let id = file.id();
-    let key = file.object().key.clone();
-    let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
-
-    let has_failed = !is_first && shared.queue.fail_file(id, &failure);
-    file.invalidate();
-    refetch(shared, file);
-
-    if has_failed {
-        shared.report_failed_file(id, failure);
-    } else {
-        log_mismatch(file, &expected, &found, None, "the whole file again");
-    }
-}
-
-/// Fetches the invalidated blocks of a file again.
-fn refetch(shared: &FetchContext, file: &File) {
-    shared.queue.refetch(file.id(), |block| file.ready().is_ready(block));
-}
-
-fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<usize>, what: &str) {
-    tracing::error!(
-        event = "checksum_mismatched",
-        object = file.object().key,
-        expected = expected.crc64(),
-        found = found.crc64(),
-        expected_digest = %expected,
-        found_digest = %found,
-        blocks,
-        "{} is wrong; fetching {what}",
-        found.algorithm()
-    );
-}
-
-/// Writes the ready file of a complete file, one at a time. After a failure, the next checkpoint writes it.
-async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
-    shared.unrecorded.with(|files| files.push(file));
-    let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
-
-    // Write them as a batch: small objects complete faster than a busy thread can hand them over one by one.
-    let files = shared.unrecorded.with(std::mem::take);
-    if !files.is_empty() {
-        let record_all = move || {
-            for file in &files {
-                record_completion(file);
-            }
-        };
-        // If the task fails, the next checkpoint writes the ready files.
-        drop(spawn_blocking(record_all).await);
-    }
-}
-
-fn record_completion(file: &File) {
-    if let Err(error) = file.record_completion() {
-        tracing::warn!(
-            event = "progress_save_failed",
-            object = file.object().key,
-            %error,
-            "cannot write a ready file; the next checkpoint retries"
-        );
     }
 }

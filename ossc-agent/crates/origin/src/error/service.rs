@@ -127,6 +127,28 @@ struct ErrorDocument {
     region: Option<String>,
 }
 
+impl ErrorDocument {
+    /// The message of the error, in one line and without secrets. `body` is used if it was not an error document.
+    fn message_for_log(&self, body: &str) -> String {
+        let mut message = if self.code.is_empty() {
+            let from_hub = hub_message(body);
+            sanitize_for_log(from_hub.as_deref().unwrap_or(excerpt(body)))
+        } else {
+            sanitize_for_log(&self.message)
+        };
+
+        // A proxy or a redirect may quote the address, with the SAS of Azure in it.
+        if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
+            message.replace_range(at.., "***");
+        }
+
+        match &self.endpoint {
+            Some(endpoint) => format!("{message} (endpoint of the bucket: {})", sanitize_for_log(endpoint)),
+            None => message,
+        }
+    }
+}
+
 impl ServiceError {
     pub(crate) fn new(operation: &'static str, target: &str, response: &ErrorResponse<'_>) -> Self {
         let from_header = response.err.and_then(|err| STANDARD.decode(err).ok());
@@ -141,16 +163,7 @@ impl ServiceError {
             response.request_id.is_some() || response.ec.is_some() || !document.code.is_empty();
         let proxy = if is_from_store { None } else { response.proxy };
 
-        let mut message = if document.code.is_empty() {
-            let from_hub = hub_message(&text);
-            sanitize_for_log(from_hub.as_deref().unwrap_or(excerpt(&text)))
-        } else {
-            sanitize_for_log(&document.message)
-        };
-        // A proxy or a redirect may quote the address, with the SAS of Azure in it.
-        if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
-            message.replace_range(at.., "***");
-        }
+        let message = document.message_for_log(&text);
 
         let provider = response.provider;
         let mut ec = response.ec;
@@ -162,10 +175,6 @@ impl ServiceError {
         }
 
         let has_no_code = document.code.is_empty();
-        if let Some(endpoint) = document.endpoint {
-            message = format!("{message} (endpoint of the bucket: {})", sanitize_for_log(&endpoint));
-        }
-
         let header_or = |header: Option<&str>, other: String| sanitize_for_log(header.unwrap_or(&other));
         Self {
             operation,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{fail_to_finalize, refetch_or_fail, try_finalize};
+use super::outcome::{fail_to_finalize, refetch_or_fail, try_finalize};
 use crate::context::{FetchContext, ShutdownPhase};
 use crate::progress::FileState;
 use ossc_modeldir::File;

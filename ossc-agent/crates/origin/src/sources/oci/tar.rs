@@ -111,18 +111,10 @@ impl TarIndex {
                 .filter(|stop| *stop <= size)
                 .ok_or("a file ends after the layer")?;
 
-            let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
-            let path = String::from_utf8(path).map_err(|_| "a name is not UTF-8")?;
-            let is_sparse = sparse.is_some() || SparseFile::is_stand_in(&path);
-            let name =
-                path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder).map(str::to_owned);
-
-            // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
-            let is_whiteout = path.starts_with(".wh.") || path.contains("/.wh.");
-            let name = match (entry.header().entry_type(), name) {
-                (EntryType::Directory | EntryType::XGlobalHeader, _) | (_, None) if !is_whiteout => None,
-                (EntryType::Regular, name) if !is_whiteout && !is_sparse => name,
-                _ => {
+            let name = match classify(&entry, sparse.as_ref(), folder)? {
+                EntryRole::ModelFile(name) => Some(name),
+                EntryRole::Skipped => None,
+                EntryRole::NeedsStream => {
                     self.needs_stream = true;
                     return Ok(());
                 }
@@ -161,6 +153,43 @@ impl TarIndex {
         }
         Ok(())
     }
+}
+
+/// What an entry of a layer means for the model.
+enum EntryRole {
+    /// A regular file, with its name in the model's folder.
+    ModelFile(String),
+    /// A directory, a global header, or an entry outside the model's folder.
+    Skipped,
+    /// A link, a whiteout, or a sparse or special file, which cannot be read as a range of the layer.
+    NeedsStream,
+}
+
+fn classify(
+    entry: &tar::Entry<'_, Cursor<&[u8]>>,
+    sparse: Option<&SparseFile>,
+    folder: &str,
+) -> Result<EntryRole, String> {
+    let path = match sparse {
+        Some(sparse) => sparse.path.clone(),
+        None => entry.path_bytes().into_owned(),
+    };
+    let path = String::from_utf8(path).map_err(|_| "a name is not UTF-8")?;
+
+    // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
+    if path.starts_with(".wh.") || path.contains("/.wh.") {
+        return Ok(EntryRole::NeedsStream);
+    }
+
+    let Some(name) = path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder) else {
+        return Ok(EntryRole::Skipped);
+    };
+    let is_sparse = sparse.is_some() || SparseFile::is_stand_in(&path);
+    Ok(match entry.header().entry_type() {
+        EntryType::Directory | EntryType::XGlobalHeader => EntryRole::Skipped,
+        EntryType::Regular if !is_sparse => EntryRole::ModelFile(name.to_owned()),
+        _ => EntryRole::NeedsStream,
+    })
 }
 
 #[cfg(test)]

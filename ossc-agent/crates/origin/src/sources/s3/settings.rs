@@ -162,24 +162,13 @@ fn credentials(
             let is_named = settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
             let found = if settings.has_endpoint_in_url {
                 // Keys that are meant for AWS do not go to Google.
-                let is_near = env.get("GCE_METADATA_HOST").is_some() || is_machine_of("Google");
-                if is_named {
-                    Some(shared)
-                } else if is_near && config.endpoint == GOOGLE_ENDPOINT {
-                    Some(service_account(env))
-                } else {
-                    None
-                }
+                if is_named { Some(shared) } else { google_machine_account(config, env) }
+            } else if oidc.is_some() {
+                oidc
+            } else if is_named || has_keys {
+                Some(shared)
             } else {
-                let is_near = Store::at(&config.endpoint).is_aws()
-                    && env.get_bool("AWS_EC2_METADATA_DISABLED") != Some(true);
-                if oidc.is_some() {
-                    oidc
-                } else if is_named || has_keys {
-                    Some(shared)
-                } else {
-                    container(env).or_else(|| is_near.then(|| instance(env)))
-                }
+                aws_machine_role(config, env)
             };
             Ok(settings.key_pair(KEY_PAIR)?.or(found).unwrap_or(CredentialSource::Anonymous))
         }
@@ -188,6 +177,23 @@ fn credentials(
             Err(SettingError::invalid("credentials", settings.credentials, wanted))
         }
     }
+}
+
+/// This machine's service account, if the machine is in Google Cloud and the endpoint is Google's.
+fn google_machine_account(config: &Config, env: &dyn Variables) -> Option<CredentialSource> {
+    let is_in_google_cloud = env.get("GCE_METADATA_HOST").is_some() || is_machine_of("Google");
+    (is_in_google_cloud && config.endpoint == GOOGLE_ENDPOINT).then(|| service_account(env))
+}
+
+/// The container's role, or else the instance's role if the endpoint is at AWS.
+fn aws_machine_role(config: &Config, env: &dyn Variables) -> Option<CredentialSource> {
+    if let Some(role) = container(env) {
+        return Some(role);
+    }
+
+    let is_aws = Store::at(&config.endpoint).is_aws();
+    let is_disabled = env.get_bool("AWS_EC2_METADATA_DISABLED") == Some(true);
+    (is_aws && !is_disabled).then(|| instance(env))
 }
 
 fn is_json(path: &Path) -> bool {
