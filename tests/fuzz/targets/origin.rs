@@ -214,7 +214,7 @@ fn reply_head(bytes: &[u8]) {
                 .is_none_or(|length| length == if head.is_whole() { object.size } else { range.len() })
         );
     }
-    let response = ErrorResponse::of(&PROVIDER, head.status, |name| head.header(name), None, bytes);
+    let response = ErrorResponse::from_headers(&PROVIDER, head.status, |name| head.header(name), None, bytes);
     let line = ServiceError::new("GET", "oss://b/k", &response).to_string();
     assert!(!line.contains(char::is_control), "it can forge lines of the log: {line:?}");
     for date in String::from_utf8_lossy(bytes).lines().filter_map(|line| line.split_once(": ")) {
@@ -249,7 +249,7 @@ fn cloud_settings(bytes: &[u8]) {
     if let Err(message) = credentials::token_client::parse_token(bytes, SystemTime::UNIX_EPOCH) {
         assert!(!message.contains(char::is_control), "it can forge lines of the log: {message:?}");
     }
-    if let Ok(key) = s3::google::key::Key::of_text(&text) {
+    if let Ok(key) = s3::google::key::Key::from_text(&text) {
         assert_eq!([key.field("token_uri"), key.field("token_url")], [None, None], "a pod chooses a server");
     }
     let location = match super::parse_url(&text) {

@@ -242,7 +242,7 @@ impl FetchContext {
 
     /// Records the cause of a failure that leads to a retry.
     pub(super) fn record_failure(&self, error: &RequestError) {
-        self.last_failure.with(|last| *last = LastFailure::of(error));
+        self.last_failure.with(|last| *last = LastFailure::new(error));
     }
 
     /// Fails a file permanently.

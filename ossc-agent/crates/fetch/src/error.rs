@@ -38,9 +38,9 @@ pub(super) enum RequestError {
     /// `silent` means that the request's NIC receives nothing.
     #[error("the request stalled: the source or its name server does not answer")]
     Stalled { silent: bool },
-    /// `of_nic` means that it was compared with the requests through another NIC.
+    /// `blames_nic` means that it was compared with the requests through another NIC.
     #[error("the request is far slower than the others")]
-    Straggler { of_nic: bool },
+    Straggler { blames_nic: bool },
     /// That NIC is faster at the end of the load, or it was down and is tried again.
     #[error("the request continues through NIC {nic}")]
     Moved { nic: usize },
@@ -179,7 +179,7 @@ pub struct LastFailure {
 }
 
 impl LastFailure {
-    pub(super) fn of(error: &RequestError) -> Self {
+    pub(super) fn new(error: &RequestError) -> Self {
         let is_refused = matches!(
             error,
             RequestError::Origin(OriginError::Transport { source, .. })

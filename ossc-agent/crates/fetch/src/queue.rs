@@ -73,7 +73,7 @@ impl State {
 
     /// Requeues the ranges that readers of this file wait for.
     fn request_awaited(&mut self, file: FileId) {
-        for (blocks, priority) in self.waiters.of_file(file) {
+        for (blocks, priority) in self.waiters.for_file(file) {
             self.scheduler.request(file, blocks, priority);
         }
     }
@@ -196,7 +196,7 @@ impl Queue {
     /// Whether a reader waits for a block.
     pub(super) fn is_awaited(&self, file: FileId, block: BlockIndex) -> bool {
         self.state.with(|state| {
-            let mut waiters = state.waiters.of_file(file);
+            let mut waiters = state.waiters.for_file(file);
             waiters.any(|(blocks, priority)| priority == Priority::Demand && blocks.contains(&block.0))
         })
     }
@@ -204,7 +204,7 @@ impl Queue {
     /// Waits until a block has a waiter, or `is_needless` is true, which is checked after each request. Cancel safe.
     pub(super) async fn requested(&self, file: FileId, block: BlockIndex, is_needless: impl Fn() -> bool) {
         let has_waiter = || {
-            self.state.with(|state| state.waiters.of_file(file).any(|(blocks, _)| blocks.contains(&block.0)))
+            self.state.with(|state| state.waiters.for_file(file).any(|(blocks, _)| blocks.contains(&block.0)))
         };
         self.reader_signal
             .wait_until(|| if has_waiter() || is_needless() { Ok(()) } else { Err(None) })

@@ -72,7 +72,7 @@ impl RequestSizer {
         let bytes = match self.speed() {
             Some(speed) => (speed.min(MAX_SPEED) * seconds).min(self.bytes * MAX_GROWTH),
             None if has_gaps => {
-                let speed = path.speed_of_new_connection().unwrap_or(0.0).min(MAX_FIRST_SPEED);
+                let speed = path.new_connection_speed().unwrap_or(0.0).min(MAX_FIRST_SPEED);
                 (speed * seconds).max(block as f64 * MIN_FIRST_BLOCKS)
             }
             None => 0.0,

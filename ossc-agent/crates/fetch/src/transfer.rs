@@ -597,7 +597,7 @@ impl<'a> Transfer<'a> {
         let mut last_progress = Instant::now();
         loop {
             if (tracked.is_none() || self.may_replace_straggler()) && meter.is_trickling() {
-                return Err(RequestError::Straggler { of_nic: false });
+                return Err(RequestError::Straggler { blames_nic: false });
             }
 
             let arrived = meter.arrived();

@@ -113,7 +113,7 @@ impl Waiters {
     }
 
     /// Blocks and priority of each waiter of a file, in order of arrival.
-    pub(super) fn of_file(&self, file: FileId) -> impl Iterator<Item = (Range<u32>, Priority)> {
+    pub(super) fn for_file(&self, file: FileId) -> impl Iterator<Item = (Range<u32>, Priority)> {
         self.by_file
             .get(file.index())
             .into_iter()
@@ -199,9 +199,9 @@ mod tests {
         readers.add(4, 1, 0..8, 8);
         let callbacks = readers.waiters.fail_block(FileId(0), BlockIndex(5));
         assert_eq!(readers.notify(callbacks), [2]);
-        let left: Vec<_> = readers.waiters.of_file(FileId(0)).collect();
+        let left: Vec<_> = readers.waiters.for_file(FileId(0)).collect();
         assert_eq!(left, [(0..4, Priority::Demand), (6..7, Priority::Demand)]);
-        assert_eq!(readers.waiters.of_file(FileId(9)).count(), 0);
+        assert_eq!(readers.waiters.for_file(FileId(9)).count(), 0);
         assert_eq!(readers.waiters.reads().count(), 3);
     }
 

@@ -482,7 +482,7 @@ impl<C: Connection + 'static> Worker<C> {
         );
 
         let failure = match error {
-            RequestError::Straggler { of_nic: true } => Some(NicFailure::Slow),
+            RequestError::Straggler { blames_nic: true } => Some(NicFailure::Slow),
             RequestError::Stalled { silent: true } => Some(NicFailure::Broken),
             // The NIC still receives for other requests, so it has not failed.
             _ => None,

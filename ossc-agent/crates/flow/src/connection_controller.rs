@@ -279,7 +279,7 @@ impl ConnectionController {
 
     /// Expected bytes per second of a connection that is added now, if it has to share the link with the others.
     #[must_use]
-    pub fn speed_of_new_connection(&self) -> Option<f64> {
+    pub fn new_connection_speed(&self) -> Option<f64> {
         match self.phase {
             Phase::Growing { base, .. } => Some(base.speed * base.connections / f64::from(self.limit)),
             _ => self.speed(),

@@ -122,7 +122,7 @@ impl<'a> Body<'a> {
     }
 
     /// The next `length` bytes of a file.
-    pub(super) fn of_file(file: FileReader, length: u64, observed: ObservedRequest) -> Self {
+    pub(super) fn from_file(file: FileReader, length: u64, observed: ObservedRequest) -> Self {
         Self {
             file: Some(file),
             observed: Some(observed),

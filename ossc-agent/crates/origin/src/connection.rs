@@ -155,7 +155,7 @@ impl Connection {
             Source::Http(source) => &**source,
             Source::Directory(directory) => {
                 let (file, observed) = directory.get(object, range, self.request_info(object, range)).await?;
-                return Ok(Body::of_file(file, range.len(), observed));
+                return Ok(Body::from_file(file, range.len(), observed));
             }
         };
 
@@ -449,8 +449,13 @@ impl Get<'_> {
         }
 
         let proxy = server.forward_proxy();
-        let response =
-            ErrorResponse::of(endpoint.provider, head.status, |name| head.header(name), proxy, &body);
+        let response = ErrorResponse::from_headers(
+            endpoint.provider,
+            head.status,
+            |name| head.header(name),
+            proxy,
+            &body,
+        );
         self.session.service_error("GET", self.target, &response, is_signed)
     }
 
@@ -463,7 +468,7 @@ impl Get<'_> {
         };
         let next = next.map_err(|reason| Error::protocol(self.target, reason))?;
 
-        self.session.routes.of(&self.object.key).set(next);
+        self.session.routes.for_file(&self.object.key).set(next);
         self.redirects += 1;
         Ok(())
     }
@@ -488,7 +493,7 @@ impl Get<'_> {
             return false;
         }
 
-        self.session.routes.of(&self.object.key).forget(route);
+        self.session.routes.for_file(&self.object.key).forget(route);
         if !self.has_renewed_route {
             self.has_renewed_route = true;
             return true;

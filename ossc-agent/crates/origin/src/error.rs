@@ -221,7 +221,7 @@ pub struct CredentialsError {
 }
 
 impl CredentialsError {
-    /// `reaction` is `Refuse`, `Retry` or `SlowDown`. [`Self::of`] adds the source.
+    /// `reaction` is `Refuse`, `Retry` or `SlowDown`. [`Self::with_origin`] adds the source.
     pub(crate) fn new(reaction: Reaction, reason: impl Into<String>) -> Self {
         Self { origin: String::new(), reason: reason.into(), reaction, is_store_down: false }
     }
@@ -232,12 +232,12 @@ impl CredentialsError {
     }
 
     /// Names the source, unless one that it depends on is named already.
-    pub(crate) fn of(self, origin: String) -> Self {
+    pub(crate) fn with_origin(self, origin: String) -> Self {
         if self.origin.is_empty() { Self { origin, ..self } } else { self }
     }
 
     /// For a store that issues its own tokens: a temporary failure is an outage of the server `store`.
-    pub(crate) fn of_store(self, store: String) -> Self {
+    pub(crate) fn blame_store(self, store: String) -> Self {
         if self.reaction == Reaction::Retry {
             Self { origin: store, is_store_down: true, ..self }
         } else {

@@ -123,7 +123,7 @@ pub(crate) struct FileRoute {
 }
 
 impl Routes {
-    pub(crate) fn of(&self, path: &str) -> Arc<FileRoute> {
+    pub(crate) fn for_file(&self, path: &str) -> Arc<FileRoute> {
         let new = || Arc::new(FileRoute { pin: self.is_mutable.then(Arc::default), ..FileRoute::default() });
         Arc::clone(lock(&self.files).entry(path.to_owned()).or_insert_with(new))
     }

@@ -353,8 +353,13 @@ impl Session {
     ) -> ServiceError {
         let provider = self.endpoint.provider;
         let proxy = self.endpoint.authority().forward_proxy();
-        let error_response =
-            ErrorResponse::of(provider, response.status, |name| response.header(name), proxy, &response.body);
+        let error_response = ErrorResponse::from_headers(
+            provider,
+            response.status,
+            |name| response.header(name),
+            proxy,
+            &response.body,
+        );
         let url = self.object_url(request.subject());
         let mut error = self.service_error(request.operation(), &url, &error_response, is_signed);
 

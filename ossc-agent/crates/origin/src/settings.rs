@@ -183,7 +183,7 @@ impl<'a> Settings<'a> {
 
 /// Whether the firmware names this maker of the machine. Some machines show it only at the beginning of the product's
 /// name, which is all that Google's libraries read (`detect_gce_residency_linux` of google-auth).
-pub(crate) fn is_machine_of(vendor: &str) -> bool {
+pub(crate) fn is_machine_vendor(vendor: &str) -> bool {
     has_firmware_entry("sys_vendor", vendor) || firmware_entry("product_name").starts_with(vendor)
 }
 

@@ -140,7 +140,7 @@ impl Xet {
     /// Asks the hub whether a file is in Xet, and then Xet for its terms.
     async fn look_up(self: &Arc<Self>, object: &Object, offset: u64) -> Result<()> {
         self.repository.route(object, &format!("{}/{}", self.files_target, uri::path(&object.key))).await?;
-        if self.repository.session.routes.of(&object.key).xet_hash.get().is_some() {
+        if self.repository.session.routes.for_file(&object.key).xet_hash.get().is_some() {
             self.term_at(object, offset).await?;
         }
         Ok(())
@@ -254,7 +254,7 @@ impl Xet {
         let hub = session.endpoint.authority();
         // No address of Xet receives the hub's token, even on the hub's own server.
         let parse_url = |url: &str| session.follow(url, hub).map(|route| Arc::new(route.without_token()));
-        let hash = session.routes.of(&object.key).xet_hash.get().cloned().unwrap_or_default();
+        let hash = session.routes.for_file(&object.key).xet_hash.get().cloned().unwrap_or_default();
         let route = parse_url(&format!("{}/v2/reconstructions/{hash}", token.service.trim_end_matches('/')));
         let route = route.map_err(|reason| self.invalid(object, &reason))?;
 

@@ -38,7 +38,7 @@ pub(super) fn shared_key(security: &Security) -> Result<Option<PreSharedKey>, Er
     match security {
         Security::Insecure | Security::Tls(_) => Ok(None),
         Security::Psk(file) => PreSharedKey::load(file).map(Some),
-        Security::Key(key) => PreSharedKey::of_text(key.expose()).map(Some).map_err(Error::Key),
+        Security::Key(key) => PreSharedKey::from_text(key.expose()).map(Some).map_err(Error::Key),
     }
 }
 

@@ -145,7 +145,7 @@ impl Peers {
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
         let listener = listener::open(config, Duration::ZERO)?;
-        Self::serve(config, listener, buckets, Store::of_load(model), peer_slots, audit)
+        Self::serve(config, listener, buckets, Store::from_model(model), peer_slots, audit)
     }
 
     /// Serves complete files, and fetches nothing. Unless a rate is configured, uploads use at most half the speed of
@@ -163,7 +163,7 @@ impl Peers {
         let config =
             Config { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
 
-        Self::serve(&config, listeners, buckets, Store::of_complete(files), 0, None)
+        Self::serve(&config, listeners, buckets, Store::from_complete_files(files), 0, None)
     }
 
     fn serve(

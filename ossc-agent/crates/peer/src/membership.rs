@@ -457,7 +457,7 @@ fn on_peer_answer(inner: &PeerContext, member: SocketAddr, state: &mut MemberSta
 
 fn on_failure(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, error: &std::io::Error) {
     tracing::debug!(event = "peer_poll_failed", %error, address = %member, "poll of a peer failed");
-    if let Some(refusal) = Refusal::of(error) {
+    if let Some(refusal) = Refusal::from_io_error(error) {
         inner.refusals.on_refused_by(member, &refusal);
     }
 

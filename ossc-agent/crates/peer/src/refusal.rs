@@ -69,7 +69,7 @@ impl Refusal {
     }
 
     /// The refusal behind a failed connection or request, or `None` if the network or the peer itself failed.
-    pub(super) fn of(error: &io::Error) -> Option<Self> {
+    pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
         let inner = error.get_ref()?;
         match inner.downcast_ref::<rustls::Error>() {
             Some(
@@ -150,11 +150,11 @@ mod tests {
     fn reasons_survive_the_way_to_the_other_node() {
         for refusal in [Refusal::Cluster, Refusal::Key, Refusal::Clocks(120), Refusal::Certificate] {
             assert_eq!(Refusal::from_header(Some(&refusal.header())), refusal);
-            assert_eq!(Refusal::of(&refusal.clone().into()), Some(refusal));
+            assert_eq!(Refusal::from_io_error(&refusal.clone().into()), Some(refusal));
         }
         for odd in [None, Some(""), Some("clocks x"), Some("other")] {
             assert!(matches!(Refusal::from_header(odd), Refusal::Other(_)), "{odd:?}");
         }
-        assert_eq!(Refusal::of(&io::ErrorKind::TimedOut.into()), None);
+        assert_eq!(Refusal::from_io_error(&io::ErrorKind::TimedOut.into()), None);
     }
 }

@@ -74,7 +74,7 @@ pub(super) async fn serve(inner: Arc<PeerContext>, listener: TcpListener) {
 async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let accepted = with_timeout(HANDSHAKE, inner.auth.accept(stream)).await;
-    if let Some(refusal) = accepted.as_ref().err().and_then(Refusal::of) {
+    if let Some(refusal) = accepted.as_ref().err().and_then(Refusal::from_io_error) {
         inner.refusals.on_refused(from, None, &refusal);
     }
     let mut stream = accepted?;

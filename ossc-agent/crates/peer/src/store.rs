@@ -150,12 +150,12 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn of_load(model: &ModelFiles) -> Self {
+    pub(crate) fn from_model(model: &ModelFiles) -> Self {
         let files = model.files().iter().cloned().map(StoredFile::Loading).collect();
         Self { files, cached: Mutex::default() }
     }
 
-    pub(crate) fn of_complete(files: Vec<CompleteFile>) -> Self {
+    pub(crate) fn from_complete_files(files: Vec<CompleteFile>) -> Self {
         let files = files.into_iter().map(Box::new).map(StoredFile::Complete).collect();
         Self { files, cached: Mutex::default() }
     }

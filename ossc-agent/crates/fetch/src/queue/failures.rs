@@ -143,7 +143,7 @@ impl Queue {
                 return state.waiters.fail_file(file);
             }
 
-            if state.waiters.of_file(file).next().is_none() {
+            if state.waiters.for_file(file).next().is_none() {
                 state.scheduler.set_state(file, FileState::Evicted);
             }
             state.request_awaited(file);

@@ -94,7 +94,7 @@ impl Transfer<'_> {
             return Ok(());
         };
         if is_straggler(pace, others, &SLOW_NIC) {
-            return Err(RequestError::Straggler { of_nic: true });
+            return Err(RequestError::Straggler { blames_nic: true });
         }
 
         // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.

@@ -110,7 +110,7 @@ impl InstanceRole {
             Err(error) if self.allow_v1 => {
                 tracing::debug!(
                     event = "metadata_token_refused",
-                    error = %error.of(self.name()),
+                    error = %error.with_origin(self.name()),
                     "the metadata service returned no session token; using version 1, which needs none"
                 );
                 Ok(None)

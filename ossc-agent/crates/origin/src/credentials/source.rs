@@ -78,9 +78,11 @@ impl CredentialSource {
             Ok(Some(credentials))
         };
 
-        let credentials = fetch.await.map_err(|error| error.of(self.name()))?;
+        let credentials = fetch.await.map_err(|error| error.with_origin(self.name()))?;
         if let Some(credentials) = &credentials {
-            credentials.check().map_err(|reason| CredentialsError::permanent(reason).of(self.name()))?;
+            credentials
+                .check()
+                .map_err(|reason| CredentialsError::permanent(reason).with_origin(self.name()))?;
         }
         Ok(credentials)
     }

@@ -86,7 +86,7 @@ pub(crate) struct ErrorResponse<'a> {
 
 impl<'a> ErrorResponse<'a> {
     /// The response with these headers.
-    pub(crate) fn of(
+    pub(crate) fn from_headers(
         provider: &'static Provider,
         status: u16,
         header: impl Fn(&str) -> Option<&'a str>,
@@ -109,7 +109,7 @@ impl<'a> ErrorResponse<'a> {
 
     /// A response without headers and body.
     pub(crate) fn new(provider: &'static Provider, status: u16) -> Self {
-        Self::of(provider, status, |_| None, None, &[])
+        Self::from_headers(provider, status, |_| None, None, &[])
     }
 }
 

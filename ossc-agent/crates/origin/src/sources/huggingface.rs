@@ -255,7 +255,7 @@ impl HttpSource for HuggingFace {
             return None;
         }
 
-        let file = self.session().routes.of(&object.key);
+        let file = self.session().routes.for_file(&object.key);
         let base = self.repository.base();
         if file.xet_hash.get().is_none() {
             return match xet.get() {

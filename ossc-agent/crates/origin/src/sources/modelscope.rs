@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::http_source::HttpSource;
 use crate::location::{Location, Parsed};
 use crate::provider::Provider;
-use crate::settings::{SettingError, Settings, Variables, is_machine_of};
+use crate::settings::{SettingError, Settings, Variables, is_machine_vendor};
 use crate::source::Source;
 use ossc_base::{Algorithm, Digest, Object, lock};
 use ossc_http::request_observer::RequestObserver;
@@ -77,7 +77,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
         .iter()
         .any(|name| env.get_bool(name) == Some(false));
     config.metadata_service =
-        (!is_off && is_machine_of("Alibaba Cloud")).then(|| InstanceRole::new(&ALIBABA_CLOUD));
+        (!is_off && is_machine_vendor("Alibaba Cloud")).then(|| InstanceRole::new(&ALIBABA_CLOUD));
 
     let endpoint =
         first_of(["MODELSCOPE_ENDPOINT", "MODELSCOPE_DOMAIN"]).unwrap_or("https://www.modelscope.cn");
@@ -233,7 +233,7 @@ impl HttpSource for ModelScope {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(event = "region_unknown", error = %error.of(service.name()), "reading from the public storage")
+                tracing::debug!(event = "region_unknown", error = %error.with_origin(service.name()), "reading from the public storage")
             }
         }
         true

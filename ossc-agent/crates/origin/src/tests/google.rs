@@ -63,7 +63,7 @@ fn the_project_that_pays_is_that_of_a_variable_or_of_the_key() {
 fn the_key_of_a_pod_names_no_url_path_or_program() {
     let key = r#"{"type": "service_account", "client_email": "a", "token_uri": "x", "token_url": "x", "source_credentials": "x",
         "service_account_impersonation_url": "x", "credential_source": "x"}"#;
-    let key = Key::of_text(key).unwrap();
+    let key = Key::from_text(key).unwrap();
     assert_eq!(key.field("client_email").as_deref(), Some("a"));
     for name in [
         "token_uri",
@@ -75,7 +75,7 @@ fn the_key_of_a_pod_names_no_url_path_or_program() {
         assert_eq!(key.field(name), None, "{name}");
     }
     for kind in ["external_account", "external_account_authorized_user", "impersonated_service_account"] {
-        assert!(Key::of_text(&format!(r#"{{"type": "{kind}"}}"#)).is_err(), "{kind}");
+        assert!(Key::from_text(&format!(r#"{{"type": "{kind}"}}"#)).is_err(), "{kind}");
     }
 }
 

@@ -66,7 +66,7 @@ impl PreSharedKey {
     }
 
     /// The key from an environment variable. It equals the key from a file with the same text.
-    pub(crate) fn of_text(text: &str) -> Result<Self, Cause> {
+    pub(crate) fn from_text(text: &str) -> Result<Self, Cause> {
         if text.starts_with('/') && Path::new(text).is_file() {
             return Err("it is the path of a file; hint: set OSSC_PEERS_PSK_FILE instead".into());
         }
@@ -271,6 +271,6 @@ mod tests {
             std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(PreSharedKey::load(file.path()).is_ok(), is_taken, "{mode:o}");
         }
-        assert!(PreSharedKey::of_text(file.path().to_str().unwrap()).is_err());
+        assert!(PreSharedKey::from_text(file.path().to_str().unwrap()).is_err());
     }
 }

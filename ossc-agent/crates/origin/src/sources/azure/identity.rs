@@ -148,7 +148,7 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
 }
 
 /// Returns the identity of the machine or its user, or anonymous access if there is none.
-pub(super) fn of_machine(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
+pub(super) fn machine_identity(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
     let env = settings.env;
     let is_named = selection == Selection::Managed;
     let service = if selection.allows(Selection::Managed) { identity_service(env, is_named) } else { None };

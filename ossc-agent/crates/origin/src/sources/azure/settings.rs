@@ -3,8 +3,8 @@
 //! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the
 //! SDKs' `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
 
-use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, of_machine, principal};
-use super::url::{account_at, check_bucket, is_of_azure, is_sas};
+use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, machine_identity, principal};
+use super::url::{account_at, check_bucket, is_azure_endpoint, is_sas};
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::credentials::source::CredentialSource;
@@ -95,7 +95,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let without_query = endpoint.split('?').next().unwrap_or_default();
     without_query.trim_end_matches('/').clone_into(&mut config.endpoint);
 
-    let is_azure = is_of_azure(&config.endpoint);
+    let is_azure = is_azure_endpoint(&config.endpoint);
     config.credentials = choose_credentials(settings, &connection, account, are_keys_usable, is_azure)?;
     Ok(())
 }
@@ -129,12 +129,12 @@ fn choose_credentials(
         // The secret of a pod sets the variables of `env`, so they must not lead to a file.
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
-        ("instance", ..) => of_machine(settings, Selection::Managed),
+        ("instance", ..) => machine_identity(settings, Selection::Managed),
         // A token grants access to all accounts of its identity, so a URL must not send it to another server.
         ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
             principal(settings, proof)?
         }
-        ("auto", ..) if is_azure => of_machine(settings, selection),
+        ("auto", ..) if is_azure => machine_identity(settings, selection),
         ("auto" | "anonymous", ..) => CredentialSource::Anonymous,
         _ => {
             return Err(SettingError::invalid(

@@ -37,7 +37,7 @@ pub(crate) fn is_sas(text: &str) -> bool {
 }
 
 /// Whether Azure runs the server at this endpoint.
-pub(crate) fn is_of_azure(endpoint: &str) -> bool {
+pub(crate) fn is_azure_endpoint(endpoint: &str) -> bool {
     DOMAINS.iter().any(|domain| uri::split_address(endpoint).0.ends_with(domain))
 }
 
@@ -58,7 +58,7 @@ fn with_host(location: Location) -> Parsed {
     let Some((account, _)) = host.split_once('.') else { return Ok(location) };
 
     let endpoint = format!("https://{}", host.replacen(".dfs.", ".blob.", 1));
-    if !is_of_azure(&endpoint) {
+    if !is_azure_endpoint(&endpoint) {
         return Err("this is not an Azure Storage host; \
              hint: write az://CONTAINER/PREFIX/, and pass the server as --endpoint");
     }
@@ -76,7 +76,7 @@ fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
     let WebAddress { scheme, host, port, path, .. } = address;
     let server = format!("{scheme}://{}{port}", host.replacen(".dfs.", ".blob.", 1));
     let is_emulator = *port == ":10000" || path.starts_with("devstoreaccount1/");
-    if !is_emulator && !is_of_azure(&server) {
+    if !is_emulator && !is_azure_endpoint(&server) {
         return None;
     }
 
@@ -88,7 +88,7 @@ fn locate_at_server(address: &WebAddress<'_>, server: String) -> Parsed {
     let path = address.object_path()?;
     let (first, rest) = path.split_once('/').unwrap_or((&path, ""));
     let (endpoint, path) =
-        if is_of_azure(&server) { (server, &*path) } else { (format!("{server}/{first}"), rest) };
+        if is_azure_endpoint(&server) { (server, &*path) } else { (format!("{server}/{first}"), rest) };
 
     let location = in_account(account_at(&endpoint).unwrap_or_default(), path);
     Ok(Location { endpoint: Some(endpoint), ..location })

@@ -26,7 +26,7 @@ const MIN_STORED_BYTES: u64 = 1 << 20;
 impl Repository {
     /// Returns the route to a file. `target` is its path and query at the hub.
     pub(crate) async fn route(self: &Arc<Self>, object: &Object, target: &str) -> Result<Arc<Route>> {
-        let file = self.session.routes.of(&object.key);
+        let file = self.session.routes.for_file(&object.key);
         if let Some(route) = file.get() {
             return Ok(route);
         }
@@ -77,7 +77,7 @@ impl Repository {
                 // The hash becomes part of requests (huggingface.co/docs/xet/file-id).
                 let is_hash = |text: &&str| text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit());
                 if let Some(hash) = response.header("x-xet-hash").filter(is_hash) {
-                    self.session.routes.of(&object.key).xet_hash.get_or_init(|| hash.to_owned());
+                    self.session.routes.for_file(&object.key).xet_hash.get_or_init(|| hash.to_owned());
                 }
                 tracing::debug!(
                     event = "file_located",
@@ -94,7 +94,7 @@ impl Repository {
     /// Reads a small file of a branch, and compares its contents with the SHA-256 of the listing, because the branch
     /// may have moved since. From then on, the file must keep the ETag of this response.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
-        let Some(pin) = &self.session.routes.of(&object.key).pin else { return Ok(()) };
+        let Some(pin) = &self.session.routes.for_file(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
 
         let listed = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256);

@@ -39,7 +39,7 @@ impl CredentialProvider for Login {
         let advice = "check the keys with `docker login` or `oras login`; a public model loads with --credentials anonymous";
         self.log_in(client)
             .await
-            .map_err(|error| error.with_advice(advice).of_store(self.server.host_header()))
+            .map_err(|error| error.with_advice(advice).blame_store(self.server.host_header()))
     }
 }
 

@@ -83,7 +83,7 @@ pub(crate) enum Packing {
     /// The layer is the file with this name.
     Raw(String),
     /// A tar archive with the model in this folder. olot also records the digest of its only file.
-    Tar { folder: &'static str, of_file: Option<Digest> },
+    Tar { folder: &'static str, single_file_digest: Option<Digest> },
 }
 
 impl Descriptor {
@@ -204,9 +204,9 @@ impl Manifest {
             !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
 
         if layer.is_compressed() || kind.ends_with(".tar") && !is_oras_file {
-            let of_file = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
-            let folder = if is_image || of_file.is_some() { "models/" } else { "" };
-            Ok(Packing::Tar { folder, of_file })
+            let single_file_digest = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
+            let folder = if is_image || single_file_digest.is_some() { "models/" } else { "" };
+            Ok(Packing::Tar { folder, single_file_digest })
         } else if let Some(name) = name {
             Ok(Packing::Raw(name.to_owned()))
         } else {

@@ -170,12 +170,12 @@ impl Registry {
     /// files that have no digest.
     async fn ranged_files(&self, image: &Image, layer: &Layer) -> Result<Option<Vec<Object>>> {
         let Layer { digest, size, packing, .. } = layer;
-        let (folder, of_file) = match packing {
+        let (folder, single_file_digest) = match packing {
             Packing::Raw(name) => {
                 let object = self.object(image, name, *size, &digest.to_string(), Some(digest.clone()))?;
                 return Ok(Some(vec![object]));
             }
-            Packing::Tar { folder, of_file } => (folder, of_file),
+            Packing::Tar { folder, single_file_digest } => (folder, single_file_digest),
         };
 
         let TarIndex { members, unread, tail, needs_stream, .. } = self.index(digest, *size, folder).await?;
@@ -183,16 +183,16 @@ impl Registry {
             return Ok(None);
         }
 
-        let of_file = of_file.clone().filter(|_| members.len() == 1);
+        let single_file_digest = single_file_digest.clone().filter(|_| members.len() == 1);
         let mut files = Vec::new();
         for member in members {
             let id = format!("{digest}-{}-{size}", member.range.start());
-            let file_digest = member.digest.or(of_file.clone());
+            let file_digest = member.digest.or(single_file_digest.clone());
             files.push(self.object(image, &member.name, member.range.len(), &id, file_digest)?);
         }
 
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
-        if let (Some(parts), None) = (parts, of_file) {
+        if let (Some(parts), None) = (parts, single_file_digest) {
             let archive = Arc::new(Archive { digest: digest.clone(), size: *size, parts, tail });
             lock(&self.archives)
                 .extend(archive.parts.iter().map(|(_, key)| (key.clone(), Arc::clone(&archive))));
@@ -488,7 +488,7 @@ impl HttpSource for Registry {
         }
 
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
-        let file = self.session().routes.of(&object.key);
+        let file = self.session().routes.for_file(&object.key);
         Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))
     }
 

@@ -16,7 +16,7 @@ pub(crate) static PROVIDER: Provider = Provider {
     is_web_api: false,
 };
 
-const KEYS_OF_ONE_RESPONSE: &str = "access key and security token must come from the same STS response";
+const MISMATCHED_TOKEN: &str = "access key and security token must come from the same STS response";
 const DISABLED: &str =
     "OSS has disabled the account or bucket, often because of an unpaid bill: check the account";
 const PUBLIC_ENDPOINT: &str = "at its public endpoint, OSS serves this bucket's data only to older accounts: within \
@@ -48,8 +48,8 @@ const CODES: &[Row] = &[
         "check the access key secret and the region; --log-level debug shows the text that OSS signed",
     ),
     ("SecurityTokenExpired", Reaction::RenewKeys, "renew the temporary credentials"),
-    ("InvalidSecurityToken", Reaction::RenewKeys, KEYS_OF_ONE_RESPONSE),
-    ("AccessKeyIdAndSecurityTokenNotMatch", Reaction::RenewKeys, KEYS_OF_ONE_RESPONSE),
+    ("InvalidSecurityToken", Reaction::RenewKeys, MISMATCHED_TOKEN),
+    ("AccessKeyIdAndSecurityTokenNotMatch", Reaction::RenewKeys, MISMATCHED_TOKEN),
     ("PublicEndpointForbidden", Reaction::ByStatus, PUBLIC_ENDPOINT),
     (
         "SecondLevelDomainForbidden",

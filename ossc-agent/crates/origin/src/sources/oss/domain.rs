@@ -87,13 +87,13 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
 }
 
 /// The region id that people mean by the name of a city, `beijing`.
-pub(crate) fn region_of_city(text: &str) -> Option<String> {
+pub(crate) fn region_for_city(text: &str) -> Option<String> {
     let city = text.to_ascii_lowercase();
     CITIES.contains(&city.as_str()).then(|| format!("cn-{city}"))
 }
 
 /// The endpoint for a region that was given instead of an endpoint: `cn-beijing`, `oss-cn-beijing-internal`.
-pub(crate) fn endpoint_of_region(text: &str) -> Option<String> {
+pub(crate) fn endpoint_for_region(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let name = text.strip_prefix("oss-").unwrap_or(&text);
     let is_plain = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
@@ -163,11 +163,11 @@ mod tests {
 
     #[test]
     fn region_id_resolves_to_its_endpoint() {
-        assert_eq!(endpoint_of_region("cn-beijing").as_deref(), Some("oss-cn-beijing.aliyuncs.com"));
+        assert_eq!(endpoint_for_region("cn-beijing").as_deref(), Some("oss-cn-beijing.aliyuncs.com"));
         let inside = Some("oss-cn-beijing-internal.aliyuncs.com");
-        assert_eq!(endpoint_of_region("OSS-cn-beijing-internal").as_deref(), inside);
+        assert_eq!(endpoint_for_region("OSS-cn-beijing-internal").as_deref(), inside);
         for other in ["localhost", "my-minio", "oss", "oss-accelerate", "oss.example.com"] {
-            assert_eq!(endpoint_of_region(other), None, "{other}");
+            assert_eq!(endpoint_for_region(other), None, "{other}");
         }
     }
 }

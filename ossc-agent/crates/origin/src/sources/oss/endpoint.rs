@@ -84,7 +84,7 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
 
 /// Parses the configured region. OSS's own endpoints need the exact id, while other servers may use any name.
 fn parse_region(text: &str, is_official: bool) -> Result<String> {
-    let city = if is_official { domain::region_of_city(text) } else { None };
+    let city = if is_official { domain::region_for_city(text) } else { None };
     match city.or_else(|| domain::region_id(text)) {
         Some(id) => Ok(id),
         None if is_host_name(text) && !is_official => Ok(text.to_owned()),
@@ -103,7 +103,7 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
 /// Parses an endpoint in any form that users copy: a region alone, or a URL with the path to the bucket.
 fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     let text = text.trim();
-    if let Some(host) = domain::endpoint_of_region(text) {
+    if let Some(host) = domain::endpoint_for_region(text) {
         return Authority::parse(&host);
     }
 

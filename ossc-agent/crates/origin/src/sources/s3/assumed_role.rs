@@ -75,7 +75,7 @@ impl AssumedRole {
         };
 
         let keys = request_keys(client, ACTION, &body, build).await;
-        keys.map_err(|error| error.of(format!("role {}", self.role_arn)))
+        keys.map_err(|error| error.with_origin(format!("role {}", self.role_arn)))
     }
 
     /// Returns the region to sign for. AWS accepts only the region of its address; elsewhere, the profile's is used.

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use hyper::Method;
 
-use super::checksums::{Offered, md5_of_rclone, offered};
+use super::checksums::{Offered, offered, rclone_md5};
 use super::endpoint::resolve;
 use super::parts::{self, PartRequests};
 use super::stores::DEFAULT_REGION;
@@ -168,7 +168,7 @@ impl S3Bucket {
             Some(Offered::Whole(digest)) => Some(digest),
             Some(Offered::Composite(digest, count)) => {
                 let told = self.parts.ask(&found.object, &digest, count, ask).await;
-                told.or_else(|| md5_of_rclone(&|name| response.header(name)))
+                told.or_else(|| rclone_md5(&|name| response.header(name)))
                     .or_else(|| parts::guess(digest, found.object.size, count))
             }
             None => None,

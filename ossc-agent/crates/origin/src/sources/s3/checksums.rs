@@ -71,7 +71,7 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
 }
 
 /// The MD5 of all bytes that rclone adds to a multipart upload (rclone.org/s3 "Hashes").
-pub(super) fn md5_of_rclone(header: HeaderLookup<'_>) -> Option<Digest> {
+pub(super) fn rclone_md5(header: HeaderLookup<'_>) -> Option<Digest> {
     decode(Algorithm::Md5, header("x-amz-meta-md5chksum")?)
 }
 

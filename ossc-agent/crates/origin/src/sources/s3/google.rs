@@ -124,7 +124,9 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     if let Some(text) = text
         && (is_auto || choice == "env" && !has_hmac_key)
     {
-        return Key::of_text(text).map(Some).map_err(|wanted| SettingError::invalid(KEY_TEXT, "***", wanted));
+        return Key::from_text(text)
+            .map(Some)
+            .map_err(|wanted| SettingError::invalid(KEY_TEXT, "***", wanted));
     }
 
     let folder = env

@@ -18,7 +18,7 @@ use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
 use crate::endpoint::AddressingStyle;
 use crate::location::Location;
-use crate::settings::{SettingError, Settings, Variables, is_machine_of};
+use crate::settings::{SettingError, Settings, Variables, is_machine_vendor};
 use ossc_base::text::{self, parse_bool};
 use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
@@ -181,7 +181,7 @@ fn credentials(
 
 /// This machine's service account, if the machine is in Google Cloud and the endpoint is Google's.
 fn google_machine_account(config: &Config, env: &dyn Variables) -> Option<CredentialSource> {
-    let is_in_google_cloud = env.get("GCE_METADATA_HOST").is_some() || is_machine_of("Google");
+    let is_in_google_cloud = env.get("GCE_METADATA_HOST").is_some() || is_machine_vendor("Google");
     (is_in_google_cloud && config.endpoint == GOOGLE_ENDPOINT).then(|| service_account(env))
 }
 

@@ -65,7 +65,7 @@ impl Key {
 
     /// Parses the key in a text. The secret of a pod may have set it, so each field that names a URL, a path or a
     /// program is dropped.
-    pub(crate) fn of_text(text: &str) -> Result<Self, String> {
+    pub(crate) fn from_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
         let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
         Ok(Self { name: KEY_TEXT.to_owned(), text: Secret::new(&plain.to_string()) })
