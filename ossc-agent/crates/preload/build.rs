@@ -1,7 +1,7 @@
-//! Compiles the shared library that the agent carries.
+//! Compiles the shared library that the agent embeds.
 //!
-//! It is not linked with a C library, so it has no symbol versions, and takes its functions from any glibc or musl that a program
-//! has. The flags of the build are not passed on, because they may ask for a static program.
+//! The library is not linked against a C library, so it has no symbol versions, and works with whichever glibc or musl
+//! a program uses. Cargo's flags are not passed on, because they may ask for a static program.
 
 use std::env;
 use std::error::Error;
@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=src");
     println!("cargo::rerun-if-changed=../base/src/env_vars.rs");
     println!("cargo::rustc-check-cfg=cfg(shared_library)");
+
     let mut rustc = Command::new(env::var("RUSTC")?);
     rustc.args(["src/library/lib.rs", "--crate-name=ossc_wait", "--crate-type=cdylib", "--edition=2024"]);
     rustc.args([
@@ -29,8 +30,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     ]);
     // pthread_cancel(3) unwinds through a hook.
     rustc.args(["-Cpanic=abort", "-Cforce-unwind-tables=yes"]);
+
     if env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
-        // It has dlsym(3) before glibc 2.34. musl takes the name for itself.
+        // Before glibc 2.34, dlsym(3) is in libdl. musl resolves that name to itself.
         rustc.arg("-Clink-arg=-Wl,--no-as-needed,-l:libdl.so.2");
     }
     rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));

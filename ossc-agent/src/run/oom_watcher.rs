@@ -1,7 +1,8 @@
-//! Says when the kernel kills for lack of memory while the model is there.
+//! Reports an out-of-memory (OOM) kill that happens while the model is in memory.
 //!
-//! A program that maps anonymous files keeps them after their downloader has ended, so a process of its own watches.
-//! Its standard input tells it when the files are freed. Behind an agent, the launcher itself outlives the program.
+//! A program that maps anonymous files keeps them after their downloader has exited, so the watcher is a separate
+//! process. Its standard input is an inotify descriptor, which tells it when the files are freed. Behind an agent no
+//! watcher is needed, because the launcher outlives the program.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,7 +15,7 @@ use ossc_modeldir::ModelFiles;
 use ossc_sys::memory::OomCounter;
 use ossc_sys::procfs;
 
-/// What inotify(7) reports of a freed file: `IN_DELETE_SELF` and `IN_IGNORED`, with 16 bytes each.
+/// What inotify(7) reports for a freed file: `IN_DELETE_SELF` and `IN_IGNORED`, with 16 bytes each.
 const EVENT_BYTES_PER_FILE: usize = 32;
 
 /// Starts the watcher of the anonymous files of `model`, before the process `program` reads them.
@@ -25,14 +26,16 @@ pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
         inotify.add_watch(&procfs::fd_path(file.open()?), AddWatchFlags::IN_DELETE_SELF)?;
         files += 1;
     }
+
     let role = Role::OomWatcher { program, files, earlier_kills: OomCounter::find().kills() };
     spawn_beside(role, Some(inotify.as_fd().try_clone_to_owned()?))
 }
 
-/// The work of the watcher, until the process `program` has ended or all `files` are freed.
+/// Runs the watcher, until the process `program` has exited or all `files` are freed.
 pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
     let (counter, mut events) = (OomCounter::find(), [0; 4096]);
     let mut awaited_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
+
     loop {
         awaited_bytes =
             awaited_bytes.saturating_sub(nix::unistd::read(io::stdin(), &mut events).unwrap_or(0));

@@ -1,6 +1,7 @@
-//! Carries the preloaded library, in which programs wait for incomplete files.
+//! Embeds the preloaded library, in which programs wait for incomplete files.
 //!
-//! `library` has its sources. `run` installs it and answers its requests, and `modeldir` creates the placeholders that it follows.
+//! Its sources are in `library`. `run` installs it and answers its requests, and `modeldir` creates the placeholders
+//! that it follows.
 
 pub mod protocol;
 

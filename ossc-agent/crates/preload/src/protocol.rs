@@ -1,51 +1,54 @@
-//! What the preloaded library and a download agree on.
+//! The protocol between the preloaded library and a downloader.
 //!
-//! The name of an incomplete file is a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`], where `HIDDEN` is the relative path
-//! of the hidden file. The link leads through itself, so each program gets ELOOP.
+//! The name of an incomplete file is a *placeholder*: a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`],
+//! where `HIDDEN` is the relative path of the hidden file. The link leads through itself, so every access fails with
+//! ELOOP.
 //!
-//! A connection to [`SOCKET`] has one request: offset and length, as 64-bit numbers of this machine, the name of the hidden file, and
-//! [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without one when the file has its name, or when the
-//! download ends. For a model in memory, the answer is [`PART_IN_MEMORY`] or [`WHOLE_IN_MEMORY`] instead, with a descriptor (SCM_RIGHTS).
+//! A connection to [`SOCKET`] carries one request: offset and length as native 64-bit integers, the name of the hidden
+//! file, and [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without an answer when the
+//! file is published, or when the download ends. For a model in memory, the answer is [`PART_IN_MEMORY`] or
+//! [`WHOLE_IN_MEMORY`] instead, with a descriptor (SCM_RIGHTS).
 //!
-//! A complete file on a slow disk may be in memory, too. Its name in a request is its [`ColdFile`].
+//! A complete file on a slow disk may be in memory, too. A request names it by its [`ColdFile`].
 //!
-//! Each downloader has a shared flock(2) of the folder of the hidden files, also while it waits to take over from another one. The
-//! library repeats its request for as long as that lock exists.
+//! Each downloader holds a shared flock(2) on the folder of the hidden files, also while it waits to take over from
+//! another one. The library retries its request for as long as that lock exists.
 
 use crate::env_vars;
 
-/// Last byte of a request. The library of release 0.4 sends none, and gets no answer, because it would take any for [`READY`].
+/// Last byte of a request. The library of release 0.4 omits it, and is never answered, because it would take any
+/// answer for [`READY`].
 pub const REQUEST_END: u8 = 0;
-/// The hidden file has the bytes of the request.
+/// The hidden file contains the requested bytes.
 pub const READY: u8 = 1;
-/// The download cannot get them.
+/// The download cannot fetch the requested bytes.
 pub const FAILED: u8 = 0;
-/// The file that comes with the answer has the bytes of the request.
+/// The attached file contains the requested bytes.
 pub const PART_IN_MEMORY: u8 = 2;
-/// It has all bytes, and has been compared with its checksum.
+/// The attached file is complete and verified.
 pub const WHOLE_IN_MEMORY: u8 = 3;
 /// Offset and length of a request for no bytes, which is answered at once.
 pub const NO_BYTES: [isize; 2] = [-1, 0];
-/// End of the target of a placeholder.
+/// The end of a placeholder's target.
 pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
-/// Set for a program that maps or reads its weights by the C library, so that their open(2) need not wait.
+/// Set for a program that maps or reads its weights through the C library, so that open(2) need not wait for them.
 pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
-/// Has the absolute path of the model directory of a load.
+/// Holds the absolute path of the load's model directory.
 pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
 /// A smaller file is never in memory.
 pub const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
-/// Has the process id of the program of a load, in each of its processes.
+/// Holds the process ID of the load's program, in each of its processes.
 pub const PROGRAM_VARIABLE: &str = env_vars::internal::OSSC_RUN_PID;
-/// vLLM ends if an engine has no model after so many seconds, by default 600 (its `envs.py`). A load that does not
-/// advance fails by itself, so a day is no limit.
+/// vLLM exits if its engine is not ready after this many seconds, by default 600 (its `envs.py`). A stalled load fails
+/// by itself, so a day is safe.
 pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
 /// The library starts the `ossc-agent` in its own folder, or else the first of these programs that exists.
 pub const AGENTS: [&core::ffi::CStr; 3] =
     [c"ossc-agent", c"/usr/bin/ossc-agent", c"/usr/local/bin/ossc-agent"];
 
-/// Names a complete file by what stat(2) says of it, so an edited or replaced file has another name.
+/// Identifies a complete file by its stat(2) fields, so that an edited or replaced file does not match.
 #[derive(Debug, Clone, Copy)]
 pub struct ColdFile {
     /// `st_dev`.
@@ -65,17 +68,18 @@ impl core::fmt::Display for ColdFile {
 
 /// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
 ///
-/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. A connection has one request: the
+/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. A connection carries one request: the
 /// name of the tree, a space, `OSS_PATH`, [`tree::SEPARATOR`], one byte for the kind of access, eight random bytes that
 /// change when the process executes another program, and the path below `MODEL_DIR`. The library of release 0.6 ends
 /// its request before the separator.
 ///
-/// The answer is one byte. Without one, the library asks again. A process that opens weights also gets a descriptor
-/// (SCM_RIGHTS), whose lock keeps their version. A process keeps its first connection open, as a sign that the tree is alive.
+/// The answer is one byte. Without one, the library retries. A process that opens weights also receives a descriptor
+/// (SCM_RIGHTS), whose lock pins their version. A process keeps its first connection open, as a sign that the tree is
+/// alive.
 pub mod tree {
     use crate::env_vars;
 
-    /// Has the name of the tree: the id of its first process, a hyphen, and a secret random number.
+    /// Holds the name of the tree: the ID of its first process, a hyphen, and a secret random number.
     pub const VARIABLE: &str = env_vars::internal::OSSC_TREE;
     /// The variables that choose the files. Processes that differ in them have different coordinators.
     pub const SELECTING_VARIABLES: [&str; 5] = [
@@ -85,31 +89,32 @@ pub mod tree {
         env_vars::OSSC_EXCLUDE,
         "CONNECTOR_CONFIG_PATH",
     ];
-    /// No variable and no path has this byte.
+    /// No variable or path contains this byte.
     pub const SEPARATOR: u8 = 0;
     /// The process examines a file, as stat(2) does.
     pub const LOOK: u8 = 1;
-    /// It lists a folder, or has looked for a file that is absent.
+    /// The process lists a folder, or did not find a file.
     pub const LIST: u8 = 2;
-    /// It has the path among its arguments, and has not reached its `main` yet.
+    /// The path is among the process's arguments, and its `main` has not started yet.
     pub const START: u8 = 3;
-    /// It opens the path.
+    /// The process opens the path.
     pub const OPEN: u8 = 4;
-    /// An answer up to this one is the exit status of a start that has failed.
+    /// An answer up to this one is the exit status of a failed start.
     pub const MAX_STATUS: u8 = 127;
-    /// The model directory has all names.
+    /// Every file of the model is visible, or has a placeholder.
     pub const READY: u8 = 128;
-    /// The model directory has all names, and the program gets headers early.
+    /// Like [`READY`], and the program may read headers early.
     pub const READY_FOR_LAZY_OPEN: u8 = 129;
 }
 
-/// A message of the `run` of a running program, to the coordinator or to the library of release 0.5. A message may also
-/// bring a descriptor, which the receiver keeps open.
+/// Messages from the `run` that serves a running program, to the coordinator or to the library of release 0.5.
+///
+/// A message may carry a descriptor, which the receiver keeps open.
 pub mod attached {
     /// Further messages follow.
     pub const NOT_YET: u8 = 1;
-    /// The model directory has all names.
+    /// Every file of the model is visible, or has a placeholder.
     pub const READY: u8 = 2;
-    /// The same, for a program that gets headers early.
+    /// Like [`READY`], and the program may read headers early.
     pub const READY_FOR_LAZY_OPEN: u8 = 3;
 }

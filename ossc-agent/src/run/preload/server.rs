@@ -1,6 +1,7 @@
 //! Answers the preloaded library, and records the order in which programs ask.
 //!
-//! It has a thread of its own, because the download's thread may wait for the disk. `ossc_preload::protocol` has the messages.
+//! The server runs on its own thread, because the download's thread may block on the disk. `ossc_preload::protocol`
+//! defines the messages.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,11 +23,11 @@ use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY};
 use ossc_sys::unix_socket;
 
-/// Bytes at the start and at the end of a file that a program gets before the whole file has been compared with its checksum.
-/// Headers of GGUF files have up to some 15 MB, and llama.cpp seeks to the end, which reads a buffer.
+/// Bytes at the start and at the end of a file that a program may read before the whole file is verified.
+/// GGUF headers take up to about 15 MB, and llama.cpp seeks to the end, which reads a buffer.
 const HEAD_BYTES: u64 = 32 << 20;
 const TAIL_BYTES: u64 = 1 << 20;
-/// Most files whose first open(2) is watched: an eighth of a user's 8,192 inotify watches on Linux 5.10.
+/// How many files are watched for their first open(2): an eighth of a user's 8,192 inotify watches on Linux 5.10.
 const MAX_WATCHES: usize = 1024;
 /// How long one side waits for the other's message, which is due at once.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +43,7 @@ pub(super) struct Server {
     /// Connections that wait for whole files.
     waiting: Mutex<Vec<(FileId, Arc<HeldReader>)>>,
     readers: GateMetrics,
-    /// The library does not tell of files that have arrived before the program asks.
+    /// Reports the opens of files that arrived early, for which the library sends no request.
     inotify: Option<Inotify>,
     watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
 }
@@ -50,7 +51,7 @@ pub(super) struct Server {
 /// Equal for loads of the same files.
 pub(super) type Identity = [u8; 32];
 
-/// `version` is that of the listed objects.
+/// Identifies a load by its sources, and the `version` of its listed objects.
 pub(super) fn identity(config: &Config, version: &str) -> Identity {
     let sources: Vec<_> =
         config.sources.iter().map(|it| (it.bucket_id(), it.endpoint.trim_end_matches('/'))).collect();
@@ -68,17 +69,20 @@ pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
 }
 
 fn reply(socket: &OwnedFd, answer: u8) {
-    // The program may have ended.
+    // The program may have exited.
     unix_socket::send(socket.as_fd(), &[answer], &[], false).ok();
 }
 
-/// Answers that the file has this range, or without one that it is whole. False if an eviction has taken the bytes.
+/// Answers that this range has arrived, or the whole file if there is no range.
+///
+/// Returns false, and sends nothing, if the bytes were evicted meanwhile.
 fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
     if !file.is_anonymous() {
         // For a whole file, the end of the connection is the answer.
         range.inspect(|_| reply(socket, READY));
         return true;
     }
+
     let Ok(opened) = file.open_for_program() else {
         reply(socket, FAILED);
         return true;
@@ -88,6 +92,8 @@ fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> 
         Some(range) if file.ready().covers(range) => PART_IN_MEMORY,
         _ => return false,
     };
+
+    // The program may have exited.
     unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], false).ok();
     true
 }
@@ -194,12 +200,13 @@ impl Server {
             waiting.push((file.id(), Arc::clone(&reader)));
             self.fetcher.demand(file.id(), file.range(), Box::new(move |fetched| reader.on_fetched(fetched)));
         }
+
         self.record_opens();
         self.record(file);
         Some(())
     }
 
-    /// Lets the readers of a file continue, which has got its name or is whole in memory.
+    /// Releases the readers of a file that was published, or is complete in memory.
     pub(super) fn release(&self, object: &Object) {
         let Some(file) = self.model.find(&object.name) else { return };
         lock(&self.waiting)

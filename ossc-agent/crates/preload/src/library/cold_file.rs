@@ -1,28 +1,29 @@
-//! Gives a program memory in place of a cold file on a slow disk.
+//! Redirects a program from a cold file on a slow disk to memory.
 //!
-//! The file on the disk has the same bytes, so the program keeps it whenever the load gives no other.
+//! The file on the disk holds the same bytes, so the program falls back to it whenever the load offers no other.
 
 use crate::connector;
 use crate::placeholder::{self, Bytes};
 use crate::protocol::{ColdFile, MIN_ANONYMOUS_BYTES, MODEL_DIR_VARIABLE};
 use crate::sys::{self, AT_FDCWD, CPath, variable};
 
-/// These programs of GNU refuse a file whose descriptor has another inode than its path (`copy_reg` in copy.c).
+/// These GNU programs refuse a file whose descriptor refers to another inode than its path (`copy_reg` in copy.c).
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
-/// Waits until the memory has these bytes of an open file. `None` if it does not get them.
+/// Waits until these bytes of an open file are in memory. Returns `None` if no load puts them there.
 pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     let about = sys::fstat(fd).filter(|about| about.size >= MIN_ANONYMOUS_BYTES)?;
     ask(ColdFile { device: about.device, inode: about.inode, modified: about.modified }, range)
 }
 
-/// A function of its own, so that the paths take no stack for other files.
+/// Not inlined, so that its path buffers use no stack for smaller files.
 #[inline(never)]
 fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
     let model_dir = variable(MODEL_DIR_VARIABLE).or_else(connector::joined_model_dir)?;
     if COMPARING_PROGRAMS.contains(&sys::program_name()) {
         return None;
     }
+
     let name = CPath::format(format_args!("/.ossc/incoming/{file}"))?;
     placeholder::wait(AT_FDCWD, &CPath::join(&[model_dir, name.bytes()])?, range)
 }

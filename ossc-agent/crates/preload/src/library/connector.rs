@@ -1,9 +1,9 @@
-//! Joins the load of a process tree that has the OSS Connector's variables.
+//! Joins the load of a process tree that uses the OSS Connector's variables.
 //!
 //! The first process names the tree in the environment. A process whose arguments name `MODEL_DIR` joins before its
 //! `main`, and any other at its first call in that directory. It asks the coordinator of the tree, and starts one if
 //! there is none. It also reports each file that it opens until it has opened weights, because the coordinator keeps a
-//! version for the processes that use it. `protocol::tree` has the messages.
+//! version for the processes that use it. `protocol::tree` defines the messages.
 
 use core::ffi::c_char;
 use core::mem::transmute;
@@ -33,7 +33,7 @@ const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
 ];
 /// Programs that only examine or list the files in their arguments, as in a health check.
 const LOOKING_PROGRAMS: [&[u8]; 4] = [b"test", b"[", b"stat", b"ls"];
-/// How often a process tries to reach or start the coordinator, while another one starts or ends.
+/// How often a process tries to reach or start the coordinator, while another one starts or exits.
 const MAX_TRIES: u32 = 500;
 const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;
 
@@ -48,21 +48,21 @@ const FAILED: u8 = 5;
 
 /// A request other than a look has succeeded.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
-/// This process has the lock that keeps the version of the weights.
+/// This process holds the lock that pins the version of the weights.
 static HAS_WEIGHTS: AtomicBool = AtomicBool::new(false);
 
 /// The random part of the name of the tree that this process begins. Its first half identifies the program.
 static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
-/// Why a process has not joined.
+/// Why a process could not join.
 enum Failure {
     /// The load cannot start. The number is the exit status for that.
     Status(i32),
-    /// A signal has ended the wait.
+    /// A signal interrupted the wait.
     Interrupted,
 }
 
-/// A `posix_spawn_file_actions_t`, which has 80 bytes.
+/// A `posix_spawn_file_actions_t`, which is 80 bytes long.
 type FileActions = [usize; 16];
 
 // SAFETY: as in `sys`.
@@ -94,7 +94,7 @@ static CONSTRUCTOR: extern "C" fn() = begin;
 
 /// Only this function changes the environment. Later, another thread could be reading it, and Python has copied it.
 extern "C" fn begin() {
-    // The Connector's 2 is a node that gets the model from another one.
+    // The Connector uses 2 for a node that fetches the model from another node.
     let is_enabled =
         matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
     let Some(model_dir) = model_dir().filter(|_| is_enabled && variable(PROGRAM_VARIABLE).is_none()) else {
@@ -131,7 +131,7 @@ fn export(name: &str, value: &[u8]) -> Option<i32> {
     Some(setenv(&CPath::join(&[name.as_bytes()])?, &CPath::join(&[value])?, 0))
 }
 
-/// The name of the tree of this process: the inherited one, or else a new one.
+/// The name of this process's tree: the inherited one, or else a new one.
 fn tree_name() -> Option<CPath> {
     let [high, low] = SECRET.each_ref().map(|part| part.load(SeqCst));
     match variable(tree::VARIABLE) {
@@ -163,14 +163,15 @@ pub(crate) fn allows_lazy_open() -> bool {
     STATE.load(SeqCst) == JOINED_FOR_LAZY_OPEN
 }
 
-/// To be called before each call with a path. `access` is [`tree::LOOK`], [`tree::LIST`] or [`tree::OPEN`]. Returns false
-/// if the path is in the model directory, and the load cannot start.
+/// Joins the load before a call with a path. `access` is [`tree::LOOK`], [`tree::LIST`] or [`tree::OPEN`].
+///
+/// Returns false if the path is in the model directory, and the load cannot start.
 pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
     let must_ask = match STATE.load(SeqCst) {
         WITHOUT_VARIABLES | EXCLUDED => false,
         NOT_JOINED | FAILED => true,
         _ => match access {
-            // Files may have been removed since the process has joined, as between two globs of a shell.
+            // Files may have been removed since the process joined, as between two globs of a shell.
             tree::LIST => true,
             tree::OPEN => !HAS_WEIGHTS.load(SeqCst),
             _ => false,
@@ -179,14 +180,14 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
     !must_ask || join_for_path(access, at, path).unwrap_or(true)
 }
 
-/// To be called when a look has found no file. Only the source's current version may have that file, so a process that
-/// has only looked so far starts the load. Returns whether the call has to be repeated.
+/// Starts the load for a process that has only examined files so far, and misses one. The source's current version
+/// may contain that file. Returns whether to retry the call.
 pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
     let has_only_looked = joined_model_dir().is_some() && !HAS_STARTED.load(SeqCst);
     has_only_looked && join_for_path(tree::LIST, at, path).is_some()
 }
 
-/// Returns whether the process may go on, or `None` for a path outside of the model directory.
+/// Returns whether the process may continue, or `None` for a path outside the model directory.
 #[inline(never)]
 fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     let path = absolute(at, path)?;
@@ -202,12 +203,12 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     CPath::join(&[folder?.read_link(AT_FDCWD)?.bytes(), b"/", path.strip_prefix(b"./").unwrap_or(path)])
 }
 
-/// Waits until the model directory has all names. The first answer decides the state of this process.
+/// Waits until every file is visible or has a placeholder. The first answer decides the state of this process.
 #[inline(never)]
 fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
     const F_DUPFD_CLOEXEC: i32 = 1030;
-    // Scripts name the descriptors up to 9.
+    // Shell scripts use the descriptors up to 9 by number.
     const FIRST_DESCRIPTOR: i32 = 10;
     let settle = |state| STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok();
 
@@ -227,7 +228,8 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     if access != tree::LOOK {
         HAS_STARTED.store(true, SeqCst);
     }
-    // A forked worker has the weights of its parent, and so inherits the lock. A program that is executed has neither.
+
+    // A forked worker shares its parent's weights, and so inherits the lock. An executed program inherits neither.
     if let Some(lock) = version_lock
         && !HAS_WEIGHTS.swap(true, SeqCst)
     {
@@ -243,7 +245,9 @@ struct Answer {
     version_lock: Option<Fd>,
 }
 
-/// Returns `None` if a process that has its model cannot reach the coordinator, as in a sandbox that it has entered since.
+/// Sends a request to the coordinator, and starts one if none is listening.
+///
+/// Returns `None` if a process that joined earlier cannot reach the coordinator, as in a sandbox that it entered since.
 fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
     let (address, request) = address_and_request(access, name).ok_or(Failure::Status(1))?;
     let has_model = access == tree::OPEN && HAS_STARTED.load(SeqCst);
@@ -271,7 +275,7 @@ fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
     Err(fail(b"libossc_preload.so: cannot reach ossc-agent by a Unix socket\n", 1))
 }
 
-/// Every user can see the address, so it has only a hash of the tree's name: FNV-1a of 64 bits.
+/// Every user can see the address, so it contains only a hash of the tree's name: 64-bit FNV-1a.
 #[inline(never)]
 fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
     let tree_name = tree_name()?;
@@ -286,6 +290,7 @@ fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
 
     let address = CPath::format(format_args!("\0ossc-tree-{hash:016x}"))?;
     let address = CPath::join(&[&AF_UNIX.to_ne_bytes(), address.bytes()])?;
+
     let source = variable("OSS_PATH").unwrap_or_default();
     let program_id = SECRET[0].load(SeqCst).to_ne_bytes();
     let request =
@@ -297,20 +302,23 @@ fn new_socket() -> Fd {
     Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | O_CLOEXEC, 0))
 }
 
-/// Returns false if another process or thread has taken the address first.
+/// Returns false if another process or thread bound the address first.
 #[inline(never)]
 fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
     const SOMAXCONN: i32 = 4096;
+
     let listener = new_socket();
     // SAFETY: the length is that of the address.
     if unsafe { bind(listener.0, address, address.bytes().len()) } != 0 || listen(listener.0, SOMAXCONN) != 0
     {
         return Ok(false);
     }
+
     let message =
         b"libossc_preload.so: cannot start ossc-agent; put it beside this library, or its folder into PATH\n";
     let agent = spawn(listener).ok_or_else(|| fail(message, 127))?;
-    // A handler of the program may take the status first.
+
+    // The program's SIGCHLD handler may reap the agent first, which leaves the status at 0.
     let mut status = 0;
     waitpid(agent, &mut status, 0);
     // WEXITSTATUS.
@@ -323,7 +331,7 @@ fn fail(message: &[u8], status: i32) -> Failure {
     Failure::Status(status)
 }
 
-/// Returns the process id of the agent, which gets the socket as its standard input.
+/// Starts the agent with the socket as its standard input, and returns its process ID.
 #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
 fn spawn(listener: Fd) -> Option<i32> {
     let (library, mut actions, mut pid) = (sys::library_path()?, [0; 16], 0);

@@ -1,9 +1,10 @@
-//! The functions that take the place of those of the C library.
+//! The functions that replace those of the C library.
 //!
-//! Nearly all first make the call as it came. All arguments are integers or pointers in registers, so one signature serves them all.
+//! Nearly all of them first make the original call, and act only if it fails. All arguments are integers or pointers
+//! in registers, so one signature serves every function.
 //!
-//! SAFETY, for the whole file: a pointer is an argument of the program's call, or the result of that call. So it has what the manual
-//! page of the call says.
+//! SAFETY, for the whole file: each pointer is an argument of the program's call, or the result of that call. So it
+//! points to what the call's manual page says.
 
 #![expect(unsafe_op_in_unsafe_fn, reason = "all operations have the one condition above")]
 #![expect(
@@ -32,7 +33,7 @@ const EXDEV: i32 = 18;
 const EINVAL: i32 = 22;
 const ENOSYS: i32 = 38;
 const ELOOP: i32 = 40;
-/// The bits of a mode that have the type of a file (inode(7)).
+/// The bits of a mode that hold the file type (inode(7)).
 const S_IFMT: u16 = 0o170_000;
 const S_IFLNK: u16 = 0o120_000;
 /// O_WRONLY, O_RDWR and O_PATH.
@@ -43,7 +44,7 @@ const MAX_LINKS: u32 = 40;
 const FAILS_WITH_NULL: isize = 0;
 /// The result of a failed function that returns a number.
 const FAILS_WITH_MINUS_ONE: isize = -1;
-/// The size of a huge page, where pages have 4 KiB.
+/// The size of a huge page, where pages are 4 KiB.
 const HUGE_PAGE: isize = 2 << 20;
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
@@ -72,10 +73,12 @@ unsafe fn find(name: &str) -> usize {
     function
 }
 
-/// A call of the program.
+/// A call that the program made.
 #[derive(Clone, Copy)]
 struct Call {
+    /// The address of the original function.
     next: usize,
+    /// The argument registers.
     words: [isize; 6],
 }
 
@@ -121,6 +124,7 @@ impl MetadataArg {
             Self::Stat(index) => (index, if IS_X86 { 24 } else { 16 }, 48, 64),
             Self::Statx(index) => (index, 28, 40, 48),
         };
+
         let start = call.words[index];
         Metadata {
             start,
@@ -146,8 +150,9 @@ enum ResultIn {
     NewMemory,
 }
 
-/// Exports each function of a row, which the method of [`Call`] serves. The next definitions are found when the library is loaded,
-/// because dlsym(3) takes a lock and may allocate.
+/// Exports the functions of each row, and forwards them to that row's method of [`Call`].
+///
+/// The original functions are resolved when the library is loaded, because dlsym(3) takes a lock and may allocate.
 macro_rules! hooks {
     ($($($name:ident)+ => $method:ident $arguments:tt;)+) => {$($(
         const _: () = {
@@ -162,7 +167,7 @@ macro_rules! hooks {
 
             #[unsafe(no_mangle)]
             unsafe extern "C" fn $name(a: isize, b: isize, c: isize, d: isize, e: isize, f: isize) -> isize {
-                // The constructors of other libraries run earlier. Those of allocators call these two under their lock.
+                // The constructors of other libraries run earlier. Allocators call these two under their lock.
                 if NEXT.load(Relaxed) == 0 && !matches!(stringify!($method), "map" | "read_link") {
                     resolve();
                 }
@@ -208,13 +213,13 @@ fn fail(cause: i32, result: isize) -> isize {
     result
 }
 
-/// Whether the call with this result has failed for this cause. An `int` leaves the upper half of its register undefined.
+/// Whether the call with this result failed with this errno. An `int` leaves the upper half of its register undefined.
 fn has_failed(result: isize, cause: i32) -> bool {
     result as i32 == -1 && errno().get() == cause
 }
 
-/// Whether a placeholder may have caused the last error. Its target leads through its own name, so the kernel reports ENOTDIR in place
-/// of ELOOP if the file gets that name during the call.
+/// Whether a placeholder may have caused the last error. Its target leads through its own name, so the kernel reports
+/// ENOTDIR instead of ELOOP if the file is published during the call.
 fn has_met_placeholder() -> bool {
     matches!(errno().get(), ELOOP | ENOTDIR)
 }
@@ -224,6 +229,7 @@ unsafe fn text<'a>(pointer: isize) -> &'a [u8] {
 }
 
 impl Call {
+    /// Calls the original function.
     unsafe fn run(self) -> isize {
         let [a, b, c, d, e, f] = self.words;
         transmute::<usize, Option<Function>>(self.next)
@@ -241,7 +247,7 @@ impl Call {
         text(self.words[path.index()])
     }
 
-    /// Whether the call may go on. The first call in the Connector's model directory joins its load.
+    /// Whether the call may proceed. The first call in the Connector's model directory joins its load.
     unsafe fn may_access(self, access: u8, path: PathArg) -> bool {
         connector::provide(access, self.folder(path), self.path(path))
     }
@@ -251,8 +257,10 @@ impl Call {
         if self.may_access(tree::LIST, PathArg::Plain(0)) { self.run() } else { fail(EIO, failure) }
     }
 
-    /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file. For a file
-    /// in memory, `in_memory` gets the call with the path of a descriptor.
+    /// Retries a call that met a placeholder, once the file is complete.
+    ///
+    /// `instead` may produce a result from the hidden file, which spares the wait. For a file in memory, `in_memory`
+    /// receives the call with the path of a descriptor.
     #[inline(never)]
     unsafe fn retry(
         mut self,
@@ -261,7 +269,7 @@ impl Call {
         in_memory: impl FnOnce(Self) -> isize,
     ) -> isize {
         let at = self.folder(path);
-        // The file may have got its name since the call.
+        // The file may have been published since the call.
         let Some(hidden) = hidden_file(at, self.path(path), MAX_LINKS) else { return self.run() };
         instead(&hidden).unwrap_or_else(|| {
             if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
@@ -303,11 +311,12 @@ impl Call {
         })
     }
 
-    /// A call that takes a path, and returns a pointer. `retry` gets it if it has met a placeholder.
+    /// A call that takes a path, and returns a pointer. Falls back to `retry` if the call meets a placeholder.
     unsafe fn for_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
         if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, 0);
         }
+
         let result = self.run();
         if result != 0 || !has_met_placeholder() { result } else { retry() }
     }
@@ -353,7 +362,8 @@ impl Call {
         self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, of_placeholder))
     }
 
-    /// Answers from the hidden file. The metadata must not tell of a link, which `cp -r` would copy.
+    /// Describes the hidden file in place of a placeholder. The metadata must not reveal a link, which `cp -r` would
+    /// copy.
     unsafe fn inspect(self, path: PathArg, metadata: Option<MetadataArg>) -> isize {
         if !self.may_access(tree::LOOK, path) {
             return fail(EIO, -1);
@@ -394,7 +404,7 @@ impl Call {
         Some(result)
     }
 
-    /// A hard link to a placeholder would never become the file.
+    /// Waits for the file first, because a hard link to a placeholder would never become the file.
     unsafe fn link(self, path: PathArg) -> isize {
         let at = self.folder(path);
         let hidden = || hidden_file(at, self.path(path), 0);
@@ -402,7 +412,7 @@ impl Call {
         if hidden().is_none() { self.run() } else { fail(if bytes.is_some() { EXDEV } else { EIO }, -1) }
     }
 
-    /// A placeholder is no link.
+    /// Reports a placeholder as a file that is not a link.
     unsafe fn read_link(self) -> isize {
         let [path, to, length, ..] = self.words;
         let result = sys::readlinkat(AT_FDCWD, path as _, to as _, length as usize);
@@ -412,8 +422,10 @@ impl Call {
         if is_placeholder { fail(EINVAL, -1) } else { result }
     }
 
-    /// A placeholder is a regular file, and so is what has replaced it since the folder was read. The state of an incomplete load is
-    /// left out: `cp -aL` would copy a hidden file with its holes, and link the name of the same inode to that copy.
+    /// Reports a placeholder as a regular file, and so the file that replaced it since the folder was read.
+    ///
+    /// Skips the state directory of an incomplete load: `cp -aL` would copy a hidden file with its holes, and link the
+    /// name of the same inode to that copy.
     unsafe fn read_directory(self) -> isize {
         const DT_REG: u8 = 8;
         const DT_LNK: u8 = 10;
@@ -436,6 +448,7 @@ impl Call {
         entry
     }
 
+    /// Serves a read of a lazy descriptor as soon as its range has arrived.
     unsafe fn read(self, begin: Offset) -> isize {
         let (result, [fd, to, length, offset, ..]) = (self.run(), self.words);
         let fd = fd as i32;
@@ -445,6 +458,7 @@ impl Call {
             // Another thread may have made it readable.
             return self.run();
         }
+
         let offset = if begin == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
         let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
         let count = syscall(SYS_PREAD64, file.0, to, length, offset);
@@ -454,6 +468,7 @@ impl Call {
         count
     }
 
+    /// Serves any other kind of read of a lazy descriptor, once the whole file has arrived.
     unsafe fn read_any(self, fd: FdArg) -> isize {
         let result = self.run();
         if has_failed(result, EBADF) { self.run_readable(fd, FAILS_WITH_MINUS_ONE) } else { result }
@@ -464,6 +479,7 @@ impl Call {
         if self.next == 0 {
             return syscall(SYS_MMAP, a, b, c, d, e, f);
         }
+
         let result = self.aligned().run();
         match has_failed(result, EACCES) {
             true if lazy_file::complete(e as i32) => self.aligned().run(),
@@ -472,8 +488,10 @@ impl Call {
         }
     }
 
-    /// Suggests an address for a large mapping of a file in memory. The kernel maps its huge pages as a whole only at a multiple of
-    /// their size, which it does not choose with `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
+    /// Suggests an address for a large mapping of a file in memory.
+    ///
+    /// The kernel maps a huge page as a whole only at a multiple of its size, and does not choose such an address with
+    /// `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
     unsafe fn aligned(mut self) -> Self {
         const F_GET_SEALS: i32 = 1034;
         const PRIVATE_ANONYMOUS: isize = 0x22;
@@ -492,14 +510,14 @@ impl Call {
         self
     }
 
-    /// SEEK_DATA and SEEK_HOLE would show the holes.
+    /// Waits for the whole file before SEEK_DATA and SEEK_HOLE, which would reveal the holes.
     unsafe fn seek(self) -> isize {
         const SEEK_END: i32 = 2;
         let [_, _, whence, ..] = self.words;
         if whence as i32 > SEEK_END { self.run_readable(FdArg(0), FAILS_WITH_MINUS_ONE) } else { self.run() }
     }
 
-    /// Makes the call when the file of a lazy descriptor is whole. `failure` is its result for an error.
+    /// Makes the call once the file of a lazy descriptor is complete. `failure` is the call's result for an error.
     unsafe fn run_readable(self, fd: FdArg, failure: isize) -> isize {
         if lazy_file::complete(self.words[fd.0] as i32) { self.run() } else { fail(EIO, failure) }
     }
@@ -523,16 +541,18 @@ unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>
     result
 }
 
-/// A function of its own, so that the path takes no stack in each open(2).
+/// Not inlined, so that the path buffer uses no stack in every open(2).
 #[inline(never)]
 fn with_link<T>(fd: i32, work: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
     work(&CPath::of_fd(fd)?)
 }
 
-/// Replaces the metadata of a hidden file with holes by that of its file in memory, which open(2) would return. cp(1) compares the two.
+/// Replaces the metadata of a sparse hidden file by that of its file in memory, which open(2) would return. cp(1)
+/// compares the two.
 unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: MetadataArg) {
     const AT_EMPTY_PATH: isize = 0x1000;
     const STATX_ALL: isize = 0xfff;
+
     let Metadata { start, size, blocks, .. } = metadata.locate(call);
     if *blocks < *size / 512
         && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES)
@@ -550,15 +570,17 @@ unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: Metadat
 #[repr(C)]
 struct CookieFunctions([*const (); 4]);
 
-/// A stream on a lazy descriptor. The reads of an ordinary stream pass no hook.
+/// Opens a stream on a lazy descriptor. An ordinary stream would not work, because its reads bypass the hooks.
 unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
     unsafe extern "C" fn read(fd: &i32, to: isize, length: isize) -> isize {
         Call { next: find("read\0"), words: [*fd as isize, to, length, 0, 0, 0] }.read(Offset::OfDescriptor)
     }
+
     extern "C" fn seek(fd: &i32, offset: &mut isize, whence: i32) -> i32 {
         *offset = sys::lseek(*fd, *offset, whence);
         -i32::from(*offset < 0)
     }
+
     unsafe extern "C" fn close(fd: *mut i32) -> i32 {
         let result = sys::close(*fd);
         free(fd);
@@ -568,8 +590,9 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
     let cookie = core::ptr::NonNull::new(malloc(STREAM_BUFFER_OFFSET + STREAM_BUFFER))?.as_ptr();
     let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
     let stream = core::ptr::NonNull::new(fopencookie(cookie, mode, functions))?.as_ptr();
+
     *cookie = ManuallyDrop::new(file).0;
-    // For a program that maps the file.
+    // A program that maps the file takes its descriptor from fileno(3).
     *stream.byte_add(FILENO_OFFSET) = *cookie;
     setvbuf(stream, cookie.byte_add(STREAM_BUFFER_OFFSET), 0, STREAM_BUFFER);
     Some(stream as isize)

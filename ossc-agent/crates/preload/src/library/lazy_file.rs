@@ -1,7 +1,7 @@
-//! Opens weights without a wait, so that an engine can read their headers early.
+//! Opens weights without waiting, so that an engine can read their headers early.
 //!
-//! The descriptor has the access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses each read and mapping.
-//! When the file is whole, a readable descriptor takes its number.
+//! A *lazy* descriptor uses access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses every read
+//! and mapping. Once the file is complete, a readable descriptor takes over its number.
 
 use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
@@ -11,19 +11,20 @@ use crate::sys::{
 };
 use crate::{cold_file, connector};
 
-/// The access mode, and O_DSYNC as a mark that sets these descriptors apart from those of devices.
+/// Access mode 3, and O_DSYNC as a mark that distinguishes lazy descriptors from those of devices.
 const FLAGS: i32 = 0o10_003;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
 pub(crate) const SEEK_CUR: i32 = 1;
 
-/// `None` if the program has to wait for the whole file.
+/// Opens a hidden file lazily. Returns `None` if the program must wait for the whole file.
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
-    // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would get an error.
+    // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would fail.
     let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
     if variable(LAZY_OPEN_VARIABLE).is_none() && !connector::allows_lazy_open() || !are_calls_hooked {
         return None;
     }
+
     if let Some(lazy) = Fd::open(at, hidden, FLAGS) {
         return Some(lazy);
     }
@@ -41,12 +42,12 @@ pub(crate) fn is_lazy(fd: i32) -> bool {
     fcntl(fd, F_GETFL).max(0) & FLAGS == FLAGS
 }
 
-/// Waits for the whole file if the descriptor is lazy. False if the file does not become whole.
+/// Waits for the whole file if the descriptor is lazy. Returns false if the file cannot be completed.
 pub(crate) fn complete(fd: i32) -> bool {
     !is_lazy(fd) || readable(fd, WHOLE).is_some()
 }
 
-/// The same for a path that names a descriptor. The kernel would open its file anew, with the holes.
+/// Like [`complete`], for a path that may name a descriptor. The kernel would reopen its file, holes included.
 pub(crate) fn may_open(path: &[u8]) -> bool {
     let number = path.strip_prefix(b"/proc/self/fd/").or(path.strip_prefix(b"/dev/fd/"));
     number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()).is_none_or(complete)
@@ -72,7 +73,7 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     Some(file)
 }
 
-/// Lets the number of a descriptor lead to another file.
+/// Makes `fd` refer to another file, and keeps its close-on-exec flag.
 pub(crate) fn replace(fd: i32, file: &Fd) {
     dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
 }
@@ -81,7 +82,7 @@ fn is_hidden(path: &CPath) -> bool {
     path.split().0.ends_with(b"/.ossc/incoming/")
 }
 
-/// Whether a load that has ended has left this hidden file among the partial files of a hub's client.
+/// Whether an ended load moved this hidden file among the partial files of a hub's client.
 fn is_partial(path: &CPath) -> bool {
     let path = path.bytes().strip_suffix(b" (deleted)").unwrap_or(path.bytes());
     path.ends_with(b".incomplete") || path.ends_with(b".downloadInProgress")

@@ -1,9 +1,11 @@
-//! The preloaded library: repeats a failed call when its file has arrived.
+//! The preloaded library: retries a failed call once its file has arrived.
 //!
-//! `hooks` has the functions that programs call, `placeholder` serves those with a path, and `lazy_file` those with a descriptor.
-//! `cold_file` gives a program the memory of a file that a slow disk has.
-//! `connector` starts or joins the load if no `run` has started the program.
-//! Otherwise the library keeps no state and takes no lock in memory, so it works after fork(2) and in signal handlers.
+//! `hooks` exports the functions that programs call. `placeholder` serves calls with a path, and `lazy_file` those with
+//! a descriptor. `cold_file` redirects a program from a slow disk to memory. `connector` starts or joins the load if no
+//! `run` started the program.
+//!
+//! Apart from `connector`, the library keeps no state and takes no lock in memory, so it works after fork(2) and in
+//! signal handlers.
 
 #![no_std]
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]

@@ -6,9 +6,9 @@ use crate::protocol::{
 use crate::python;
 use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, SignalSet, Timespec, errno, flock};
 
-/// Offset and length of any file.
+/// An offset and a length that cover any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
-/// All signals but those with which a user ends or stops a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
+/// All signals except those that a user sends to end or stop a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
 pub(crate) const AF_UNIX: u16 = 1;
 pub(crate) const SOCK_SEQPACKET: i32 = 5;
@@ -49,13 +49,13 @@ fn follow(
     None
 }
 
-/// Whether this folder is a model directory that may have placeholders.
+/// Whether this folder is a model directory that may contain placeholders.
 pub(crate) fn is_loading(folder: i32) -> bool {
     CPath::join(&[b".ossc/", SOCKET.as_bytes()])
         .is_some_and(|socket| Fd::open(folder, &socket, O_PATH).is_some())
 }
 
-/// Where the bytes of a request are.
+/// Where the requested bytes are.
 pub(crate) enum Bytes {
     InHiddenFile,
     InMemory { file: Fd, is_whole: bool },
@@ -100,9 +100,9 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range @ [offset, length]: [isize; 2]
 enum Answer {
     Ready(Bytes),
     Failed,
-    /// The file has its name, or no downloader listens.
+    /// The file was published, or no downloader is listening.
     None,
-    /// By a signal.
+    /// A signal ended the wait.
     Interrupted,
 }
 
@@ -111,24 +111,26 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
     if socket.0 < 0 {
         return Answer::Failed;
     }
+
     if !sys::connect_and_send(&socket, address, request) {
         // A process of another user may not connect.
         return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
     } else if !poll(socket.0, None, blocked) {
         return Answer::Interrupted;
     }
+
     match sys::receive(&socket) {
         Some((READY, _)) => Answer::Ready(Bytes::InHiddenFile),
         Some((answer @ (PART_IN_MEMORY | WHOLE_IN_MEMORY), Some(file))) => {
             Answer::Ready(Bytes::InMemory { file, is_whole: answer == WHOLE_IN_MEMORY })
         }
-        // Also if the program has no free descriptor.
+        // This includes an answer whose descriptor was dropped because the program is at its limit.
         Some(_) => Answer::Failed,
         None => Answer::None,
     }
 }
 
-/// Waits for a message. False after a signal that would also end a [`wait`] for a file.
+/// Waits for a message. Returns false after a signal that would also interrupt a [`wait`] for a file.
 pub(crate) fn wait_for_input(socket: &Fd) -> bool {
     let mut signals = [0; 16];
     // SIG_BLOCK without a signal only reads the mask.
@@ -140,15 +142,18 @@ pub(crate) fn wait_for_input(socket: &Fd) -> bool {
     has_input
 }
 
-/// Waits for input on a descriptor, or for the timeout. False after a signal: unlike a read, ppoll(2) is not restarted.
+/// Waits for input on a descriptor, or for the timeout. Returns false after a signal: unlike a read, ppoll(2) is never
+/// restarted.
 fn poll(fd: i32, timeout: Option<&Timespec>, blocked: &SignalSet) -> bool {
     // SAFETY: this is one `struct pollfd`, with POLLIN.
     unsafe { sys::ppoll(&mut [fd, 1], 1, timeout, blocked) >= 0 }
 }
 
+/// Whether a downloader holds its lock on the folder of the hidden files.
 fn has_downloader(hidden_files: &Fd) -> bool {
     const LOCK_NB: i32 = 4;
     const EWOULDBLOCK: i32 = 11;
+
     let is_locked = flock(hidden_files.0, LOCK_EX | LOCK_NB) != 0 && errno().get() == EWOULDBLOCK;
     flock(hidden_files.0, LOCK_UN);
     is_locked

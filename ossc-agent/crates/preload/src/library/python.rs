@@ -1,15 +1,16 @@
 //! Lets a Python program see KeyboardInterrupt when Ctrl-C ends its wait.
 //!
-//! CPython runs signal handlers between bytecodes. The error of the failed call would unwind the program before the next one, and
-//! safetensors turns each errno into FileNotFoundError. So the handlers run here, and a trace function puts their exception in the place
-//! of that error. It takes the place of a debugger's trace function. The functions are those of the Python/C API of 3.8 and later.
+//! CPython runs signal handlers between bytecodes. The error of the failed call would unwind the program before the
+//! next bytecode, and safetensors turns every errno into FileNotFoundError. So the handlers run here, and a trace
+//! function replaces that error by their exception. It displaces a debugger's trace function. The calls use the
+//! Python/C API of 3.8 and later.
 
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::sys::dlsym;
 
-/// Type, value and traceback of the exception of a handler. Only the main thread runs handlers.
+/// Type, value and traceback of a handler's exception. Only the main thread runs handlers.
 static EXCEPTION: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
 
 /// Calls a function of the interpreter. Returns 0 in a process without it.
@@ -25,14 +26,15 @@ unsafe fn call(name: &str, [a, b, c]: [usize; 3]) -> usize {
     function.map_or(0, |function| function(a, b, c))
 }
 
-/// To be called after a signal has ended a wait. Does nothing in a thread that is not Python's.
+/// Runs Python's signal handlers after a signal interrupted a wait. Does nothing in a thread that is not Python's.
 #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
 pub(crate) fn run_signal_handlers() {
-    // SAFETY: the thread has a state of the interpreter, and the GIL for each call that needs it.
+    // SAFETY: the thread has an interpreter state, and holds the GIL for each call that needs it.
     unsafe {
         if call("PyGILState_GetThisThreadState\0", [0; 3]) == 0 {
             return;
         }
+
         let gil = call("PyGILState_Ensure\0", [0; 3]);
         // An `int` leaves the upper half of its register undefined.
         if call("PyErr_CheckSignals\0", [0; 3]) & 1 != 0 {
@@ -47,7 +49,7 @@ pub(crate) fn run_signal_handlers() {
 extern "C" fn raise() -> i32 {
     // SAFETY: the interpreter calls this with the GIL.
     unsafe { call("PyEval_SetTrace\0", [0; 3]) };
-    // SAFETY: these are the references that `PyErr_Fetch` has given.
+    // SAFETY: these are the references that `PyErr_Fetch` returned.
     unsafe { call("PyErr_Restore\0", EXCEPTION.each_ref().map(|part| part.swap(0, Relaxed))) };
     -1
 }

@@ -17,7 +17,7 @@ pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
 /// The handle with which dlsym(3) finds the definition behind this library.
 pub(crate) const RTLD_NEXT: isize = -1;
 const PATH_MAX: usize = 4096;
-// Arm has its own values of these two (arch/arm64/include/uapi/asm/fcntl.h).
+// Arm uses other values for these two (arch/arm64/include/uapi/asm/fcntl.h).
 pub(crate) const O_DIRECT: isize = if IS_X86 { 0o40_000 } else { 0o200_000 };
 pub(crate) const O_NOFOLLOW: isize = if IS_X86 { 0o400_000 } else { 0o100_000 };
 
@@ -37,8 +37,8 @@ pub(crate) type SignalSet = [u64; 16];
 /// A `struct timespec`: seconds and nanoseconds.
 pub(crate) type Timespec = [i64; 2];
 
-// SAFETY: the signatures are those of the manual pages. A function is safe if its references have all that it reads or writes: a
-// `CPath` ends with a zero, and a `sigset_t` has 128 bytes.
+// SAFETY: the signatures are those of the manual pages. A function is safe if its references cover all that it reads
+// or writes: a `CPath` ends with a zero, and a `sigset_t` is 128 bytes long.
 unsafe extern "C" {
     #[link_name = "__errno_location"]
     pub(crate) safe fn errno() -> &'static Cell<i32>;
@@ -61,7 +61,7 @@ unsafe extern "C" {
     ) -> i32;
     /// The words are a `struct msghdr`.
     fn recvmsg(fd: i32, message: &mut [usize; 7], flags: i32) -> isize;
-    /// For the calls whose functions are hooks.
+    /// Makes the calls whose C functions this library hooks.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
     /// The result is a `Dl_info`, which begins with the path and the address of the library.
@@ -108,7 +108,7 @@ pub(crate) fn variable<'a>(name: &str) -> Option<&'a [u8]> {
 }
 
 pub(crate) fn fill_with_random_bytes(numbers: &[AtomicU64]) {
-    // SAFETY: getrandom(2) writes so many bytes, and atomic numbers may change behind a shared reference.
+    // SAFETY: getrandom(2) writes this many bytes, and atomic numbers may change behind a shared reference.
     unsafe { syscall(SYS_GETRANDOM, numbers.as_ptr(), size_of_val(numbers), 0) };
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn library_path() -> Option<CPath> {
     CPath::join(&[(about[0] != 0).then(|| unsafe { CStr::from_ptr(about[0] as _) })?.to_bytes()])
 }
 
-/// Connects a socket, and sends one message. False after an error.
+/// Connects a socket, and sends one message. Returns false after an error.
 pub(crate) fn connect_and_send(socket: &Fd, address: &CPath, message: &CPath) -> bool {
     const MSG_NOSIGNAL: i32 = 0x4000;
     // SAFETY: the length is that of the address.
@@ -138,8 +138,9 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     let vector = [&raw mut byte as usize, 1];
     let mut message =
         [0, 0, vector.as_ptr() as usize, 1, &raw mut control as usize, size_of_val(&control), 0];
+
     loop {
-        // SAFETY: the message has the addresses and lengths of these buffers.
+        // SAFETY: the message holds the addresses and lengths of these buffers.
         match unsafe { recvmsg(socket.0, &mut message, MSG_CMSG_CLOEXEC) } {
             1 => return Some((byte, (control[4] >= 0).then(|| Fd(control[4])))),
             -1 if errno().get() == EINTR => {}
@@ -148,13 +149,14 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     }
 }
 
-/// Whether the calls of this function by the program lead to this library first.
+/// Whether the program's calls of this function reach this library first.
 pub(crate) fn is_own_function(name: &CStr) -> bool {
     let library_of = |address| {
         let mut about = [0; 4];
         dladdr(address, &mut about);
         about[1]
     };
+
     // SAFETY: the name ends with a zero. The handle is RTLD_DEFAULT.
     library_of(unsafe { dlsym(0, name.as_ptr().cast()) }) == library_of(is_own_function as *const () as usize)
 }
@@ -177,12 +179,12 @@ impl Drop for Fd {
     }
 }
 
-/// Bytes on the stack that a zero follows.
+/// A zero-terminated byte string on the stack, because hooks must not allocate.
 #[repr(C)]
 pub(crate) struct CPath([u8; PATH_MAX], usize);
 
 impl CPath {
-    /// `None` if the parts are too long together.
+    /// Concatenates the parts. Returns `None` if the result is too long.
     pub(crate) fn join(parts: &[&[u8]]) -> Option<Self> {
         let mut path = Self([0; PATH_MAX], 0);
         parts.iter().try_for_each(|part| path.push(part)).map(|()| path)
@@ -193,12 +195,12 @@ impl CPath {
         fmt::write(&mut path, text).ok().map(|()| path)
     }
 
-    /// The link of a descriptor.
+    /// The link of a descriptor in /proc.
     pub(crate) fn of_fd(fd: i32) -> Option<Self> {
         Self::format(format_args!("/proc/self/fd/{fd}"))
     }
 
-    /// The first bytes of a file.
+    /// Reads the first bytes of a file.
     pub(crate) fn read(path: &[u8]) -> Option<Self> {
         let (file, mut bytes) = (Fd::open(AT_FDCWD, &Self::join(&[path])?, 0)?, [0; PATH_MAX]);
         // SAFETY: the buffer of this read(2) is longer than the limit.
@@ -216,7 +218,7 @@ impl CPath {
         &self.0[..self.1]
     }
 
-    /// The folder with its slash, and the name.
+    /// Splits the path into the folder with its slash, and the name.
     pub(crate) fn split(&self) -> (&[u8], &[u8]) {
         self.bytes().split_at(self.bytes().iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
     }
