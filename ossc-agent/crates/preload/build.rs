@@ -35,6 +35,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Before glibc 2.34, dlsym(3) is in libdl. musl resolves that name to itself.
         rustc.arg("-Clink-arg=-Wl,--no-as-needed,-l:libdl.so.2");
     }
-    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
-    if rustc.status()?.success() { Ok(()) } else { Err(format!("{rustc:?} has failed").into()) }
+    if let Ok(linker) = env::var("RUSTC_LINKER") {
+        rustc.arg(format!("-Clinker={linker}"));
+    }
+
+    if !rustc.status()?.success() {
+        return Err(format!("{rustc:?} failed").into());
+    }
+    Ok(())
 }

@@ -33,17 +33,21 @@ pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
 
 /// Runs the watcher, until the process `program` has exited or all `files` are freed.
 pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
-    let (counter, mut events) = (OomCounter::find(), [0; 4096]);
+    let counter = OomCounter::find();
+    let mut events = [0; 4096];
     let mut awaited_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
 
     loop {
-        awaited_bytes =
-            awaited_bytes.saturating_sub(nix::unistd::read(io::stdin(), &mut events).unwrap_or(0));
-        // The kernel counts a kill before its victim ends, so the count is read last.
+        // The read fails if no event is pending.
+        let event_bytes = nix::unistd::read(io::stdin(), &mut events).unwrap_or(0);
+        awaited_bytes = awaited_bytes.saturating_sub(event_bytes);
+
+        // The kernel counts a kill before its victim exits, so the count is read last.
         let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
         if counter.kills() > earlier_kills {
             return report();
-        } else if is_over {
+        }
+        if is_over {
             return;
         }
         std::thread::sleep(POLL_INTERVAL);

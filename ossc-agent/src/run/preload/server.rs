@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
@@ -64,7 +64,9 @@ pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
         return false;
     };
     let socket = socket.as_fd();
-    unix_socket::set_timeout(socket, TIMEOUT).and(unix_socket::send(socket, identity, &[], true)).is_ok()
+
+    unix_socket::set_timeout(socket, TIMEOUT).is_ok()
+        && unix_socket::send(socket, identity, &[], true).is_ok()
         && matches!(unix_socket::receive(socket, &mut [0]), Ok((1, _)))
 }
 
@@ -78,8 +80,10 @@ fn reply(socket: &OwnedFd, answer: u8) {
 /// Returns false, and sends nothing, if the bytes were evicted meanwhile.
 fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
     if !file.is_anonymous() {
-        // For a whole file, the end of the connection is the answer.
-        range.inspect(|_| reply(socket, READY));
+        // For a whole file, closing the connection is the answer.
+        if range.is_some() {
+            reply(socket, READY);
+        }
         return true;
     }
 
@@ -109,14 +113,15 @@ struct HeldReader {
 
 impl HeldReader {
     fn new(socket: OwnedFd, file: &File, range: ByteRange, readers: &GateMetrics) -> Self {
-        let (pid, since) = (unix_socket::peer_pid(socket.as_fd()).unwrap_or(0), Instant::now());
+        let pid = unix_socket::peer_pid(socket.as_fd()).unwrap_or(0);
+        let since = Instant::now();
         let id = readers.on_held(WaitingReader { pid, file: file.id(), range, since });
         Self { socket, readers: readers.clone(), id, since, _mark: Wait::Model.mark(pid) }
     }
 
-    /// After a stop of the download, the library gets no answer, and asks the downloader that takes over.
-    fn on_fetched(&self, fetched: Result<(), FetchError>) {
-        if fetched.is_err_and(|error| !error.is_shutdown()) {
+    /// Fails the program's call. After a shutdown nothing is sent, so that the library asks the next downloader.
+    fn on_error(&self, error: &FetchError) {
+        if !error.is_shutdown() {
             self.readers.on_denied();
             reply(&self.socket, FAILED);
         }
@@ -127,6 +132,34 @@ impl Drop for HeldReader {
     fn drop(&mut self) {
         self.readers.on_released(self.id, self.since.elapsed());
     }
+}
+
+/// A request of the library.
+struct Request<'a> {
+    /// The name of the hidden file.
+    name: &'a [u8],
+    /// `None` if the library only asks where the file is.
+    range: Option<ByteRange>,
+}
+
+impl<'a> Request<'a> {
+    fn parse(message: &'a [u8]) -> Option<Self> {
+        let message = message.strip_suffix(&[REQUEST_END])?;
+        let (offset, rest) = message.split_first_chunk()?;
+        let (length, name) = rest.split_first_chunk()?;
+        if [*offset, *length] == NO_BYTES.map(isize::to_ne_bytes) {
+            return Some(Self { name, range: None });
+        }
+
+        let start = u64::from_ne_bytes(*offset);
+        let end = start.saturating_add(u64::from_ne_bytes(*length));
+        Some(Self { name, range: Some(ByteRange::new(start, end)) })
+    }
+}
+
+/// Whether a program may read this range before the whole file is verified.
+fn is_served_early(range: ByteRange, size: u64) -> bool {
+    size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || range.start() >= size - TAIL_BYTES)
 }
 
 impl Server {
@@ -150,60 +183,86 @@ impl Server {
             inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
             watched: Mutex::default(),
         });
-        let shared = Arc::downgrade(&server);
-        std::thread::Builder::new().name("ossc-readers".into()).spawn(move || {
-            loop {
-                match (unix_socket::accept(listener.as_fd()), shared.upgrade()) {
-                    (_, None) => return,
-                    (Ok(socket), Some(server)) => drop(server.answer(socket)),
-                    // Descriptors become free when a file is complete.
-                    (Err(_), _) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
-                }
-            }
-        })?;
+
+        let weak = Arc::downgrade(&server);
+        let accept = move || Self::accept_requests(&listener, &weak);
+        std::thread::Builder::new().name("ossc-readers".into()).spawn(accept)?;
         Ok(server)
     }
 
-    fn answer(&self, socket: OwnedFd) -> Option<()> {
-        let mut bytes = [0; 256];
-        unix_socket::set_timeout(socket.as_fd(), TIMEOUT).ok()?;
-        let (length, _) = unix_socket::receive(socket.as_fd(), &mut bytes).ok()?;
-        let request = bytes.get(..length)?;
-        if self.identity == request {
-            reply(&socket, READY);
+    /// Answers one connection after the other, until the server is dropped.
+    fn accept_requests(listener: &impl AsFd, server: &Weak<Self>) {
+        loop {
+            let accepted = unix_socket::accept(listener.as_fd());
+            let Some(server) = server.upgrade() else { return };
+            match accepted {
+                Ok(socket) => server.answer(socket),
+                // This process is out of descriptors. Some become free when a file is complete.
+                Err(_) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
+            }
         }
-        let (offset, rest) = request.strip_suffix(&[REQUEST_END])?.split_first_chunk()?;
-        let (length, name) = rest.split_first_chunk()?;
-        let Some(file) = self.by_name.get(name) else {
-            reply(&socket, FAILED);
-            return None;
+    }
+
+    /// Reads the request of a connection, and answers or holds it. An invalid request only closes the connection.
+    fn answer(&self, socket: OwnedFd) {
+        let mut buffer = [0; 256];
+        let received = unix_socket::set_timeout(socket.as_fd(), TIMEOUT)
+            .and_then(|()| unix_socket::receive(socket.as_fd(), &mut buffer));
+        let Ok((length, _)) = received else { return };
+        let Some(message) = buffer.get(..length) else { return };
+
+        if self.identity == message {
+            return reply(&socket, READY);
+        }
+        let Some(request) = Request::parse(message) else { return };
+        let Some(file) = self.by_name.get(request.name) else {
+            return reply(&socket, FAILED);
         };
-        if [*offset, *length] == NO_BYTES.map(isize::to_ne_bytes) {
-            return reply_with_bytes(&socket, file, Some(ByteRange::new(0, 0))).then_some(());
+
+        match request.range {
+            None => {
+                reply_with_bytes(&socket, file, Some(ByteRange::new(0, 0)));
+            }
+            Some(range) if is_served_early(range, file.size()) => {
+                self.serve_range(socket, file, range.clip(file.size()));
+            }
+            Some(_) => self.serve_whole_file(socket, file),
         }
-        let (offset, size) = (u64::from_ne_bytes(*offset), file.size());
-        let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
-        if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
-            let reader = HeldReader::new(socket, file, range, &self.readers);
-            let stored = Arc::clone(file);
-            let answer = move |fetched: Result<(), _>| {
-                reader
-                    .on_fetched(fetched.map(|()| _ = reply_with_bytes(&reader.socket, &stored, Some(range))));
-            };
-            self.fetcher.demand(file.id(), range, Box::new(answer));
-            return Some(());
-        }
+    }
+
+    /// Answers as soon as this range has arrived.
+    fn serve_range(&self, socket: OwnedFd, file: &Arc<File>, range: ByteRange) {
+        let reader = HeldReader::new(socket, file, range, &self.readers);
+        let requested = Arc::clone(file);
+        let on_fetched = move |fetched: Result<(), FetchError>| match fetched {
+            Ok(()) => {
+                reply_with_bytes(&reader.socket, &requested, Some(range));
+            }
+            Err(error) => reader.on_error(&error),
+        };
+        self.fetcher.demand(file.id(), range, Box::new(on_fetched));
+    }
+
+    /// Answers at once if the file is complete, and otherwise holds the reader until [`Self::release`].
+    fn serve_whole_file(&self, socket: OwnedFd, file: &File) {
+        // Lock first, so that the file cannot be released between the check and the push.
         let mut waiting = lock(&self.waiting);
-        if !file.is_visible() || !reply_with_bytes(&socket, file, None) {
+        let is_answered = file.is_visible() && reply_with_bytes(&socket, file, None);
+        if !is_answered {
             let reader = Arc::new(HeldReader::new(socket, file, file.range(), &self.readers));
             tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
             waiting.push((file.id(), Arc::clone(&reader)));
-            self.fetcher.demand(file.id(), file.range(), Box::new(move |fetched| reader.on_fetched(fetched)));
+
+            let on_fetched = move |fetched: Result<(), FetchError>| {
+                if let Err(error) = fetched {
+                    reader.on_error(&error);
+                }
+            };
+            self.fetcher.demand(file.id(), file.range(), Box::new(on_fetched));
         }
 
         self.record_opens();
         self.record(file);
-        Some(())
     }
 
     /// Releases the readers of a file that was published, or is complete in memory.
@@ -211,32 +270,46 @@ impl Server {
         let Some(file) = self.model.find(&object.name) else { return };
         lock(&self.waiting)
             .retain(|(id, reader)| *id != file.id() || !reply_with_bytes(&reader.socket, file, None));
+
+        if !file.is_anonymous() {
+            self.watch_first_open(file);
+        }
+    }
+
+    /// Watches a file for [`Self::record_opens`]. Without a watch, the learned order only lacks this file.
+    fn watch_first_open(&self, file: &Arc<File>) {
+        let Some(inotify) = &self.inotify else { return };
         let mut watched = lock(&self.watched);
-        if let Some(inotify) =
-            self.inotify.as_ref().filter(|_| watched.len() < MAX_WATCHES && !file.is_anonymous())
+        if watched.len() < MAX_WATCHES
+            && let Ok(watch) =
+                inotify.add_watch(file.path(), AddWatchFlags::IN_OPEN | AddWatchFlags::IN_ONESHOT)
         {
-            let watch = inotify.add_watch(file.path(), AddWatchFlags::IN_OPEN | AddWatchFlags::IN_ONESHOT);
-            watched.extend(watch.map(|watch| (watch, Arc::clone(file))));
+            watched.insert(watch, Arc::clone(file));
         }
     }
 
-    /// Records the complete files that programs have opened since the last call.
+    /// Records the complete files that programs opened since the last call.
     pub(super) fn record_opens(&self) {
+        let Some(inotify) = &self.inotify else { return };
         let mut watched = lock(&self.watched);
-        for event in self.inotify.iter().flat_map(Inotify::read_events).flatten() {
-            watched.remove(&event.wd).inspect(|file| self.record(file));
+
+        // The read fails if no event is pending.
+        for event in inotify.read_events().unwrap_or_default() {
+            if let Some(file) = watched.remove(&event.wd) {
+                self.record(&file);
+            }
         }
     }
 
+    /// Tells the learner that a program needs this file.
     fn record(&self, file: &File) {
-        let (range, at_ns) = (file.range(), ossc_sys::process::monotonic_ns());
         self.learner.on_probe_access(Access {
             file: file.id(),
-            range,
+            range: file.range(),
             kind: AccessKind::Map,
             pid: 0,
             tid: 0,
-            at_ns,
+            at_ns: ossc_sys::process::monotonic_ns(),
         });
     }
 }

@@ -12,8 +12,12 @@ const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
 /// Waits until these bytes of an open file are in memory. Returns `None` if no load puts them there.
 pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
-    let about = sys::fstat(fd).filter(|about| about.size >= MIN_ANONYMOUS_BYTES)?;
-    ask(ColdFile { device: about.device, inode: about.inode, modified: about.modified }, range)
+    let stat = sys::fstat(fd)?;
+    if stat.size < MIN_ANONYMOUS_BYTES {
+        return None;
+    }
+
+    ask(ColdFile { device: stat.device, inode: stat.inode, modified: stat.modified }, range)
 }
 
 /// Not inlined, so that its path buffers use no stack for smaller files.

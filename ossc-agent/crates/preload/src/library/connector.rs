@@ -97,38 +97,59 @@ extern "C" fn begin() {
     // The Connector uses 2 for a node that fetches the model from another node.
     let is_enabled =
         matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
-    let Some(model_dir) = model_dir().filter(|_| is_enabled && variable(PROGRAM_VARIABLE).is_none()) else {
+    let Some(model_dir) = model_dir() else { return };
+    if !is_enabled || variable(PROGRAM_VARIABLE).is_some() {
         return;
-    };
-    let (cause, arguments) = (errno().get(), CPath::read(b"/proc/self/cmdline"));
-    let mut words = arguments.iter().flat_map(|text| text.bytes().split(|byte| matches!(byte, 0 | b'=')));
-    let program = words.next().and_then(|path| path.rsplit(|byte| *byte == b'/').next());
-    if program.is_some_and(|name| EXCLUDED_PROGRAMS.contains(&name)) {
-        STATE.store(EXCLUDED, SeqCst);
-    } else {
-        STATE.store(NOT_JOINED, SeqCst);
-        sys::fill_with_random_bytes(&SECRET);
-        tree_name().and_then(|name| export(tree::VARIABLE, name.bytes()));
-        export(VLLM_READY_TIMEOUT.0, VLLM_READY_TIMEOUT.1.as_bytes());
-        let only_looks = program.is_some_and(|name| LOOKING_PROGRAMS.contains(&name));
-        if let Some(name) = words.find_map(|word| path_below(word, model_dir)) {
-            match join(if only_looks { tree::LOOK } else { tree::START }, name) {
-                Ok(()) => _ = allows_lazy_open().then(|| export(LAZY_OPEN_VARIABLE, b"1")),
-                Err(Failure::Status(status)) => _exit(status),
-                Err(Failure::Interrupted) => {}
-            }
-        }
     }
-    errno().set(cause);
+
+    let saved_errno = errno().get();
+    enter_tree(model_dir);
+    errno().set(saved_errno);
 }
 
-/// Sets a variable that is unset. bash has a setenv(3) of its own, which before its `main` hides all other variables.
-fn export(name: &str, value: &[u8]) -> Option<i32> {
+/// Makes this process a member of its tree, and joins the load at once if an argument names the model directory.
+fn enter_tree(model_dir: &[u8]) {
+    let arguments = CPath::read(b"/proc/self/cmdline");
+    let mut words = arguments.iter().flat_map(|text| text.bytes().split(|byte| matches!(byte, 0 | b'=')));
+    let program = words.next().and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or_default();
+    if EXCLUDED_PROGRAMS.contains(&program) {
+        STATE.store(EXCLUDED, SeqCst);
+        return;
+    }
+
+    STATE.store(NOT_JOINED, SeqCst);
+    sys::fill_with_random_bytes(&SECRET);
+    if let Some(name) = tree_name() {
+        export(tree::VARIABLE, name.bytes());
+    }
+    export(VLLM_READY_TIMEOUT.0, VLLM_READY_TIMEOUT.1.as_bytes());
+
+    let Some(name) = words.find_map(|word| path_below(word, model_dir)) else { return };
+    let access = if LOOKING_PROGRAMS.contains(&program) { tree::LOOK } else { tree::START };
+    match join(access, name) {
+        Ok(()) if allows_lazy_open() => export(LAZY_OPEN_VARIABLE, b"1"),
+        Ok(()) | Err(Failure::Interrupted) => {}
+        Err(Failure::Status(status)) => _exit(status),
+    }
+}
+
+/// Sets an environment variable that is unset.
+///
+/// This skips the program's own setenv(3): before its `main`, that of bash would hide all other variables.
+fn export(name: &str, value: &[u8]) {
+    type SetEnv = extern "C" fn(&CPath, &CPath, i32) -> i32;
+
     // SAFETY: the name ends with a zero.
     let address = unsafe { sys::dlsym(sys::RTLD_NEXT, c"setenv".as_ptr().cast()) };
     // SAFETY: this is the signature of setenv(3).
-    let setenv = unsafe { transmute::<usize, Option<extern "C" fn(&CPath, &CPath, i32) -> i32>>(address) }?;
-    Some(setenv(&CPath::join(&[name.as_bytes()])?, &CPath::join(&[value])?, 0))
+    let setenv = unsafe { transmute::<usize, Option<SetEnv>>(address) };
+
+    if let Some(setenv) = setenv
+        && let Some(name) = CPath::join(&[name.as_bytes()])
+        && let Some(value) = CPath::join(&[value])
+    {
+        setenv(&name, &value, 0);
+    }
 }
 
 /// The name of this process's tree: the inherited one, or else a new one.
@@ -142,7 +163,8 @@ fn tree_name() -> Option<CPath> {
 
 fn model_dir<'a>() -> Option<&'a [u8]> {
     let path = variable("MODEL_DIR")?;
-    Some(path.strip_suffix(b"/").unwrap_or(path)).filter(|path| !path.is_empty())
+    let path = path.strip_suffix(b"/").unwrap_or(path);
+    if path.is_empty() { None } else { Some(path) }
 }
 
 /// The rest of a path that is `folder` or leads through it.
@@ -156,7 +178,10 @@ pub(crate) fn is_excluded() -> bool {
 
 /// The model directory, if this process has joined its load.
 pub(crate) fn joined_model_dir<'a>() -> Option<&'a [u8]> {
-    matches!(STATE.load(SeqCst), JOINED | JOINED_FOR_LAZY_OPEN).then(model_dir)?
+    match STATE.load(SeqCst) {
+        JOINED | JOINED_FOR_LAZY_OPEN => model_dir(),
+        _ => None,
+    }
 }
 
 pub(crate) fn allows_lazy_open() -> bool {
@@ -199,8 +224,11 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     if path.starts_with(b"/") {
         return CPath::join(&[path]);
     }
-    let folder = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::of_fd(at) };
-    CPath::join(&[folder?.read_link(AT_FDCWD)?.bytes(), b"/", path.strip_prefix(b"./").unwrap_or(path)])
+
+    let link = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::of_fd(at) };
+    let folder = link?.read_link(AT_FDCWD)?;
+    let relative = path.strip_prefix(b"./").unwrap_or(path);
+    CPath::join(&[folder.bytes(), b"/", relative])
 }
 
 /// Waits until every file is visible or has a placeholder. The first answer decides the state of this process.
@@ -222,7 +250,8 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
         }
     };
 
-    if settle(if byte == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED }) {
+    let state = if byte == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED };
+    if settle(state) {
         sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
     }
     if access != tree::LOOK {
@@ -309,8 +338,8 @@ fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
 
     let listener = new_socket();
     // SAFETY: the length is that of the address.
-    if unsafe { bind(listener.0, address, address.bytes().len()) } != 0 || listen(listener.0, SOMAXCONN) != 0
-    {
+    let is_bound = unsafe { bind(listener.0, address, address.bytes().len()) } == 0;
+    if !is_bound || listen(listener.0, SOMAXCONN) != 0 {
         return Ok(false);
     }
 
@@ -321,8 +350,8 @@ fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
     // The program's SIGCHLD handler may reap the agent first, which leaves the status at 0.
     let mut status = 0;
     waitpid(agent, &mut status, 0);
-    // WEXITSTATUS.
-    if status == 0 { Ok(true) } else { Err(Failure::Status((status >> 8 & 0xff).max(1))) }
+    let exit_status = (status >> 8) & 0xff;
+    if status == 0 { Ok(true) } else { Err(Failure::Status(exit_status.max(1))) }
 }
 
 fn fail(message: &[u8], status: i32) -> Failure {
@@ -334,10 +363,13 @@ fn fail(message: &[u8], status: i32) -> Failure {
 /// Starts the agent with the socket as its standard input, and returns its process ID.
 #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
 fn spawn(listener: Fd) -> Option<i32> {
-    let (library, mut actions, mut pid) = (sys::library_path()?, [0; 16], 0);
+    let library = sys::library_path()?;
     let beside = CPath::join(&[library.split().0, AGENTS[0].to_bytes()])?;
     let mut agents = [beside.bytes().as_ptr().cast()].into_iter().chain(AGENTS.map(|path| path.as_ptr()));
     let arguments = [AGENTS[0].as_ptr(), c"connector".as_ptr(), c"coordinate".as_ptr(), null()];
+
+    let mut pid = 0;
+    let mut actions = [0; 16];
     posix_spawn_file_actions_init(&mut actions);
     // SAFETY: the actions are initialized, each text ends with a zero, and the arguments with a null pointer.
     unsafe {

@@ -17,12 +17,12 @@ use core::ffi::CStr;
 use core::mem::{ManuallyDrop, transmute};
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable, replace};
+use crate::lazy_file::{self, is_lazy, readable, replace};
 use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
-use crate::protocol::{NO_BYTES, tree};
+use crate::protocol::{NO_BYTES, PLACEHOLDER_SUFFIX, tree};
 use crate::sys::{
-    self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SYS_FSTAT, SYS_MMAP,
-    SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
+    self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SEEK_CUR, SYS_FSTAT,
+    SYS_MMAP, SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
 };
 use crate::{cold_file, connector};
 
@@ -232,8 +232,10 @@ impl Call {
     /// Calls the original function.
     unsafe fn run(self) -> isize {
         let [a, b, c, d, e, f] = self.words;
-        transmute::<usize, Option<Function>>(self.next)
-            .map_or_else(|| fail(ENOSYS, -1), |next| next(a, b, c, d, e, f))
+        match transmute::<usize, Option<Function>>(self.next) {
+            Some(next) => next(a, b, c, d, e, f),
+            None => fail(ENOSYS, -1),
+        }
     }
 
     fn folder(self, path: PathArg) -> i32 {
@@ -271,42 +273,52 @@ impl Call {
         let at = self.folder(path);
         // The file may have been published since the call.
         let Some(hidden) = hidden_file(at, self.path(path), MAX_LINKS) else { return self.run() };
-        instead(&hidden).unwrap_or_else(|| {
-            if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
-                && let Some(link) = CPath::of_fd(file.0)
-            {
-                self.words[path.index()] = link.bytes().as_ptr() as isize;
-                return in_memory(self);
-            }
-            let result = self.run();
-            if errno().get() == ELOOP { fail(EIO, result) } else { result }
-        })
+        if let Some(result) = instead(&hidden) {
+            return result;
+        }
+
+        if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
+            && let Some(link) = CPath::of_fd(file.0)
+        {
+            self.words[path.index()] = link.bytes().as_ptr() as isize;
+            return in_memory(self);
+        }
+
+        let result = self.run();
+        if errno().get() == ELOOP { fail(EIO, result) } else { result }
     }
 
     unsafe fn open(self, path: PathArg) -> isize {
         if !self.may_access(tree::OPEN, path) || !lazy_file::may_open(self.path(path)) {
             return fail(EIO, -1);
         }
-        let (result, at, flags) = (self.run(), self.folder(path), path.index() + 1);
-        // Other flags tell of other ways to read, or of a descriptor for another program.
-        let is_plain = self.words[flags] as i32 == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
-        if result as i32 != -1 {
-            if self.words[flags] as i32 & NOT_FOR_READING == 0 {
-                let fd = result as i32;
-                read_from_memory(fd, |link| {
-                    is_plain.then(|| lazy_file::open(AT_FDCWD, link))?.map(|lazy| replace(fd, &lazy))
-                });
+
+        let flags_index = path.index() + 1;
+        let flags = self.words[flags_index] as i32;
+        let result = self.run();
+
+        // Other flags suggest another way to read, or a descriptor for another program.
+        let may_be_lazy = flags == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
+        let open_lazily = |at, file: &CPath| if may_be_lazy { lazy_file::open(at, file) } else { None };
+
+        let fd = result as i32;
+        if fd != -1 {
+            if flags & NOT_FOR_READING == 0 {
+                read_from_memory(fd, |link| open_lazily(AT_FDCWD, link).map(|lazy| replace(fd, &lazy)));
             }
             return result;
-        } else if !has_met_placeholder() {
+        }
+        if !has_met_placeholder() {
             return result;
         }
-        let lazily = |hidden: &CPath| {
-            Some(ManuallyDrop::new(is_plain.then(|| lazy_file::open(at, hidden))??).0 as isize)
+
+        let open_hidden = |hidden: &CPath| {
+            let lazy = open_lazily(self.folder(path), hidden)?;
+            Some(ManuallyDrop::new(lazy).0 as isize)
         };
-        self.retry(path, lazily, |mut call| {
-            // The path of a descriptor is a link, and files in memory take O_DIRECT only from Linux 6.6 on.
-            call.words[flags] &= !(O_NOFOLLOW | O_DIRECT);
+        self.retry(path, open_hidden, |mut call| {
+            // The path of a descriptor is a link, and files in memory accept O_DIRECT only from Linux 6.6 on.
+            call.words[flags_index] &= !(O_NOFOLLOW | O_DIRECT);
             call.run()
         })
     }
@@ -314,24 +326,25 @@ impl Call {
     /// A call that takes a path, and returns a pointer. Falls back to `retry` if the call meets a placeholder.
     unsafe fn for_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
         if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
-            return fail(EIO, 0);
+            return fail(EIO, FAILS_WITH_NULL);
         }
 
         let result = self.run();
-        if result != 0 || !has_met_placeholder() { result } else { retry() }
+        if result == FAILS_WITH_NULL && has_met_placeholder() { retry() } else { result }
     }
 
     unsafe fn open_stream(self) -> isize {
         let [path, mode, ..] = self.words;
-        let is_plain = text(mode) == b"rb" && text(path).ends_with(b".gguf");
-        let lazily = |file: &CPath| is_plain.then(|| lazy_stream(file, mode))?;
+        let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf");
+        let open_lazily = |file: &CPath| if may_be_lazy { lazy_stream(file, mode) } else { None };
         let stream =
-            self.for_pointer(tree::OPEN, || self.retry(PathArg::Plain(0), lazily, |call| call.run()));
+            self.for_pointer(tree::OPEN, || self.retry(PathArg::Plain(0), open_lazily, |call| call.run()));
+
         let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
-        if stream != 0
+        if stream != FAILS_WITH_NULL
             && is_for_reading
             && !is_lazy(fileno(stream))
-            && let Some(lazy) = read_from_memory(fileno(stream), lazily)
+            && let Some(lazy) = read_from_memory(fileno(stream), open_lazily)
         {
             fclose(stream);
             return lazy;
@@ -347,19 +360,13 @@ impl Call {
         {
             self.next = next;
         }
-        // The descriptor of a file in memory has no path.
-        let of_placeholder = |_| {
-            let Some(path) = placeholder::real_path(text(self.words[0]), MAX_LINKS) else {
-                return self.run();
-            };
-            let (from, length) = (path.bytes().as_ptr(), path.bytes().len() + 1);
-            let to = if buffer == 0 { malloc(length).cast() } else { buffer as *mut u8 };
-            if !to.is_null() {
-                to.copy_from(from, length);
-            }
-            to as isize
+
+        // A file in memory has no path, so report that of its placeholder.
+        let resolve_placeholder = |_| match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
+            Some(path) => return_path(&path, buffer),
+            None => self.run(),
         };
-        self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, of_placeholder))
+        self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, resolve_placeholder))
     }
 
     /// Describes the hidden file in place of a placeholder. The metadata must not reveal a link, which `cp -r` would
@@ -397,8 +404,15 @@ impl Call {
         let at = self.folder(path);
         let hidden = hidden_file(at, self.path(path), links)?;
         self.words[path.index()] = hidden.bytes().as_ptr() as isize;
-        let result = Some(self.run()).filter(|result| !has_failed(*result, ENOENT))?;
-        if let Some(metadata) = metadata.filter(|_| result as i32 == 0) {
+
+        let result = self.run();
+        if has_failed(result, ENOENT) {
+            return None;
+        }
+
+        if let Some(metadata) = metadata
+            && result as i32 == 0
+        {
             describe_memory(at, &hidden, self, metadata);
         }
         Some(result)
@@ -407,19 +421,29 @@ impl Call {
     /// Waits for the file first, because a hard link to a placeholder would never become the file.
     unsafe fn link(self, path: PathArg) -> isize {
         let at = self.folder(path);
-        let hidden = || hidden_file(at, self.path(path), 0);
-        let bytes = hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
-        if hidden().is_none() { self.run() } else { fail(if bytes.is_some() { EXDEV } else { EIO }, -1) }
+        let find_hidden = || hidden_file(at, self.path(path), 0);
+        let bytes = find_hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
+
+        if find_hidden().is_none() {
+            self.run()
+        } else if bytes.is_some() {
+            // The file is in memory, which is another file system.
+            fail(EXDEV, -1)
+        } else {
+            fail(EIO, -1)
+        }
     }
 
     /// Reports a placeholder as a file that is not a link.
     unsafe fn read_link(self) -> isize {
-        let [path, to, length, ..] = self.words;
-        let result = sys::readlinkat(AT_FDCWD, path as _, to as _, length as usize);
-        let target = (result > 0).then(|| core::slice::from_raw_parts(to as *const u8, result as usize));
-        let is_placeholder =
-            target.is_some_and(|it| it.ends_with(crate::protocol::PLACEHOLDER_SUFFIX.as_bytes()));
-        if is_placeholder { fail(EINVAL, -1) } else { result }
+        let [path, buffer, capacity, ..] = self.words;
+        let length = sys::readlinkat(AT_FDCWD, path as _, buffer as _, capacity as usize);
+        if length <= 0 {
+            return length;
+        }
+
+        let target = core::slice::from_raw_parts(buffer as *const u8, length as usize);
+        if target.ends_with(PLACEHOLDER_SUFFIX.as_bytes()) { fail(EINVAL, -1) } else { length }
     }
 
     /// Reports a placeholder as a regular file, and so the file that replaced it since the folder was read.
@@ -432,36 +456,47 @@ impl Call {
         // In `struct linux_dirent64` (getdents(2)).
         const TYPE_OFFSET: isize = 18;
         const NAME_OFFSET: isize = 19;
-        let (entry, cause) = (self.run(), errno().get());
-        let (kind, name) = ((entry + TYPE_OFFSET) as *mut u8, entry + NAME_OFFSET);
+
+        let entry = self.run();
         if entry == 0 {
             return entry;
-        } else if text(name) == b".ossc" && is_loading(dirfd(self.words[0])) {
+        }
+
+        let saved_errno = errno().get();
+        let folder = dirfd(self.words[0]);
+        let kind = (entry + TYPE_OFFSET) as *mut u8;
+        let name = text(entry + NAME_OFFSET);
+        if name == b".ossc" && is_loading(folder) {
             return self.read_directory();
-        } else if *kind == DT_LNK {
+        }
+
+        if *kind == DT_LNK {
             errno().set(0);
-            if hidden_file(dirfd(self.words[0]), text(name), 0).is_some() || errno().get() == EINVAL {
+            if hidden_file(folder, name, 0).is_some() || errno().get() == EINVAL {
                 *kind = DT_REG;
             }
         }
-        errno().set(cause);
+        errno().set(saved_errno);
         entry
     }
 
     /// Serves a read of a lazy descriptor as soon as its range has arrived.
     unsafe fn read(self, begin: Offset) -> isize {
-        let (result, [fd, to, length, offset, ..]) = (self.run(), self.words);
-        let fd = fd as i32;
+        let result = self.run();
         if !has_failed(result, EBADF) {
             return result;
-        } else if !is_lazy(fd) {
+        }
+
+        let [fd, buffer, length, offset, ..] = self.words;
+        let fd = fd as i32;
+        if !is_lazy(fd) {
             // Another thread may have made it readable.
             return self.run();
         }
 
         let offset = if begin == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
         let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
-        let count = syscall(SYS_PREAD64, file.0, to, length, offset);
+        let count = syscall(SYS_PREAD64, file.0, buffer, length, offset);
         if count > 0 && begin == Offset::OfDescriptor {
             sys::lseek(fd, count, SEEK_CUR);
         }
@@ -475,17 +510,16 @@ impl Call {
     }
 
     unsafe fn map(self) -> isize {
-        let [a, b, c, d, e, f] = self.words;
+        let [address, length, protection, flags, fd, offset] = self.words;
         if self.next == 0 {
-            return syscall(SYS_MMAP, a, b, c, d, e, f);
+            return syscall(SYS_MMAP, address, length, protection, flags, fd, offset);
         }
 
         let result = self.aligned().run();
-        match has_failed(result, EACCES) {
-            true if lazy_file::complete(e as i32) => self.aligned().run(),
-            true => fail(EIO, -1),
-            false => result,
+        if !has_failed(result, EACCES) {
+            return result;
         }
+        if lazy_file::complete(fd as i32) { self.aligned().run() } else { fail(EIO, -1) }
     }
 
     /// Suggests an address for a large mapping of a file in memory.
@@ -495,18 +529,20 @@ impl Call {
     unsafe fn aligned(mut self) -> Self {
         const F_GET_SEALS: i32 = 1034;
         const PRIVATE_ANONYMOUS: isize = 0x22;
-        let ([address, length, _, _, fd, offset], cause) = (self.words, errno().get());
-        if address == 0
-            && (8 * HUGE_PAGE..1 << 48).contains(&length)
-            && sys::fcntl(fd as i32, F_GET_SEALS) > 1
-        {
+
+        let saved_errno = errno().get();
+        let [address, length, _, _, fd, offset] = self.words;
+        let is_large = (8 * HUGE_PAGE..1 << 48).contains(&length);
+        if address == 0 && is_large && sys::fcntl(fd as i32, F_GET_SEALS) > 1 {
+            // Find a free range by mapping and unmapping it.
             let room = length + HUGE_PAGE;
             let free = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
             if free != -1 && syscall(SYS_MUNMAP, free, room) == 0 {
                 self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
             }
         }
-        errno().set(cause);
+
+        errno().set(saved_errno);
         self
     }
 
@@ -523,21 +559,35 @@ impl Call {
     }
 }
 
-/// Lets a descriptor that has just been opened lead to memory, if a load has its file there. While that is incomplete,
-/// `instead` gets the link of the descriptor, and its result spares the wait.
+/// Returns a path as realpath(3) does: in `buffer`, or in new memory if that is null.
+unsafe fn return_path(path: &CPath, buffer: isize) -> isize {
+    let size = path.bytes().len() + 1;
+    let result = if buffer == 0 { malloc(size).cast() } else { buffer as *mut u8 };
+    if !result.is_null() {
+        result.copy_from(path.bytes().as_ptr(), size);
+    }
+    result as isize
+}
+
+/// Redirects a newly opened descriptor to memory, if a load keeps its file there.
+///
+/// While that file is incomplete, `instead` receives the link of the descriptor, and its result spares the wait.
 unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
-    let (cause, mut result) = (errno().get(), None);
-    let bytes = match cold_file::wait(fd, NO_BYTES) {
-        Some(Bytes::InMemory { is_whole: false, .. }) => {
-            result = with_link(fd, instead);
-            result.is_none().then(|| cold_file::wait(fd, WHOLE)).flatten()
+    let saved_errno = errno().get();
+    let mut result = None;
+
+    let mut bytes = cold_file::wait(fd, NO_BYTES);
+    if let Some(Bytes::InMemory { is_whole: false, .. }) = bytes {
+        result = with_link(fd, instead);
+        if result.is_none() {
+            bytes = cold_file::wait(fd, WHOLE);
         }
-        bytes => bytes,
-    };
+    }
     if let Some(Bytes::InMemory { file, is_whole: true }) = bytes {
         replace(fd, &file);
     }
-    errno().set(cause);
+
+    errno().set(saved_errno);
     result
 }
 
@@ -554,9 +604,8 @@ unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: Metadat
     const STATX_ALL: isize = 0xfff;
 
     let Metadata { start, size, blocks, .. } = metadata.locate(call);
-    if *blocks < *size / 512
-        && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES)
-    {
+    let is_sparse = *blocks < *size / 512;
+    if is_sparse && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES) {
         match metadata {
             MetadataArg::Stat(_) => syscall(SYS_FSTAT, file.0, start),
             MetadataArg::Statx(_) => {
@@ -578,7 +627,7 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
 
     extern "C" fn seek(fd: &i32, offset: &mut isize, whence: i32) -> i32 {
         *offset = sys::lseek(*fd, *offset, whence);
-        -i32::from(*offset < 0)
+        if *offset < 0 { -1 } else { 0 }
     }
 
     unsafe extern "C" fn close(fd: *mut i32) -> i32 {
@@ -586,7 +635,13 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
         free(fd);
         result
     }
-    let file = lazy_file::open(AT_FDCWD, hidden).filter(|_| find("gnu_get_libc_version\0") != 0)?;
+
+    // The layout of `FILE` is known only for glibc.
+    if find("gnu_get_libc_version\0") == 0 {
+        return None;
+    }
+
+    let file = lazy_file::open(AT_FDCWD, hidden)?;
     let cookie = core::ptr::NonNull::new(malloc(STREAM_BUFFER_OFFSET + STREAM_BUFFER))?.as_ptr();
     let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
     let stream = core::ptr::NonNull::new(fopencookie(cookie, mode, functions))?.as_ptr();

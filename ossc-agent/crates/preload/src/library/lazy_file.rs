@@ -6,8 +6,8 @@
 use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
 use crate::sys::{
-    AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, dup3, fchmod, fcntl, flock, is_own_function, lseek,
-    variable,
+    AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, O_RDONLY, SEEK_CUR, SEEK_SET, dup3, fchmod, fcntl,
+    flock, is_own_function, lseek, variable,
 };
 use crate::{cold_file, connector};
 
@@ -15,21 +15,22 @@ use crate::{cold_file, connector};
 const FLAGS: i32 = 0o10_003;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
-pub(crate) const SEEK_CUR: i32 = 1;
 
 /// Opens a hidden file lazily. Returns `None` if the program must wait for the whole file.
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
     // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would fail.
     let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
-    if variable(LAZY_OPEN_VARIABLE).is_none() && !connector::allows_lazy_open() || !are_calls_hooked {
+    let is_allowed = variable(LAZY_OPEN_VARIABLE).is_some() || connector::allows_lazy_open();
+    if !is_allowed || !are_calls_hooked {
         return None;
     }
 
     if let Some(lazy) = Fd::open(at, hidden, FLAGS) {
         return Some(lazy);
     }
-    let file = Fd::open(at, hidden, 0)?;
-    // The access mode needs the permission to write, which the files of a model directory lack.
+
+    // The access mode needs write permission, which the files of a model directory lack.
+    let file = Fd::open(at, hidden, O_RDONLY)?;
     flock(file.0, LOCK_EX);
     fchmod(file.0, 0o644);
     let lazy = Fd::open(at, hidden, FLAGS);
@@ -39,7 +40,8 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
 }
 
 pub(crate) fn is_lazy(fd: i32) -> bool {
-    fcntl(fd, F_GETFL).max(0) & FLAGS == FLAGS
+    let flags = fcntl(fd, F_GETFL);
+    flags >= 0 && flags & FLAGS == FLAGS
 }
 
 /// Waits for the whole file if the descriptor is lazy. Returns false if the file cannot be completed.
@@ -49,37 +51,57 @@ pub(crate) fn complete(fd: i32) -> bool {
 
 /// Like [`complete`], for a path that may name a descriptor. The kernel would reopen its file, holes included.
 pub(crate) fn may_open(path: &[u8]) -> bool {
-    let number = path.strip_prefix(b"/proc/self/fd/").or(path.strip_prefix(b"/dev/fd/"));
-    number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()).is_none_or(complete)
+    match descriptor_named_by(path) {
+        Some(fd) => complete(fd),
+        None => true,
+    }
 }
 
-/// Waits for a range of a lazy descriptor. Returns another one that can read it. If the file is whole, `fd` becomes readable, too.
+/// The descriptor that a path such as `/proc/self/fd/3` names.
+fn descriptor_named_by(path: &[u8]) -> Option<i32> {
+    let number = path.strip_prefix(b"/proc/self/fd/").or(path.strip_prefix(b"/dev/fd/"))?;
+    str::from_utf8(number).ok()?.parse().ok()
+}
+
+/// Waits for a range of a lazy descriptor, and returns another descriptor that can read it.
+///
+/// If the file is complete, `fd` becomes readable, too.
 #[inline(never)]
 pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let link = CPath::of_fd(fd)?;
     let before = link.read_link(AT_FDCWD)?;
     let bytes = if is_hidden(&before) { wait(AT_FDCWD, &before, range) } else { cold_file::wait(fd, range) };
     let after = link.read_link(AT_FDCWD)?;
-    let file = match bytes {
-        // If a later load has replaced the file, its path ends with " (deleted)", and the answer is about the new one.
-        _ if is_hidden(&after) && after.bytes() != before.bytes() || is_partial(&after) => return None,
+
+    // If a later load replaced the file, its path ends with " (deleted)", and the answer is about the new one.
+    let is_replaced = is_hidden(&after) && after.bytes() != before.bytes();
+    if is_replaced || is_partial(&after) {
+        return None;
+    }
+
+    let complete_file = match bytes {
         Some(Bytes::InMemory { file, is_whole: true }) => file,
         Some(Bytes::InMemory { file, is_whole: false }) => return Some(file),
-        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, 0)?,
-        bytes => return bytes.and_then(|_| Fd::open(AT_FDCWD, &link, 0)),
+        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, O_RDONLY)?,
+        Some(Bytes::InHiddenFile) => return Fd::open(AT_FDCWD, &link, O_RDONLY),
+        None => return None,
     };
-    lseek(file.0, lseek(fd, 0, SEEK_CUR), 0);
-    replace(fd, &file);
-    Some(file)
+
+    let position = lseek(fd, 0, SEEK_CUR);
+    lseek(complete_file.0, position, SEEK_SET);
+    replace(fd, &complete_file);
+    Some(complete_file)
 }
 
 /// Makes `fd` refer to another file, and keeps its close-on-exec flag.
 pub(crate) fn replace(fd: i32, file: &Fd) {
-    dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
+    let flags = if fcntl(fd, F_GETFD) == 0 { 0 } else { O_CLOEXEC };
+    dup3(file.0, fd, flags);
 }
 
 fn is_hidden(path: &CPath) -> bool {
-    path.split().0.ends_with(b"/.ossc/incoming/")
+    let (folder, _) = path.split();
+    folder.ends_with(b"/.ossc/incoming/")
 }
 
 /// Whether an ended load moved this hidden file among the partial files of a hub's client.

@@ -4,12 +4,16 @@ use crate::protocol::{
     NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET, WHOLE_IN_MEMORY,
 };
 use crate::python;
-use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, SignalSet, Timespec, errno, flock};
+use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespec, errno, flock};
 
 /// An offset and a length that cover any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
 /// All signals except those that a user sends to end or stop a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
+const ALL_SIGNALS: SignalSet = [!0; 16];
+const NO_SIGNALS: SignalSet = [0; 16];
+const SIG_BLOCK: i32 = 0;
+const SIG_SETMASK: i32 = 2;
 pub(crate) const AF_UNIX: u16 = 1;
 pub(crate) const SOCK_SEQPACKET: i32 = 5;
 const O_PATH: i32 = 0o10_000_000;
@@ -23,11 +27,17 @@ pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
 
 /// What realpath(3) would return if the placeholder were a file.
 pub(crate) fn real_path(path: &[u8], links: u32) -> Option<CPath> {
-    follow(sys::AT_FDCWD, path, links, |folder, name, _| {
-        let folder = Fd::open(sys::AT_FDCWD, &CPath::join(&[folder, b"."])?, O_PATH)?;
-        let folder = CPath::of_fd(folder.0)?.read_link(sys::AT_FDCWD)?;
-        CPath::join(&[folder.bytes().strip_suffix(b"/").unwrap_or(folder.bytes()), b"/", name])
-    })
+    follow(sys::AT_FDCWD, path, links, |folder, name, _| real_path_in(folder, name))
+}
+
+/// Resolves `folder`, which is empty or ends with a slash, and appends `name`.
+fn real_path_in(folder: &[u8], name: &[u8]) -> Option<CPath> {
+    let opened = Fd::open(sys::AT_FDCWD, &CPath::join(&[folder, b"."])?, O_PATH)?;
+    let resolved = CPath::of_fd(opened.0)?.read_link(sys::AT_FDCWD)?;
+
+    // Only the root directory ends with a slash.
+    let folder = resolved.bytes().strip_suffix(b"/").unwrap_or(resolved.bytes());
+    CPath::join(&[folder, b"/", name])
 }
 
 /// Follows links up to a placeholder, and passes its folder, its name and its target without the suffix to `found`.
@@ -39,12 +49,15 @@ fn follow(
 ) -> Option<CPath> {
     let mut path = CPath::join(&[path])?;
     for _ in 0..=links {
-        let (link, (folder, name)) = (path.read_link(at)?, path.split());
+        let link = path.read_link(at)?;
         let target = link.bytes();
+        let (folder, name) = path.split();
         if let Some(target) = target.strip_suffix(PLACEHOLDER_SUFFIX.as_bytes()) {
             return found(folder, name, target);
         }
-        path = CPath::join(&[if target.starts_with(b"/") { b"" } else { folder }, target])?;
+
+        let base = if target.starts_with(b"/") { b"" } else { folder };
+        path = CPath::join(&[base, target])?;
     }
     None
 }
@@ -61,33 +74,36 @@ pub(crate) enum Bytes {
     InMemory { file: Fd, is_whole: bool },
 }
 
-/// Waits until the file has these bytes. `None`: it has got its name meanwhile, the load has failed, or a signal has arrived.
-pub(crate) fn wait(at: i32, hidden: &CPath, range @ [offset, length]: [isize; 2]) -> Option<Bytes> {
+/// Waits until these bytes of the file have arrived.
+///
+/// Returns `None` if the file was published meanwhile, the load failed, or a signal interrupted the wait.
+pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> {
     let (folder, name) = hidden.split();
-    // By a descriptor, because an address has only 108 bytes (unix(7)).
-    let folder = Fd::open(at, &CPath::join(&[folder])?, 0)?;
+    let [offset, length] = range;
+
+    // Reach the socket through a descriptor, because an address is limited to 108 bytes (unix(7)).
+    let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
     let address =
         CPath::join(&[&AF_UNIX.to_ne_bytes(), CPath::of_fd(folder.0)?.bytes(), b"/../", SOCKET.as_bytes()])?;
     let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[REQUEST_END]])?;
-    let mut signals = [0; 16];
-    // SIG_BLOCK, so that a signal cannot arrive just before the wait.
-    sys::sigprocmask(0, &[!0; 16], Some(&mut signals));
-    // Programs do not expect that a timer or the end of a child interrupts the read of a file.
-    let blocked = signals.map(|word| word | DEFERRED_SIGNALS);
+
+    // Block all signals outside of ppoll(2), so that none can arrive just before the wait.
+    let mut program_mask = NO_SIGNALS;
+    sys::sigprocmask(SIG_BLOCK, &ALL_SIGNALS, Some(&mut program_mask));
+    let wait_mask = with_deferred_signals(program_mask);
+
+    let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
     let answer = loop {
-        match ask(&address, &request, &blocked) {
-            Answer::None
-                if range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder) =>
-            {
-                if !poll(-1, Some(&RETRY_PAUSE), &blocked) {
-                    break Answer::Interrupted;
-                }
-            }
-            answer => break answer,
+        let answer = ask(&address, &request, &wait_mask);
+        if !matches!(answer, Answer::None) || !may_retry() {
+            break answer;
+        }
+        if !poll(-1, Some(&RETRY_PAUSE), &wait_mask) {
+            break Answer::Interrupted;
         }
     };
-    // SIG_SETMASK.
-    sys::sigprocmask(2, &signals, None);
+    sys::sigprocmask(SIG_SETMASK, &program_mask, None);
+
     match answer {
         Answer::Ready(bytes) => return Some(bytes),
         Answer::Interrupted => python::run_signal_handlers(),
@@ -96,7 +112,12 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range @ [offset, length]: [isize; 2]
     None
 }
 
-/// The end of a request.
+/// The signal mask for a wait. Programs do not expect a timer or the exit of a child to interrupt the read of a file.
+fn with_deferred_signals(mask: SignalSet) -> SignalSet {
+    mask.map(|word| word | DEFERRED_SIGNALS)
+}
+
+/// The outcome of a request.
 enum Answer {
     Ready(Bytes),
     Failed,
@@ -115,7 +136,8 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
     if !sys::connect_and_send(&socket, address, request) {
         // A process of another user may not connect.
         return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
-    } else if !poll(socket.0, None, blocked) {
+    }
+    if !poll(socket.0, None, blocked) {
         return Answer::Interrupted;
     }
 
@@ -132,10 +154,11 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
 
 /// Waits for a message. Returns false after a signal that would also interrupt a [`wait`] for a file.
 pub(crate) fn wait_for_input(socket: &Fd) -> bool {
-    let mut signals = [0; 16];
-    // SIG_BLOCK without a signal only reads the mask.
-    sys::sigprocmask(0, &[0; 16], Some(&mut signals));
-    let has_input = poll(socket.0, None, &signals.map(|word| word | DEFERRED_SIGNALS));
+    // Blocking no signal only reads the mask.
+    let mut program_mask = NO_SIGNALS;
+    sys::sigprocmask(SIG_BLOCK, &NO_SIGNALS, Some(&mut program_mask));
+
+    let has_input = poll(socket.0, None, &with_deferred_signals(program_mask));
     if !has_input {
         python::run_signal_handlers();
     }
@@ -145,8 +168,9 @@ pub(crate) fn wait_for_input(socket: &Fd) -> bool {
 /// Waits for input on a descriptor, or for the timeout. Returns false after a signal: unlike a read, ppoll(2) is never
 /// restarted.
 fn poll(fd: i32, timeout: Option<&Timespec>, blocked: &SignalSet) -> bool {
-    // SAFETY: this is one `struct pollfd`, with POLLIN.
-    unsafe { sys::ppoll(&mut [fd, 1], 1, timeout, blocked) >= 0 }
+    const POLLIN: i32 = 1;
+    // SAFETY: the array is one `struct pollfd`.
+    unsafe { sys::ppoll(&mut [fd, POLLIN], 1, timeout, blocked) >= 0 }
 }
 
 /// Whether a downloader holds its lock on the folder of the hidden files.

@@ -23,7 +23,10 @@ unsafe fn call(name: &str, [a, b, c]: [usize; 3]) -> usize {
     // SAFETY: all arguments are integers or pointers in registers, so one signature serves each function.
     let function =
         unsafe { transmute::<usize, Option<extern "C" fn(usize, usize, usize) -> usize>>(address) };
-    function.map_or(0, |function| function(a, b, c))
+    match function {
+        Some(function) => function(a, b, c),
+        None => 0,
+    }
 }
 
 /// Runs Python's signal handlers after a signal interrupted a wait. Does nothing in a thread that is not Python's.

@@ -12,6 +12,9 @@ pub(crate) const EACCES: i32 = 13;
 pub(crate) const LOCK_EX: i32 = 2;
 pub(crate) const LOCK_UN: i32 = 8;
 pub(crate) const AT_FDCWD: i32 = -100;
+pub(crate) const SEEK_SET: i32 = 0;
+pub(crate) const SEEK_CUR: i32 = 1;
+pub(crate) const O_RDONLY: i32 = 0;
 pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
 pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
 /// The handle with which dlsym(3) finds the definition behind this library.
@@ -65,7 +68,7 @@ unsafe extern "C" {
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
     /// The result is a `Dl_info`, which begins with the path and the address of the library.
-    safe fn dladdr(address: usize, about: &mut [usize; 4]) -> i32;
+    safe fn dladdr(address: usize, info: &mut [usize; 4]) -> i32;
     pub(crate) fn readlinkat(at: i32, path: *const u8, to: *mut u8, length: usize) -> isize;
 }
 
@@ -88,9 +91,10 @@ pub(crate) struct Stat {
 }
 
 pub(crate) fn fstat(fd: i32) -> Option<Stat> {
-    let mut about = Stat::default();
+    let mut stat = Stat::default();
     // SAFETY: fstat(2) writes a `struct stat`.
-    (unsafe { syscall(SYS_FSTAT, fd, &raw mut about) } == 0).then_some(about)
+    let result = unsafe { syscall(SYS_FSTAT, fd, &raw mut stat) };
+    if result == 0 { Some(stat) } else { None }
 }
 
 /// The file name of the program (program_invocation_name(3)).
@@ -103,8 +107,11 @@ pub(crate) fn program_name<'a>() -> &'a [u8] {
 /// The value of an environment variable. It lasts until the program changes that variable.
 pub(crate) fn variable<'a>(name: &str) -> Option<&'a [u8]> {
     let value = getenv(&CPath::join(&[name.as_bytes()])?);
+    if value.is_null() {
+        return None;
+    }
     // SAFETY: a value ends with a zero.
-    (!value.is_null()).then(|| unsafe { CStr::from_ptr(value) }.to_bytes())
+    Some(unsafe { CStr::from_ptr(value) }.to_bytes())
 }
 
 pub(crate) fn fill_with_random_bytes(numbers: &[AtomicU64]) {
@@ -114,10 +121,16 @@ pub(crate) fn fill_with_random_bytes(numbers: &[AtomicU64]) {
 
 /// The path from which this library was loaded.
 pub(crate) fn library_path() -> Option<CPath> {
-    let mut about = [0; 4];
-    dladdr(library_path as *const () as usize, &mut about);
+    let mut info = [0; 4];
+    dladdr(library_path as *const () as usize, &mut info);
+    let [path, ..] = info;
+    if path == 0 {
+        return None;
+    }
+
     // SAFETY: the path ends with a zero, and lasts as long as the library.
-    CPath::join(&[(about[0] != 0).then(|| unsafe { CStr::from_ptr(about[0] as _) })?.to_bytes()])
+    let path = unsafe { CStr::from_ptr(path as _) };
+    CPath::join(&[path.to_bytes()])
 }
 
 /// Connects a socket, and sends one message. Returns false after an error.
@@ -133,8 +146,11 @@ pub(crate) fn connect_and_send(socket: &Fd, address: &CPath, message: &CPath) ->
 pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     const MSG_CMSG_CLOEXEC: i32 = 0x4000_0000;
     const EINTR: i32 = 4;
-    // The control message has its length in two words, its level, its type, and the descriptor.
-    let (mut byte, mut control) = (0, [0, 0, 0, 0, -1, 0]);
+    const DESCRIPTOR_INDEX: usize = 4;
+
+    let mut byte = 0;
+    // A control message consists of its length in two words, its level, its type, and the descriptor.
+    let mut control = [0, 0, 0, 0, -1, 0];
     let vector = [&raw mut byte as usize, 1];
     let mut message =
         [0, 0, vector.as_ptr() as usize, 1, &raw mut control as usize, size_of_val(&control), 0];
@@ -142,7 +158,8 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     loop {
         // SAFETY: the message holds the addresses and lengths of these buffers.
         match unsafe { recvmsg(socket.0, &mut message, MSG_CMSG_CLOEXEC) } {
-            1 => return Some((byte, (control[4] >= 0).then(|| Fd(control[4])))),
+            1 if control[DESCRIPTOR_INDEX] < 0 => return Some((byte, None)),
+            1 => return Some((byte, Some(Fd(control[DESCRIPTOR_INDEX])))),
             -1 if errno().get() == EINTR => {}
             _ => return None,
         }
@@ -152,13 +169,15 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
 /// Whether the program's calls of this function reach this library first.
 pub(crate) fn is_own_function(name: &CStr) -> bool {
     let library_of = |address| {
-        let mut about = [0; 4];
-        dladdr(address, &mut about);
-        about[1]
+        let mut info = [0; 4];
+        dladdr(address, &mut info);
+        let [_, base_address, ..] = info;
+        base_address
     };
 
     // SAFETY: the name ends with a zero. The handle is RTLD_DEFAULT.
-    library_of(unsafe { dlsym(0, name.as_ptr().cast()) }) == library_of(is_own_function as *const () as usize)
+    let first_definition = unsafe { dlsym(0, name.as_ptr().cast()) };
+    library_of(first_definition) == library_of(is_own_function as *const () as usize)
 }
 
 /// An owned descriptor.
@@ -181,18 +200,25 @@ impl Drop for Fd {
 
 /// A zero-terminated byte string on the stack, because hooks must not allocate.
 #[repr(C)]
-pub(crate) struct CPath([u8; PATH_MAX], usize);
+pub(crate) struct CPath {
+    buffer: [u8; PATH_MAX],
+    length: usize,
+}
 
 impl CPath {
     /// Concatenates the parts. Returns `None` if the result is too long.
     pub(crate) fn join(parts: &[&[u8]]) -> Option<Self> {
-        let mut path = Self([0; PATH_MAX], 0);
-        parts.iter().try_for_each(|part| path.push(part)).map(|()| path)
+        let mut path = Self { buffer: [0; PATH_MAX], length: 0 };
+        for part in parts {
+            path.push(part)?;
+        }
+        Some(path)
     }
 
     pub(crate) fn format(text: fmt::Arguments<'_>) -> Option<Self> {
         let mut path = Self::join(&[])?;
-        fmt::write(&mut path, text).ok().map(|()| path)
+        fmt::write(&mut path, text).ok()?;
+        Some(path)
     }
 
     /// The link of a descriptor in /proc.
@@ -202,32 +228,36 @@ impl CPath {
 
     /// Reads the first bytes of a file.
     pub(crate) fn read(path: &[u8]) -> Option<Self> {
-        let (file, mut bytes) = (Fd::open(AT_FDCWD, &Self::join(&[path])?, 0)?, [0; PATH_MAX]);
+        let file = Fd::open(AT_FDCWD, &Self::join(&[path])?, O_RDONLY)?;
+        let mut buffer = [0; PATH_MAX];
         // SAFETY: the buffer of this read(2) is longer than the limit.
-        let length = unsafe { syscall(SYS_READ, file.0, &mut bytes, PATH_MAX - 1) };
-        Some(Self(bytes, length.try_into().ok()?))
+        let length = unsafe { syscall(SYS_READ, file.0, &mut buffer, PATH_MAX - 1) };
+        Some(Self { buffer, length: length.try_into().ok()? })
     }
 
     fn push(&mut self, part: &[u8]) -> Option<()> {
-        self.0.get_mut(self.1..PATH_MAX - 1)?.get_mut(..part.len())?.copy_from_slice(part);
-        self.1 += part.len();
+        // The last byte stays zero.
+        let free = self.buffer.get_mut(self.length..PATH_MAX - 1)?;
+        free.get_mut(..part.len())?.copy_from_slice(part);
+        self.length += part.len();
         Some(())
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.0[..self.1]
+        &self.buffer[..self.length]
     }
 
     /// Splits the path into the folder with its slash, and the name.
     pub(crate) fn split(&self) -> (&[u8], &[u8]) {
-        self.bytes().split_at(self.bytes().iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
+        let last_slash = self.bytes().iter().rposition(|byte| *byte == b'/');
+        self.bytes().split_at(last_slash.map_or(0, |index| index + 1))
     }
 
     pub(crate) fn read_link(&self, at: i32) -> Option<Self> {
-        let mut target = [0; PATH_MAX];
+        let mut buffer = [0; PATH_MAX];
         // SAFETY: the path ends with a zero, and the buffer is longer than the limit.
-        let length = unsafe { readlinkat(at, self.0.as_ptr(), target.as_mut_ptr(), PATH_MAX - 1) };
-        Some(Self(target, length.try_into().ok()?))
+        let length = unsafe { readlinkat(at, self.buffer.as_ptr(), buffer.as_mut_ptr(), PATH_MAX - 1) };
+        Some(Self { buffer, length: length.try_into().ok()? })
     }
 }
 
