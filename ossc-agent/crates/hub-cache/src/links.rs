@@ -19,11 +19,12 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     })
 }
 
-/// Whether a path leads to a file, or to a placeholder, which is a loop of links for this process.
+/// Whether a path leads to a file, or to a placeholder. Release 0.6 and a keeper create looping ones.
 fn leads_to_file(path: &Path) -> bool {
     match path.metadata() {
         Ok(_) => true,
-        Err(error) => error.raw_os_error() == Some(Errno::ELOOP as i32),
+        Err(error) if error.raw_os_error() == Some(Errno::ELOOP as i32) => true,
+        Err(_) => ossc_modeldir::leads_to_placeholder(path),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::end::{End, Rest, Version};
 use crate::error::{Error, Result};
 use ossc_base::error_chain;
 use ossc_hub_cache::{BlobLocks, HubFiles};
-use ossc_modeldir::{File, ModelFiles};
+use ossc_modeldir::{File, ModelFiles, PlaceholderKind};
 use ossc_preload::protocol::ColdFile;
 use ossc_spec::Policy;
 
@@ -50,7 +50,8 @@ impl Placement {
     ) -> io::Result<HashMap<Vec<u8>, Arc<File>>> {
         self.destination.add_readers(&self.model, &[program]);
 
-        let mut ids = self.model.show_placeholders()?;
+        let kind = if self.hub.is_some() { PlaceholderKind::Dangling } else { PlaceholderKind::Looping };
+        let mut ids = self.model.show_placeholders(kind)?;
         for file in self.model.files().iter().filter(|file| file.is_visible() && file.keeps_descriptor()) {
             let metadata = file.open()?.metadata()?;
             let modified = [metadata.mtime(), metadata.mtime_nsec()];

@@ -18,6 +18,7 @@ use super::error::{Context, Result};
 use super::file_role::FileRole;
 use super::hard_links::count_names;
 use super::object_path::ObjectPath;
+use super::placeholder::PlaceholderKind;
 use super::ready_file::ReadyRecord;
 use super::rename::{Directories, VisibleFile};
 use super::rollback::{Rollback, UndoStep};
@@ -207,7 +208,7 @@ impl ModelFiles {
 
     /// Gives each hidden file a placeholder for the preloaded library. The files of an earlier version lose their names
     /// first, as in [`Self::publish_all`]. Returns the ids of the hidden files by their hidden names.
-    pub fn show_placeholders(&self) -> io::Result<HashMap<Vec<u8>, FileId>> {
+    pub fn show_placeholders(&self, kind: PlaceholderKind) -> io::Result<HashMap<Vec<u8>, FileId>> {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
 
@@ -222,7 +223,7 @@ impl ModelFiles {
             for file in hidden_files.filter(|file| roles.contains(&file.name.role())) {
                 let parent = model.parent_of(&file.name).map_err(io::Error::other)?;
                 let hidden = state.data_name(&file.name);
-                placeholder::create_for_library(&parent, &file.name, &hidden)?;
+                placeholder::create_for_library(&parent, &file.name, &hidden, kind)?;
                 shown.insert(hidden.into(), file.id());
             }
         }

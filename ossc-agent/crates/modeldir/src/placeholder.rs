@@ -6,6 +6,8 @@
 //! The setting is stored in the state directory, because a keeper or a later agent may hide the files. `rename`
 //! creates and replaces the placeholders, and `model_dir` treats their names as free. The placeholders of a download
 //! also lead the preloaded library to the hidden files.
+//!
+//! A load can be killed at any moment, so a placeholder must be harmless if nobody removes it ([`PlaceholderKind`]).
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -25,6 +27,18 @@ use ossc_sys::procfs::fd_path;
 
 /// An empty file in the state directory, which enables placeholders.
 const SWITCH: &str = "placeholders";
+
+/// The most symbolic links that lead from a hub's snapshot to a placeholder.
+const MAX_LINKS: usize = 8;
+
+/// What a program without the preloaded library finds at the name of an incomplete file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaceholderKind {
+    /// An error (ELOOP). An engine that reads a folder would take the other shards for the whole model.
+    Looping,
+    /// No file (ENOENT). A hub's client then downloads it, whereas llama.cpp aborts on a loop anywhere in its cache.
+    Dangling,
+}
 
 /// Makes each file of this model directory that is hidden from here on leave a placeholder. The caller holds the lock.
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
@@ -78,11 +92,15 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
 }
 
 /// Puts a placeholder that names the `hidden` file at a free name, or in the place of another one.
-pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str) -> io::Result<()> {
+pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str, kind: PlaceholderKind) -> io::Result<()> {
     let leaf = name.file_name();
+    let first = match kind {
+        PlaceholderKind::Looping => leaf,
+        PlaceholderKind::Dangling => ossc_preload::protocol::DANGLING_PREFIX,
+    };
     let up = "../".repeat(name.as_str().matches('/').count());
     let target = format!(
-        "{leaf}/{up}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
+        "{first}/{up}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
         ossc_preload::protocol::PLACEHOLDER_SUFFIX
     );
 
@@ -111,6 +129,23 @@ pub(super) fn remove_all(model: &ModelDir) {
 #[must_use]
 pub fn has_placeholders(model_dir: &Path) -> bool {
     File::open(model_dir).is_ok_and(|root| all_files(model_dir).any(|name| is_placeholder(&root, &name)))
+}
+
+/// Whether a path is a placeholder of the preloaded library, or a symbolic link that leads to one.
+#[must_use]
+pub fn leads_to_placeholder(path: &Path) -> bool {
+    let suffix = ossc_preload::protocol::PLACEHOLDER_SUFFIX.as_bytes();
+    let mut link = path.to_owned();
+
+    for _ in 0..MAX_LINKS {
+        let Ok(target) = fs::read_link(&link) else { return false };
+        if target.as_os_str().as_encoded_bytes().ends_with(suffix) {
+            return true;
+        }
+        link.pop();
+        link.push(target);
+    }
+    false
 }
 
 /// Removes the placeholders of all other names.

@@ -2,7 +2,7 @@
 //!
 //! The name of an incomplete file is a *placeholder*: a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`],
 //! where `HIDDEN` is the relative path of the hidden file. The link leads through itself, so every access fails with
-//! ELOOP.
+//! ELOOP. In a hub's cache the link begins with [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
 //!
 //! A connection to [`SOCKET`] carries one request: offset and length as native 64-bit integers, the name of the hidden
 //! file, and [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without an answer when the
@@ -31,6 +31,8 @@ pub const WHOLE_IN_MEMORY: u8 = 3;
 pub const NO_BYTES: [isize; 2] = [-1, 0];
 /// The end of a placeholder's target.
 pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
+/// The beginning of a dangling placeholder's target. No file has this name.
+pub const DANGLING_PREFIX: &str = "ossc-absent";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
 /// Set for a program that maps or reads its weights through the C library, so that open(2) need not wait for them.
@@ -68,8 +70,8 @@ impl core::fmt::Display for ColdFile {
 
 /// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
 ///
-/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. A connection carries one request: the
-/// name of the tree, a space, `OSS_PATH`, [`tree::SEPARATOR`], one byte for the kind of access, eight random bytes that
+/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. Each connection sends one request:
+/// the name of the tree, a space, `OSS_PATH`, [`tree::SEPARATOR`], one byte for the kind of access, eight random bytes that
 /// change when the process executes another program, and the path below `MODEL_DIR`. The library of release 0.6 ends
 /// its request before the separator.
 ///

@@ -218,12 +218,6 @@ fn has_failed(result: isize, cause: i32) -> bool {
     result as i32 == -1 && errno().get() == cause
 }
 
-/// Whether a placeholder may have caused the last error. Its target leads through its own name, so the kernel reports
-/// ENOTDIR instead of ELOOP if the file is published during the call.
-fn has_met_placeholder() -> bool {
-    matches!(errno().get(), ELOOP | ENOTDIR)
-}
-
 unsafe fn text<'a>(pointer: isize) -> &'a [u8] {
     if pointer == 0 { b"" } else { CStr::from_ptr(pointer as _).to_bytes() }
 }
@@ -247,6 +241,26 @@ impl Call {
 
     unsafe fn path<'a>(self, path: PathArg) -> &'a [u8] {
         text(self.words[path.index()])
+    }
+
+    /// Whether a placeholder may have caused the last error. Preserves errno.
+    unsafe fn has_met_placeholder(self, path: PathArg) -> bool {
+        match errno().get() {
+            // A looping placeholder leads through its own name, so the kernel reports ENOTDIR instead of ELOOP if the
+            // file is published during the call.
+            ELOOP | ENOTDIR => true,
+            // Programs look for many absent files, so a single system call must rule those out. EINVAL means that a
+            // file has replaced a dangling placeholder since the call.
+            ENOENT => {
+                let mut byte = 0;
+                let length =
+                    sys::readlinkat(self.folder(path), self.words[path.index()] as _, &raw mut byte, 1);
+                let has_entry = length >= 0 || errno().get() == EINVAL;
+                errno().set(ENOENT);
+                has_entry
+            }
+            _ => false,
+        }
     }
 
     /// Whether the call may proceed. The first call in the Connector's model directory joins its load.
@@ -285,7 +299,14 @@ impl Call {
         }
 
         let result = self.run();
-        if errno().get() == ELOOP { fail(EIO, result) } else { result }
+        let cause = errno().get();
+        let is_incomplete = match cause {
+            ELOOP => true,
+            ENOENT => hidden_file(at, self.path(path), MAX_LINKS).is_some(),
+            _ => false,
+        };
+        errno().set(if is_incomplete { EIO } else { cause });
+        result
     }
 
     unsafe fn open(self, path: PathArg) -> isize {
@@ -308,7 +329,7 @@ impl Call {
             }
             return result;
         }
-        if !has_met_placeholder() {
+        if !self.has_met_placeholder(path) {
             return result;
         }
 
@@ -330,7 +351,11 @@ impl Call {
         }
 
         let result = self.run();
-        if result == FAILS_WITH_NULL && has_met_placeholder() { retry() } else { result }
+        if result == FAILS_WITH_NULL && self.has_met_placeholder(PathArg::Plain(0)) {
+            retry()
+        } else {
+            result
+        }
     }
 
     unsafe fn open_stream(self) -> isize {
@@ -388,7 +413,7 @@ impl Call {
         let is_link = |metadata: MetadataArg| *metadata.locate(self).mode & S_IFMT == S_IFLNK;
         let links = match result as i32 {
             0 if metadata.is_some_and(is_link) => 0,
-            -1 if has_met_placeholder() => MAX_LINKS,
+            -1 if self.has_met_placeholder(path) => MAX_LINKS,
             _ => return result,
         };
         self.on_hidden_file(path, links, metadata).unwrap_or_else(|| self.run())

@@ -1,7 +1,8 @@
 //! Finds the hidden file behind a placeholder, and waits for it.
 
 use crate::protocol::{
-    NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET, WHOLE_IN_MEMORY,
+    DANGLING_PREFIX, NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET,
+    WHOLE_IN_MEMORY,
 };
 use crate::python;
 use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespec, errno, flock};
@@ -22,7 +23,12 @@ const RETRY_PAUSE: Timespec = [0, 50_000_000];
 
 /// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
 pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
-    follow(at, path, links, |folder, name, target| CPath::join(&[folder, b".", target.strip_prefix(name)?]))
+    follow(at, path, links, |folder, name, target| {
+        let relative = [name, DANGLING_PREFIX.as_bytes()]
+            .into_iter()
+            .find_map(|first| target.strip_prefix(first).filter(|rest| rest.starts_with(b"/")))?;
+        CPath::join(&[folder, b".", relative])
+    })
 }
 
 /// What realpath(3) would return if the placeholder were a file.
