@@ -68,7 +68,7 @@ pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) ->
 }
 
 /// The size and duration of a transfer.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Transfer {
     pub(crate) bytes: u64,
     pub(crate) time: Duration,

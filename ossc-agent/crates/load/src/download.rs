@@ -3,6 +3,7 @@
 //! A file appears under its name only once it is complete and its checksum matches (`publisher`). An agent that starts
 //! later on the same directory resumes from these files.
 
+mod early_copy;
 mod observer;
 mod publisher;
 mod result;

@@ -25,6 +25,7 @@ use super::rollback::{Rollback, UndoStep};
 use super::state_dir::Owner;
 use super::{model_link, parallel, placeholder};
 use ossc_base::{FileId, lock, natural_order};
+use ossc_sys::file::AlignedBuffer;
 
 /// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
 /// files took 100 s that way. More files are synced together, with their whole file system.
@@ -301,6 +302,31 @@ impl ModelFiles {
     #[must_use]
     pub fn is_streamed(&self) -> bool {
         self.files.first().is_some_and(|file| file.is_streamed())
+    }
+
+    /// Copies some blocks that have arrived in the anonymous files of `stand_in`, so that the next load can resume from
+    /// them. Returns their bytes, which are 0 if the copy is up to date.
+    pub fn save_blocks(&self, stand_in: &Self, buffer: &mut AlignedBuffer) -> Result<u64> {
+        for (file, hidden) in self.hidden_behind(stand_in) {
+            let bytes = file.save_blocks(hidden, buffer)?;
+            if bytes > 0 {
+                return Ok(bytes);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Invalidates the saved blocks that a checksum mismatch in `stand_in` has put in doubt.
+    pub fn revoke_saved_blocks(&self, stand_in: &Self) {
+        for (file, hidden) in self.hidden_behind(stand_in) {
+            file.revoke_saved_blocks(hidden);
+        }
+    }
+
+    /// The anonymous files of `stand_in`, each with the incomplete hidden file that it stands in for.
+    fn hidden_behind<'a>(&'a self, stand_in: &'a Self) -> impl Iterator<Item = (&'a Arc<File>, &'a Arc<File>)> {
+        let pairs = stand_in.files.iter().zip(&self.files);
+        pairs.filter(|(file, stored)| file.is_anonymous() && !stored.is_complete() && !stored.is_visible())
     }
 
     /// Fills and publishes the files that are anonymous in the complete `stand_in`, unless `is_cancelled` becomes true

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::early_copy::EarlyCopy;
 use super::observer::{DownloadMonitor, DownloadObserver};
 use super::publisher::Publisher;
 use super::result::Download;
@@ -183,6 +184,7 @@ impl RunningDownload {
         if has_blocks_on_disk(&self.load.model, &self.load.placement.model) {
             self.load.fetcher.fill_from(&self.load.placement.model)?;
         }
+        let early_copy = EarlyCopy::start(&self.load, spec.copy_rule);
 
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
@@ -221,6 +223,6 @@ impl RunningDownload {
 
         monitor.fetched();
         let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
-        write_behind::run(&mut self.load, spec, download, observer).await
+        write_behind::run(&mut self.load, spec, download, early_copy, observer).await
     }
 }

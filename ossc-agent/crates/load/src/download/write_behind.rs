@@ -1,6 +1,6 @@
 //! Continues a download whose files are all in memory.
 //!
-//! The copy to disk starts only then, so that it does not slow the load. Without a copy, the download keeps running
+//! It completes the copy that `early_copy` began, and publishes the files. Without a copy, the download keeps running
 //! as long as its programs do, because the files disappear when it exits.
 
 use std::pin::pin;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
+use super::early_copy::EarlyCopy;
 use super::observer::DownloadObserver;
 use crate::disk_copy::{self, Transfer};
 use crate::error::{Error, Result};
@@ -25,14 +26,17 @@ pub(super) async fn run(
     load: &mut Load,
     spec: &LoadSpec,
     download: Transfer,
+    mut early_copy: EarlyCopy,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
     let has_room = load.no_copy.is_none();
     let idle_timeout = spec.idle_timeout;
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
 
+    let copied_early = on_thread(move || early_copy.stop()).await?;
+
     if has_room {
-        match copy(load, spec.copy_rule, download, observer).await {
+        match copy(load, spec.copy_rule, download, copied_early, observer).await {
             Err(error @ (Error::ModelDir(_) | Error::NoCopy { .. })) => tracing::warn!(
                 event = "disk_copy_failed",
                 error = error_chain(&error),
@@ -71,6 +75,7 @@ async fn copy(
     load: &Load,
     rule: CopyRule,
     download: Transfer,
+    copied_early: Transfer,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
     let stand_in = Arc::clone(&load.model);
@@ -111,8 +116,9 @@ async fn copy(
         is_written = write => (None, is_written),
     };
 
-    let bytes = missing.saturating_sub(disk_copy::missing_bytes(stored));
-    disk_copy::record_speed(stored.model_dir(), Transfer { bytes, time: began.elapsed() }, download);
+    let bytes = copied_early.bytes + missing.saturating_sub(disk_copy::missing_bytes(stored));
+    let time = copied_early.time + began.elapsed();
+    disk_copy::record_speed(stored.model_dir(), Transfer { bytes, time }, download);
     if let Some(result) = result {
         return Ok(result??);
     }

@@ -1,7 +1,7 @@
 //! A file in anonymous memory that stands in for a hidden file.
 //!
-//! It is fetched and verified like any other file, but has no name, ready file or journal. The hidden file stays
-//! empty until [`File::write_behind`] fills it. An anonymous file may also stand in for a complete file that a slow
+//! It is fetched and verified like any other file, but has no name, ready file or journal. [`File::save_blocks`]
+//! copies its blocks to the hidden file during the load, and [`File::write_behind`] completes that file. An anonymous file may also stand in for a complete file that a slow
 //! disk would have to read. The preloaded library gives programs the descriptors of [`File::open_for_program`].
 
 use std::collections::HashSet;
@@ -17,10 +17,14 @@ use super::on_disk::WRITEBACK_STEP;
 use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts, READ_SIZE};
 use crate::error::{Context, Error, Result};
 use crate::state_dir::DATA_MODE;
-use ossc_base::{ByteRange, lock};
+use ossc_base::{BlockIndex, ByteRange, lock};
 use ossc_sys::file::{self, AlignedBuffer, FileStat};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
+
+/// Bytes at the end of a file that are copied only after its verification. The preloaded library takes a hidden file
+/// without holes for one that is not in memory.
+const UNSAVED_TAIL: u64 = 1 << 20;
 
 /// The state that is specific to an anonymous file.
 #[derive(Debug, Default)]
@@ -114,6 +118,54 @@ impl File {
         let was_opened =
             self.anonymous.as_ref().is_some_and(|it| it.was_opened.swap(false, Ordering::Relaxed));
         was_opened || self.is_in_use().unwrap_or(true)
+    }
+
+    /// Copies some ready blocks that `hidden` lacks, and waits until the disk has stored them. Returns their bytes, which
+    /// are 0 if there are none.
+    pub(crate) fn save_blocks(&self, hidden: &Self, buffer: &mut AlignedBuffer) -> Result<u64> {
+        let is_unsaved = |block: &BlockIndex| {
+            self.ready().is_ready(*block)
+                && !hidden.ready().is_ready(*block)
+                && self.layout.range_of(*block).end() + UNSAVED_TAIL <= self.size()
+        };
+
+        let mut bytes = 0;
+        for block in self.layout.blocks().filter(is_unsaved) {
+            // A checksum mismatch may invalidate the block at any moment.
+            let Some(crc64) = self.block_crc64(block) else { continue };
+            match hidden.copy_block(self.kept(), block, Some(crc64), buffer) {
+                Ok(()) => bytes += self.layout.range_of(block).len(),
+                Err(CopyError::Write(error)) => return Err(error),
+                Err(_) => {}
+            }
+            if bytes >= WRITEBACK_STEP as u64 {
+                break;
+            }
+        }
+
+        if bytes > 0
+            && let Err(error) = file::write_back(hidden.kept(), self.range())
+        {
+            // The kernel reports a loss only once.
+            hidden.invalidate();
+            return Err(Error::io("write", &self.path)(error));
+        }
+        Ok(bytes)
+    }
+
+    /// Invalidates the blocks of `hidden` that a checksum mismatch of this file has put in doubt.
+    pub(crate) fn revoke_saved_blocks(&self, hidden: &Self) {
+        if self.generation() == 0 {
+            return;
+        }
+
+        let is_doubtful = |block: &BlockIndex| {
+            hidden.ready().is_ready(*block) && hidden.block_crc64(*block) != self.block_crc64(*block)
+        };
+        let doubtful: Vec<_> = self.layout.blocks().filter(is_doubtful).collect();
+        if !doubtful.is_empty() {
+            hidden.invalidate_blocks(&doubtful);
+        }
     }
 
     /// Copies this complete file into `stored` and publishes it. If `stored` is already complete, reads it into the

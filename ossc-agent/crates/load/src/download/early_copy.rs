@@ -1,0 +1,94 @@
+//! Copies blocks from memory to disk while the download is still running.
+//!
+//! Memory is lost when a load is stopped, and a kill leaves no time to save it. So a thread writes the blocks as fast as
+//! the disk takes them, and the next start resumes from there. Neither the fetcher nor a program waits for that thread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use crate::disk_copy::{self, Transfer};
+use crate::handle::Load;
+use crate::medium::Medium;
+use ossc_base::error_chain;
+use ossc_modeldir::ModelFiles;
+use ossc_spec::CopyRule;
+use ossc_sys::file::AlignedBuffer;
+use ossc_sys::io_priority::IoPriority;
+
+/// How often to poll for new blocks while the copy is up to date.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The thread that copies. Dropping this stops it.
+#[derive(Debug, Default)]
+pub(super) struct EarlyCopy {
+    is_stopped: Arc<AtomicBool>,
+    thread: Option<JoinHandle<Transfer>>,
+}
+
+impl EarlyCopy {
+    /// Starts the copy, if the load goes into memory.
+    pub(super) fn start(load: &Load, rule: CopyRule) -> Self {
+        if load.medium != Medium::Memory {
+            return Self::default();
+        }
+
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let stop_flag = Arc::clone(&is_stopped);
+        let stand_in = Arc::clone(&load.model);
+        let stored = Arc::clone(&load.placement.model);
+        let work = move || copy(&stand_in, &stored, rule, &stop_flag);
+
+        // Without the thread, the whole model is copied after the download.
+        let thread = thread::Builder::new().name("ossc-early-copy".into()).spawn(work).ok();
+        Self { is_stopped, thread }
+    }
+
+    /// Waits for the write in progress. Returns what was copied, and for how long that kept the disk busy.
+    pub(super) fn stop(&mut self) -> Transfer {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        let Some(thread) = self.thread.take() else { return Transfer::default() };
+
+        thread.thread().unpark();
+        thread.join().unwrap_or_default()
+    }
+}
+
+impl Drop for EarlyCopy {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn copy(stand_in: &ModelFiles, stored: &ModelFiles, rule: CopyRule, is_stopped: &AtomicBool) -> Transfer {
+    // The copy also works at normal priority.
+    IoPriority::Idle.apply().ok();
+    let mut buffer = AlignedBuffer::default();
+    let mut copied = Transfer::default();
+
+    // Other programs fill the disk too, so check for room before each step.
+    while !is_stopped.load(Ordering::Relaxed) && disk_copy::check(rule, stored, 0).is_ok() {
+        stored.revoke_saved_blocks(stand_in);
+
+        let began = Instant::now();
+        match stored.save_blocks(stand_in, &mut buffer) {
+            Ok(0) => thread::park_timeout(POLL_INTERVAL),
+            Ok(bytes) => {
+                copied.bytes += bytes;
+                copied.time += began.elapsed();
+            }
+            Err(error) => {
+                tracing::debug!(
+                    event = "early_copy_failed",
+                    error = error_chain(&error),
+                    "cannot copy blocks to the disk during the download; retrying after it"
+                );
+                break;
+            }
+        }
+    }
+
+    stored.revoke_saved_blocks(stand_in);
+    copied
+}
