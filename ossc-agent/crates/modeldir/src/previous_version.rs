@@ -22,7 +22,7 @@ use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
-use super::state_dir::{self, Records};
+use super::state_dir::{self, DATA_MODE, Records};
 use ossc_sys::{file, procfs};
 
 /// The note that lists the previous version during an update. It is stored among the ready files, and is removed with
@@ -158,10 +158,18 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     let described = records.by_hash.values().map(|record| (record.name.clone(), record.identity));
     let damaged = records.damaged_hashes();
     let marked = |name| {
-        let entry =
-            model.find(&name).ok()?.filter(|entry| entry.is_ours && damaged.contains(&name.hash()))?;
+        let entry = model.find(&name).ok()??;
+        // Without privileges, only its ready file proves that a load created a file. If a power loss has damaged that
+        // ready file, the update has just written it, and a read-only file at its name belongs to the update.
+        let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
+        if !damaged.contains(&name.hash()) || !(entry.is_ours || is_read_only) {
+            return None;
+        }
+
+        model.own_files().insert(&name, entry.identity());
         Some((name, entry.identity()))
     };
+
     let all = described.chain(records.undescribed(model).into_iter().filter_map(marked));
     all.filter(|(name, identity)| {
         old.get(name) != Some(identity) && model.identity_of(name) == Some(*identity)
