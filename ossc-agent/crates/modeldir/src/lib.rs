@@ -83,7 +83,9 @@ pub use model_files::{FileCount, MIN_ANONYMOUS_BYTES, ModelFiles, OpenReport, Ot
 pub use needed_checksums::objects_needing_checksum;
 pub use object_path::STATE_DIR;
 pub use open::{Config, check_unlocked, hide_incomplete, hide_incomplete_with, remove_placeholders};
-pub use placeholder::{PlaceholderKind, admit_group, enable_placeholders, has_placeholders, leads_to_placeholder};
+pub use placeholder::{
+    PlaceholderKind, admit_group, enable_placeholders, has_placeholders, leads_to_placeholder,
+};
 pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;

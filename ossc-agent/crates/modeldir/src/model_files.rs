@@ -324,7 +324,10 @@ impl ModelFiles {
     }
 
     /// The anonymous files of `stand_in`, each with the incomplete hidden file that it stands in for.
-    fn hidden_behind<'a>(&'a self, stand_in: &'a Self) -> impl Iterator<Item = (&'a Arc<File>, &'a Arc<File>)> {
+    fn hidden_behind<'a>(
+        &'a self,
+        stand_in: &'a Self,
+    ) -> impl Iterator<Item = (&'a Arc<File>, &'a Arc<File>)> {
         let pairs = stand_in.files.iter().zip(&self.files);
         pairs.filter(|(file, stored)| file.is_anonymous() && !stored.is_complete() && !stored.is_visible())
     }

@@ -92,7 +92,12 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
 }
 
 /// Puts a placeholder that names the `hidden` file at a free name, or in the place of another one.
-pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str, kind: PlaceholderKind) -> io::Result<()> {
+pub(super) fn create_for_library(
+    parent: &File,
+    name: &ObjectPath,
+    hidden: &str,
+    kind: PlaceholderKind,
+) -> io::Result<()> {
     let leaf = name.file_name();
     let first = match kind {
         PlaceholderKind::Looping => leaf,
@@ -123,6 +128,11 @@ pub(super) fn remove_all(model: &ModelDir) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
     }
+}
+
+/// Whether a download has shown placeholders to a program, and has not published all of its files since.
+pub(super) fn were_shown(model: &ModelDir) -> bool {
+    state_has(model, ControlSocket::READERS.name())
 }
 
 /// Whether a name of this directory has a placeholder, so that programs find no whole model there.

@@ -114,6 +114,8 @@ pub(super) struct Planner<'a> {
     pub(super) cache_epoch: &'a str,
     /// Edited files stay as they are.
     pub(super) keep_edited: bool,
+    /// An earlier load showed its incomplete files to a program, as placeholders.
+    pub(super) had_placeholders: bool,
     pub(super) scope: Scope,
     /// Hashes of the names whose ready files are damaged.
     pub(super) damaged: HashSet<String>,
@@ -202,6 +204,14 @@ impl Planner<'_> {
         UnidentifiedFile { name, object, known, entry, .. }: UnidentifiedFile,
         outcome: CompareOutcome,
     ) -> Result<(), &'static str> {
+        // For a program with the preloaded library, a placeholder is the loaded file, so replacing it is an edit.
+        let outcome = match outcome {
+            CompareOutcome::Foreign(_) if self.had_placeholders && known.current.is_some() => {
+                CompareOutcome::Edited
+            }
+            outcome => outcome,
+        };
+
         let is_edited = matches!(outcome, CompareOutcome::Edited);
         let former = VisibleFile { identity: entry.identity(), is_edited };
         let Some(object) = object else {

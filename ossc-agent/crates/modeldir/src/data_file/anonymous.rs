@@ -16,6 +16,7 @@ use nix::sys::stat::fchmod;
 use super::on_disk::WRITEBACK_STEP;
 use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts, READ_SIZE};
 use crate::error::{Context, Error, Result};
+use crate::rollback::Rollback;
 use crate::state_dir::DATA_MODE;
 use ossc_base::{BlockIndex, ByteRange, lock};
 use ossc_sys::file::{self, AlignedBuffer, FileStat};
@@ -184,14 +185,28 @@ impl File {
         }
 
         if stored.is_complete() {
-            let mut rollback = crate::rollback::Rollback::default();
-            stored.publish(&mut rollback)?;
-            rollback.disarm();
+            stored.publish_unless_edited()?;
             if let Some(anonymous) = &self.anonymous {
                 anonymous.is_stored.store(true, Ordering::Relaxed);
             }
             anonymous_file::replace(self.kept(), stored.kept()).context("free the memory of", &self.path)?;
         }
+        Ok(())
+    }
+
+    /// Publishes a copy, unless a program has replaced its placeholder, as `sed -i` does. The result is then the same as
+    /// if the program had replaced the published file.
+    fn publish_unless_edited(&self) -> Result<()> {
+        let mut rollback = Rollback::default();
+        match self.publish(&mut rollback) {
+            Err(Error::PathOccupied { .. }) => {
+                let state = &self.directories.state;
+                state.remove_data(&state.data_name(&self.name))?;
+                self.visible.store(true, Ordering::Release);
+            }
+            published => published?,
+        }
+        rollback.disarm();
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use crate::compare;
 use crate::error::{Error, Result};
 use crate::model_dir::Entry;
 use crate::object_path::ObjectPath;
+use crate::placeholder;
 use crate::ready_file::ReadyRecord;
 use crate::recover::{self, FileLocation, FilePlan, Validity, VersionRecords, is_same_version, validate};
 use crate::scope::Scope;
@@ -37,6 +38,7 @@ impl Start {
             block_size: self.block_size,
             cache_epoch,
             keep_edited: options.keep_edited,
+            had_placeholders: placeholder::were_shown(&directories.model),
             scope,
             damaged: records.damaged_hashes(),
             plan: StartPlan::default(),
