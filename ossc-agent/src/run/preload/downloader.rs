@@ -21,7 +21,7 @@ use crate::agent::{StartMode, shared_order};
 use crate::error::{Error, LoadError};
 use crate::run::downloader::{POLL_INTERVAL, log_completion};
 use crate::run::{oom_watcher, program};
-use ossc_base::{Object, error_chain};
+use ossc_base::{FileId, Object, error_chain};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
 use ossc_load::download::{Download, DownloadObserver, Target};
@@ -304,6 +304,12 @@ impl DownloadObserver for PreloadDownloader<'_> {
 
     fn completed(&mut self, object: &Object) {
         self.serving.iter().for_each(|(server, _)| server.release(object));
+    }
+
+    fn failed(&mut self, file: FileId) {
+        if let Some((server, _)) = &self.serving {
+            server.fail(file);
+        }
     }
 
     async fn stopped(&mut self) {

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -108,6 +109,7 @@ struct HeldReader {
     readers: GateMetrics,
     id: u64,
     since: Instant,
+    is_denied: AtomicBool,
     _mark: Option<std::fs::File>,
 }
 
@@ -116,12 +118,26 @@ impl HeldReader {
         let pid = unix_socket::peer_pid(socket.as_fd()).unwrap_or(0);
         let since = Instant::now();
         let id = readers.on_held(WaitingReader { pid, file: file.id(), range, since });
-        Self { socket, readers: readers.clone(), id, since, _mark: Wait::Model.mark(pid) }
+        Self {
+            socket,
+            readers: readers.clone(),
+            id,
+            since,
+            is_denied: AtomicBool::new(false),
+            _mark: Wait::Model.mark(pid),
+        }
     }
 
     /// Fails the program's call. After a shutdown nothing is sent, so that the library asks the next downloader.
     fn on_error(&self, error: &FetchError) {
         if !error.is_shutdown() {
+            self.deny();
+        }
+    }
+
+    /// Fails the program's call, unless that has happened already.
+    fn deny(&self) {
+        if !self.is_denied.swap(true, Ordering::Relaxed) {
             self.readers.on_denied();
             reply(&self.socket, FAILED);
         }
@@ -273,6 +289,13 @@ impl Server {
 
         if !file.is_anonymous() {
             self.watch_first_open(file);
+        }
+    }
+
+    /// Fails the readers of a file whose bytes arrived, but did not pass their verification.
+    pub(super) fn fail(&self, file: FileId) {
+        for (_, reader) in lock(&self.waiting).extract_if(.., |(id, _)| *id == file) {
+            reader.deny();
         }
     }
 

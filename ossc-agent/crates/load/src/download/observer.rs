@@ -6,7 +6,7 @@ use crate::error::Result;
 use crate::handle::Load;
 use crate::plan::Plan;
 use crate::unpack::UnpackMonitor;
-use ossc_base::Object;
+use ossc_base::{FileId, Object};
 use ossc_origin::Observers;
 
 /// Takes part in a download, for programs that wait for its files.
@@ -23,6 +23,9 @@ pub trait DownloadObserver {
 
     /// Called once a file is complete and visible to clients.
     fn completed(&mut self, _object: &Object) {}
+
+    /// Called once a file has failed for good, for example because of its checksum.
+    fn failed(&mut self, _file: FileId) {}
 
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;

@@ -19,7 +19,7 @@ use crate::pending_files::IdleTimeouts;
 use crate::rollback::UNKNOWN_PID;
 use crate::runtime::IDLE_TIMEOUT;
 use ossc_base::{ByteSize, error_chain, millis};
-use ossc_fetch::LoadProgress;
+use ossc_fetch::{Event, LoadProgress};
 use ossc_modeldir::File;
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
@@ -199,6 +199,9 @@ impl RunningDownload {
                 event = self.load.next_event() => match event {
                     LoadEvent::Cancelled => return Ok(false),
                     LoadEvent::Fetch(event) => {
+                        if let Event::Failed(file, _) = event {
+                            observer.failed(file);
+                        }
                         if let Some(file) = self.load.pending.on_event(event) {
                             self.load.trace.record_file(&file);
                             publish(publisher, &self.load, &file, observer)?;

@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::handle::{Load, LoadEvent};
 use crate::runtime::{TICK, on_thread};
 use ossc_base::{ByteSize, error_chain};
+use ossc_fetch::Event;
 use ossc_modeldir::EvictOutcome;
 use ossc_spec::{CopyRule, LoadSpec};
 use ossc_sys::io_priority::IoPriority;
@@ -57,6 +58,9 @@ pub(super) async fn run(
             event = load.next_event() => match event {
                 LoadEvent::Cancelled => return Ok(false),
                 LoadEvent::Fetch(event) => {
+                    if let Event::Failed(file, _) = event {
+                        observer.failed(file);
+                    }
                     if let Some(file) = load.pending.on_event(event) {
                         observer.completed(file.object());
                     }
