@@ -39,6 +39,8 @@ pub const SOCKET: &str = "readers";
 pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
 /// Holds the absolute path of the load's model directory.
 pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
+/// What /proc shows before the name of a file in memory (`ossc_sys::anonymous_file`).
+pub const ANONYMOUS_PREFIX: &str = "/memfd:ossc-model/";
 /// A smaller file is never in memory.
 pub const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
 /// Holds the process ID of the load's program, in each of its processes.

@@ -22,5 +22,5 @@ while "WAIT_FOR" in os.environ and not Path(os.environ["WAIT_FOR"]).exists():
     time.sleep(0.01)
 for shard in shards:
     mapped = mmap.mmap(shard.fileno(), 0, prot=mmap.PROT_READ)
-    place = "memory" if "memfd" in os.readlink(f"/proc/self/fd/{shard.fileno()}") else "disk"
+    place = "memory" if os.fstat(shard.fileno()).st_nlink == 0 else "disk"
     print(mapped.readline().decode().strip(), zlib.crc32(mapped), place, flush=True)

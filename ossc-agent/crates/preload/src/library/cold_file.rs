@@ -4,8 +4,8 @@
 
 use crate::connector;
 use crate::placeholder::{self, Bytes};
-use crate::protocol::{ColdFile, MIN_ANONYMOUS_BYTES, MODEL_DIR_VARIABLE};
-use crate::sys::{self, AT_FDCWD, CPath, variable};
+use crate::protocol::{ColdFile, MIN_ANONYMOUS_BYTES};
+use crate::sys::{self, AT_FDCWD, CPath};
 
 /// These GNU programs refuse a file whose descriptor refers to another inode than its path (`copy_reg` in copy.c).
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
@@ -23,7 +23,7 @@ pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
 /// Not inlined, so that its path buffers use no stack for smaller files.
 #[inline(never)]
 fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
-    let model_dir = variable(MODEL_DIR_VARIABLE).or_else(connector::joined_model_dir)?;
+    let model_dir = connector::served_model_dir()?;
     if COMPARING_PROGRAMS.contains(&sys::program_name()) {
         return None;
     }

@@ -11,7 +11,9 @@ use core::ptr::null;
 use core::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst};
 
 use crate::placeholder::{AF_UNIX, SOCK_SEQPACKET, wait_for_input};
-use crate::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, VLLM_READY_TIMEOUT, tree};
+use crate::protocol::{
+    AGENTS, LAZY_OPEN_VARIABLE, MODEL_DIR_VARIABLE, PROGRAM_VARIABLE, VLLM_READY_TIMEOUT, tree,
+};
 use crate::sys::{self, AT_FDCWD, CPath, Fd, O_CLOEXEC, errno, variable};
 
 /// Programs that see the directory as it is. The last ones start an engine as another user, who then owns the files.
@@ -176,8 +178,13 @@ pub(crate) fn is_excluded() -> bool {
     STATE.load(SeqCst) == EXCLUDED
 }
 
+/// The model directory of the load that serves this process, whether `run` or the Connector's variables started it.
+pub(crate) fn served_model_dir<'a>() -> Option<&'a [u8]> {
+    variable(MODEL_DIR_VARIABLE).or_else(joined_model_dir)
+}
+
 /// The model directory, if this process has joined its load.
-pub(crate) fn joined_model_dir<'a>() -> Option<&'a [u8]> {
+fn joined_model_dir<'a>() -> Option<&'a [u8]> {
     match STATE.load(SeqCst) {
         JOINED | JOINED_FOR_LAZY_OPEN => model_dir(),
         _ => None,

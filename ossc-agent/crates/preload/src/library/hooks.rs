@@ -24,7 +24,7 @@ use crate::sys::{
     self, AT_FDCWD, CPath, EACCES, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SEEK_CUR, SYS_FSTAT,
     SYS_MMAP, SYS_MUNMAP, SYS_PREAD64, SYS_STATX, dlsym, errno, syscall,
 };
-use crate::{cold_file, connector};
+use crate::{cold_file, connector, memory_path};
 
 const ENOENT: i32 = 2;
 const EBADF: i32 = 9;
@@ -386,6 +386,10 @@ impl Call {
             self.next = next;
         }
 
+        if let Some(path) = memory_path::resolve(self.path(PathArg::Plain(0))) {
+            return return_path(&path, buffer);
+        }
+
         // A file in memory has no path, so report that of its placeholder.
         let resolve_placeholder = |_| match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
             Some(path) => return_path(&path, buffer),
@@ -459,7 +463,7 @@ impl Call {
         }
     }
 
-    /// Reports a placeholder as a file that is not a link.
+    /// Reports a placeholder as a file that is not a link, and a file in memory by its path in the model directory.
     unsafe fn read_link(self) -> isize {
         let [path, buffer, capacity, ..] = self.words;
         let length = sys::readlinkat(AT_FDCWD, path as _, buffer as _, capacity as usize);
@@ -468,6 +472,9 @@ impl Call {
         }
 
         let target = core::slice::from_raw_parts(buffer as *const u8, length as usize);
+        if lazy_file::descriptor_named_by(text(path)).is_some() {
+            return read_memory_link(text(path), buffer, capacity).unwrap_or(length);
+        }
         if target.ends_with(PLACEHOLDER_SUFFIX.as_bytes()) { fail(EINVAL, -1) } else { length }
     }
 
@@ -592,6 +599,15 @@ unsafe fn return_path(path: &CPath, buffer: isize) -> isize {
         result.copy_from(path.bytes().as_ptr(), size);
     }
     result as isize
+}
+
+/// Answers readlink(2) for the descriptor of a file in memory. Not inlined, so that other links use no stack for paths.
+#[inline(never)]
+unsafe fn read_memory_link(link: &[u8], buffer: isize, capacity: isize) -> Option<isize> {
+    let path = memory_path::resolve(link)?;
+    let length = path.bytes().len().min(capacity as usize);
+    (buffer as *mut u8).copy_from(path.bytes().as_ptr(), length);
+    Some(length.cast_signed())
 }
 
 /// Redirects a newly opened descriptor to memory, if a load keeps its file there.

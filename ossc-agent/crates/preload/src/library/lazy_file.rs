@@ -58,7 +58,7 @@ pub(crate) fn may_open(path: &[u8]) -> bool {
 }
 
 /// The descriptor that a path such as `/proc/self/fd/3` names.
-fn descriptor_named_by(path: &[u8]) -> Option<i32> {
+pub(crate) fn descriptor_named_by(path: &[u8]) -> Option<i32> {
     let number = path.strip_prefix(b"/proc/self/fd/").or(path.strip_prefix(b"/dev/fd/"))?;
     str::from_utf8(number).ok()?.parse().ok()
 }

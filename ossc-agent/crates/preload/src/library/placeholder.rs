@@ -37,7 +37,7 @@ pub(crate) fn real_path(path: &[u8], links: u32) -> Option<CPath> {
 }
 
 /// Resolves `folder`, which is empty or ends with a slash, and appends `name`.
-fn real_path_in(folder: &[u8], name: &[u8]) -> Option<CPath> {
+pub(crate) fn real_path_in(folder: &[u8], name: &[u8]) -> Option<CPath> {
     let opened = Fd::open(sys::AT_FDCWD, &CPath::join(&[folder, b"."])?, O_PATH)?;
     let resolved = CPath::of_fd(opened.0)?.read_link(sys::AT_FDCWD)?;
 

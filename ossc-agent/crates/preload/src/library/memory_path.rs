@@ -1,0 +1,26 @@
+//! Finds the path in the model directory for a descriptor of a file in memory.
+//!
+//! Such a file has no path of its own. But a program may resolve its descriptor through /proc, as ONNX Runtime does to
+//! check that external data lies inside the model's folder.
+
+use crate::protocol::ANONYMOUS_PREFIX;
+use crate::sys::{AT_FDCWD, CPath, errno};
+use crate::{connector, lazy_file, placeholder};
+
+/// The path that a link such as `/proc/self/fd/3` would show on a disk. `None` for any other path. Preserves errno.
+pub(crate) fn resolve(path: &[u8]) -> Option<CPath> {
+    let fd = lazy_file::descriptor_named_by(path)?;
+
+    let saved_errno = errno().get();
+    let resolved = resolve_descriptor(fd);
+    errno().set(saved_errno);
+    resolved
+}
+
+fn resolve_descriptor(fd: i32) -> Option<CPath> {
+    let target = CPath::of_fd(fd)?.read_link(AT_FDCWD)?;
+    let name = target.bytes().strip_prefix(ANONYMOUS_PREFIX.as_bytes())?.strip_suffix(b" (deleted)")?;
+
+    let folder = CPath::join(&[connector::served_model_dir()?, b"/"])?;
+    placeholder::real_path_in(folder.bytes(), name)
+}
