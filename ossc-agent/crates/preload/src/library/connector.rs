@@ -38,6 +38,9 @@ const LOOKING_PROGRAMS: [&[u8]; 4] = [b"test", b"[", b"stat", b"ls"];
 /// How often a process tries to reach or start the coordinator, while another one starts or exits.
 const MAX_TRIES: u32 = 500;
 const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;
+/// For how long calls fail at once after a failed start. A program often tries several paths before it gives up, and
+/// each new start would wait for the source again.
+const FAILURE_PAUSE_MILLISECONDS: u64 = 1000;
 
 /// One of the values below.
 static STATE: AtomicU8 = AtomicU8::new(WITHOUT_VARIABLES);
@@ -46,7 +49,9 @@ const EXCLUDED: u8 = 1;
 const NOT_JOINED: u8 = 2;
 const JOINED: u8 = 3;
 const JOINED_FOR_LAZY_OPEN: u8 = 4;
-const FAILED: u8 = 5;
+
+/// After a failed start, the time of the monotonic clock from which on this process tries again.
+static NEXT_TRY: AtomicU64 = AtomicU64::new(0);
 
 /// A request other than a look has succeeded.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
@@ -201,7 +206,7 @@ pub(crate) fn allows_lazy_open() -> bool {
 pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
     let must_ask = match STATE.load(SeqCst) {
         WITHOUT_VARIABLES | EXCLUDED => false,
-        NOT_JOINED | FAILED => true,
+        NOT_JOINED => true,
         _ => match access {
             // Files may have been removed since the process joined, as between two globs of a shell.
             tree::LIST => true,
@@ -224,7 +229,9 @@ pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
 fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     let path = absolute(at, path)?;
     let name = path_below(path.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes())?;
-    Some(STATE.load(SeqCst) != FAILED && join(access, name).is_ok())
+
+    let is_paused = STATE.load(SeqCst) == NOT_JOINED && sys::monotonic_milliseconds() < NEXT_TRY.load(SeqCst);
+    Some(!is_paused && join(access, name).is_ok())
 }
 
 fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
@@ -238,27 +245,26 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     CPath::join(&[folder.bytes(), b"/", relative])
 }
 
-/// Waits until every file is visible or has a placeholder. The first answer decides the state of this process.
+/// Waits until every file is visible or has a placeholder. The first success decides the state of this process.
 #[inline(never)]
 fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
     const F_DUPFD_CLOEXEC: i32 = 1030;
     // Shell scripts use the descriptors up to 9 by number.
     const FIRST_DESCRIPTOR: i32 = 10;
-    let settle = |state| STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok();
 
     let Answer { connection, byte, version_lock } = match ask_coordinator(access, name) {
         Ok(Some(answer)) => answer,
         Ok(None) => return Ok(()),
         Err(Failure::Interrupted) => return Err(Failure::Interrupted),
         Err(failure) => {
-            settle(FAILED);
+            NEXT_TRY.store(sys::monotonic_milliseconds() + FAILURE_PAUSE_MILLISECONDS, SeqCst);
             return Err(failure);
         }
     };
 
     let state = if byte == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED };
-    if settle(state) {
+    if STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok() {
         sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
     }
     if access != tree::LOOK {

@@ -54,6 +54,7 @@ unsafe extern "C" {
     pub(crate) safe fn close(fd: i32) -> i32;
     pub(crate) safe fn socket(domain: i32, kind: i32, protocol: i32) -> i32;
     pub(crate) safe fn sigprocmask(how: i32, new: &SignalSet, old: Option<&mut SignalSet>) -> i32;
+    safe fn clock_gettime(clock: i32, time: &mut Timespec) -> i32;
     fn connect(fd: i32, address: &CPath, length: usize) -> i32;
     fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
     pub(crate) fn ppoll(
@@ -112,6 +113,15 @@ pub(crate) fn variable<'a>(name: &str) -> Option<&'a [u8]> {
     }
     // SAFETY: a value ends with a zero.
     Some(unsafe { CStr::from_ptr(value) }.to_bytes())
+}
+
+pub(crate) fn monotonic_milliseconds() -> u64 {
+    const CLOCK_MONOTONIC: i32 = 1;
+
+    let mut time = [0; 2];
+    clock_gettime(CLOCK_MONOTONIC, &mut time);
+    let [seconds, nanoseconds] = time;
+    (seconds * 1000 + nanoseconds / 1_000_000).cast_unsigned()
 }
 
 pub(crate) fn fill_with_random_bytes(numbers: &[AtomicU64]) {
