@@ -3,15 +3,21 @@
 //! A program that maps anonymous files keeps them after their downloader has exited, so the watcher is a separate
 //! process. Its standard input is an inotify descriptor, which tells it when the files are freed. Behind an agent no
 //! watcher is needed, because the launcher outlives the program.
+//!
+//! The watcher also keeps the marker of `ossc_load::setback` current, which sends the next start to the disk. That
+//! works even if the kernel kills the watcher along with its container.
 
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::downloader::POLL_INTERVAL;
-use super::role::{Role, spawn_beside};
+use super::role::{Role, spawn_with_variables};
+use ossc_load::setback;
 use ossc_modeldir::ModelFiles;
+use ossc_preload::protocol::MODEL_DIR_VARIABLE;
 use ossc_sys::memory::OomCounter;
 use ossc_sys::procfs;
 
@@ -28,12 +34,20 @@ pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
     }
 
     let role = Role::OomWatcher { program, files, earlier_kills: OomCounter::find().kills() };
-    spawn_beside(role, Some(inotify.as_fd().try_clone_to_owned()?))
+    let events = inotify.as_fd().try_clone_to_owned()?;
+    let variables = vec![(MODEL_DIR_VARIABLE.into(), model.model_dir().into())];
+    setback::record_memory_in_use(model.model_dir(), OomCounter::of_machine().kills());
+    spawn_with_variables(role, Some(events), variables)
+        .inspect_err(|_| setback::record_memory_released(model.model_dir()))
 }
 
 /// Runs the watcher, until the process `program` has exited or all `files` are freed.
 pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
+    let Some(model_dir) = std::env::var_os(MODEL_DIR_VARIABLE) else { return };
+    let model_dir = Path::new(&model_dir);
+
     let counter = OomCounter::find();
+    let mut recorded_kills = None;
     let mut events = [0; 4096];
     let mut awaited_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
 
@@ -42,13 +56,21 @@ pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
         let event_bytes = nix::unistd::read(io::stdin(), &mut events).unwrap_or(0);
         awaited_bytes = awaited_bytes.saturating_sub(event_bytes);
 
-        // The kernel counts a kill before its victim exits, so the count is read last.
+        // The kernel counts a kill before its victim exits, so the program's counter is read last.
         let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
+        let machine_kills = OomCounter::of_machine().kills();
         if counter.kills() > earlier_kills {
+            setback::record_kill(model_dir);
             return report();
         }
         if is_over {
-            return;
+            return setback::record_memory_released(model_dir);
+        }
+
+        // A kill in another cgroup must not count against this model.
+        if recorded_kills != Some(machine_kills) {
+            setback::record_memory_in_use(model_dir, machine_kills);
+            recorded_kills = Some(machine_kills);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -59,6 +81,6 @@ pub(super) fn report() {
     tracing::error!(
         event = "killed_for_memory",
         "the kernel has killed a process for lack of memory while the model was in memory; \
-         `ossc-agent run --on-disk` leaves that memory to the program"
+         hint: `ossc-agent run --on-disk` leaves that memory to the program"
     );
 }

@@ -156,11 +156,21 @@ pub(super) fn execute_again(
 
 /// Starts this program with the same arguments in another role, detached from this process.
 pub(crate) fn spawn_beside(role: Role, input: Option<OwnedFd>) -> io::Result<()> {
+    spawn_with_variables(role, input, Vec::new())
+}
+
+/// Like [`spawn_beside`], with further environment variables.
+pub(super) fn spawn_with_variables(
+    role: Role,
+    input: Option<OwnedFd>,
+    mut variables: Vec<(OsString, OsString)>,
+) -> io::Result<()> {
     let (name, value) = role.variable();
+    variables.push((name.into(), value.into()));
     // By its path, because ps(1) shows the name of the link otherwise.
     let (program, arguments) = (env::current_exe()?.into_os_string(), env::args_os().skip(1));
     if std::process::id() == 1 {
-        let variables = [(name.into(), value.into())].into_iter().chain(env::vars_os());
+        let variables = variables.into_iter().chain(env::vars_os());
         let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
         let arguments = c_strings([program].into_iter().chain(arguments))?;
         return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?, input);
@@ -168,7 +178,7 @@ pub(crate) fn spawn_beside(role: Role, input: Option<OwnedFd>) -> io::Result<()>
     ossc_sys::spawn::spawn_detached(
         Command::new(program)
             .args(arguments)
-            .env(name, value)
+            .envs(variables)
             .stdin(input.map_or(Stdio::null(), Stdio::from))
             .stdout(Stdio::null()),
     )

@@ -31,6 +31,7 @@ pub mod recorded;
 mod rollback;
 mod runtime;
 pub mod seed;
+pub mod setback;
 pub mod shards;
 mod start;
 mod target;

@@ -9,9 +9,10 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 use crate::recorded::missing_files;
+use crate::setback::Setback;
 use ossc_base::Object;
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
-use ossc_spec::{LoadSpec, MemoryUse};
+use ossc_spec::{CopyRule, LoadSpec, MemoryUse};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::memory;
 use ossc_sys::numa::Nodes;
@@ -89,6 +90,9 @@ pub struct MemoryFacts {
     usage: MemoryUse,
     /// The program starts even if the disk has no room.
     can_stream: bool,
+    /// The user wants no copy on the disk, whose real limit may be far below its free space.
+    declines_copy: bool,
+    setback: Option<Setback>,
 }
 
 impl MemoryFacts {
@@ -132,6 +136,8 @@ impl MemoryFacts {
             program_limit: limits.into_iter().flatten().min().unwrap_or(u64::MAX),
             usage: program.usage,
             can_stream: program.can_stream,
+            declines_copy: matches!(spec.copy_rule, CopyRule::Never),
+            setback: Setback::find(model_dir),
         }
     }
 
@@ -167,19 +173,39 @@ impl MemoryFacts {
     /// If the settings ask for memory, and the model does not fit there.
     pub fn choose(self) -> Result<Medium> {
         let Self { missing, free_memory, .. } = self;
-        let has_room = missing == 0 || self.needed <= self.free_space;
+        let has_room = self.has_room();
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
-        let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit);
+        let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || self.declines_copy && missing > 0);
 
         if self.in_memory && missing > usable {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
-        } else if self.on_disk || !is_wanted {
+        } else if self.on_disk || !is_wanted || self.heeds_setback() {
             Ok(Medium::Disk { suggests_memory: false })
         } else if self.in_memory || self.can_spare() || !has_room && self.is_worth_trying() {
             Ok(Medium::Memory)
         } else {
             Ok(Medium::Disk { suggests_memory: missing <= usable.min(self.program_limit) })
         }
+    }
+
+    fn has_room(self) -> bool {
+        self.missing == 0 || self.needed <= self.free_space
+    }
+
+    /// Whether an earlier load went wrong in memory, and this one has a better way.
+    fn heeds_setback(self) -> bool {
+        match self.setback {
+            _ if self.in_memory => false,
+            Some(Setback::Killed) => self.has_room() || self.can_stream,
+            Some(Setback::Interrupted) => self.has_room() && !self.declines_copy,
+            None => false,
+        }
+    }
+
+    /// The setback without which the model would go into memory.
+    pub(crate) fn decisive_setback(self) -> Option<Setback> {
+        let would_use_memory = matches!(Self { setback: None, ..self }.choose(), Ok(Medium::Memory));
+        if would_use_memory && self.heeds_setback() { self.setback } else { None }
     }
 
     /// Whether the program has enough memory beside the missing files, which the kernel cannot reclaim.
@@ -229,6 +255,37 @@ mod tests {
             program_limit: u64::MAX,
             usage: Gpu,
             can_stream: false,
+            declines_copy: false,
+            setback: None,
+        }
+    }
+
+    #[test]
+    fn a_setback_leads_to_the_disk_wherever_that_is_better() {
+        use Setback::{Interrupted, Killed};
+
+        for (setback, fact, expects_memory) in [
+            (Killed, "", false),
+            (Killed, "declines copy", false),
+            (Killed, "in memory", true),
+            (Killed, "no room", true),
+            (Killed, "no room, can stream", false),
+            (Interrupted, "", false),
+            (Interrupted, "declines copy", true),
+            (Interrupted, "in memory", true),
+            (Interrupted, "no room, can stream", true),
+        ] {
+            let facts = MemoryFacts {
+                setback: Some(setback),
+                declines_copy: fact == "declines copy",
+                in_memory: fact == "in memory",
+                free_space: if fact.contains("no room") { 0 } else { u64::MAX },
+                can_stream: fact.contains("can stream"),
+                ..facts(GIB)
+            };
+
+            assert_eq!(facts.choose().unwrap() == Medium::Memory, expects_memory, "{setback:?}, {fact}");
+            assert_eq!(facts.decisive_setback().is_none(), expects_memory, "{setback:?}, {fact}");
         }
     }
 

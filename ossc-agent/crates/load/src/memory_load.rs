@@ -11,12 +11,13 @@ use crate::error::Result;
 use crate::medium::{Medium, MemoryFacts, space_needed};
 use crate::other_users::is_writable;
 use crate::plan::Plan;
+use crate::setback::Setback;
 use crate::update::{self, Comparison, Loader};
 use crate::{disk_copy, recorded};
 use ossc_base::{ByteRange, Object};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{MIN_ANONYMOUS_BYTES, VersionLock, all_files, has_placeholders, is_weights};
-use ossc_spec::{Hub, LoadSpec};
+use ossc_spec::{Hub, LoadSpec, WaitMode};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::lease;
 use ossc_sys::page_cache::cached_bytes;
@@ -43,24 +44,45 @@ impl Plan<'_> {
     /// # Errors
     /// If the settings ask for memory, and the model does not fit there.
     pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
-        let cold_bytes =
-            ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
+        match self.memory_facts(cold) {
+            Some(facts) => facts.choose(),
+            None => Ok(Medium::Disk { suggests_memory: false }),
+        }
+    }
+
+    /// Logs why a model that would go into memory does not, if earlier loads are the reason.
+    pub(crate) fn log_setback(&self) {
+        let model_dir = self.destination.model_dir();
+        let is_for_run = !matches!(self.spec().wait_mode, WaitMode::User | WaitMode::Service);
+        if !is_for_run || Setback::find(model_dir).is_none() {
+            return;
+        }
+
+        let facts = self.memory_facts(&self.slow_files());
+        if let Some(setback) = facts.and_then(MemoryFacts::decisive_setback) {
+            setback.log(model_dir);
+        }
+    }
+
+    /// The facts for the choice of the medium. `None` if an update must go to the disk in any case.
+    fn memory_facts(&self, cold: &HashSet<String>) -> Option<MemoryFacts> {
         // The cache of a hub keeps its earlier commits.
         let replaced_bytes = if self.listing.hub.is_none() { self.comparison().replaced_bytes() } else { 0 };
         if replaced_bytes > 0 && self.must_keep_old_version_visible() {
-            return Ok(Medium::Disk { suggests_memory: false });
+            return None;
         }
 
+        let cold_bytes =
+            ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
         let whole = ossc_base::total_size(self.listing.all_objects());
-        MemoryFacts::of_objects(self.spec(), &self.listing.objects)
-            .with_cold_bytes(cold_bytes, whole)
-            .with_replaced_bytes(replaced_bytes)
-            .choose()
+        let facts = MemoryFacts::of_objects(self.spec(), &self.listing.objects);
+        Some(facts.with_cold_bytes(cold_bytes, whole).with_replaced_bytes(replaced_bytes))
     }
 
-    /// Whether a running program reads the version that this update replaces, and the disk has room for both.
+    /// Whether the disk has room for both versions of an update, and the old one must stay usable.
     ///
-    /// An update into memory puts placeholders at the names of the old files, which are errors for that program.
+    /// An update into memory puts placeholders at the names of the old files. They are errors for a running program,
+    /// and after a kill for any program without ossc. So only `--in-memory` hides a version, and only an unused one.
     fn must_keep_old_version_visible(&self) -> bool {
         let model_dir = self.destination.model_dir();
         // The old version is hidden already, and the running programs read the new one.
@@ -70,11 +92,18 @@ impl Plan<'_> {
 
         let missing = recorded::missing_files(model_dir, self.listing.objects.clone()).unwrap_or_default();
         let has_room = FreeSpace::has_room(model_dir, space_needed(missing.iter().map(|object| object.size)));
-        has_room && (VersionLock::is_any_in_use(model_dir) || has_open_weights(model_dir))
+        let is_in_use = || VersionLock::is_any_in_use(model_dir) || has_open_weights(model_dir);
+        has_room && (!self.spec().in_memory || is_in_use())
     }
 
-    /// The names of the complete files that the network delivers faster than the disk, if they go into memory.
+    /// The names of the [`Self::slow_files`], if they go into memory.
     pub(crate) fn cold_files(&self) -> HashSet<String> {
+        let slow = self.slow_files();
+        if slow.is_empty() || matches!(self.medium(&slow), Ok(Medium::Memory)) { slow } else { HashSet::new() }
+    }
+
+    /// The names of the complete files that the network delivers faster than the disk.
+    fn slow_files(&self) -> HashSet<String> {
         let model_dir = self.destination.model_dir();
         if !self.uses_source() || !disk_copy::is_slow(model_dir) || !is_writable(model_dir) {
             return HashSet::new();
@@ -89,8 +118,7 @@ impl Plan<'_> {
         let cold = self.listing.all_objects().filter(|object| {
             is_large(object) && !missing.contains(&object.name) && is_cold(&path_of(object), object.size)
         });
-        let cold: HashSet<_> = cold.map(|object| object.name.clone()).collect();
-        if matches!(self.medium(&cold), Ok(Medium::Memory)) { cold } else { HashSet::new() }
+        cold.map(|object| object.name.clone()).collect()
     }
 
     /// The names of the large files that the load will certainly fetch. Another program's files are compared first.

@@ -10,6 +10,7 @@ use std::{fs, io};
 use crate::destination::Destination;
 use crate::end::{End, Rest, Version};
 use crate::error::{Error, Result};
+use crate::setback;
 use ossc_base::error_chain;
 use ossc_hub_cache::{BlobLocks, HubFiles};
 use ossc_modeldir::{File, ModelFiles, PlaceholderKind};
@@ -117,6 +118,8 @@ impl Placement {
 
     /// Finalizes a version whose files are all complete. After a failure, the end of the load retries.
     pub fn confirm(&self) {
+        setback::record_completion(self.destination.model_dir());
+
         let confirmed = match (&self.destination, &self.hub) {
             (Destination::HubCache { .. }, Some(hub)) if !self.model.files().is_empty() => {
                 hub.confirm(self.model.files()).map_err(Error::from)

@@ -41,6 +41,7 @@ pub async fn start<R: Readers>(
     monitor: &mut dyn UnpackMonitor,
 ) -> Result<ControlFlow<R::Complete, Load>> {
     let mut plan = unpack(plan.roll_back()?, monitor).await?.roll_back()?;
+    plan.log_setback();
     if let WaitMode::Preload(_) = plan.spec().wait_mode {
         plan.cold_files = plan.cold_files();
     }

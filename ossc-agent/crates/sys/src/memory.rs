@@ -106,7 +106,13 @@ impl OomCounter {
         let cgroups =
             limited_cgroups(&own_cgroups().unwrap_or_default(), &own_mount_table().unwrap_or_default());
         let mut files = cgroups.iter().map(|cgroup| cgroup.dir.join(cgroup.files.events));
-        Self(files.find(|file| file.exists()).unwrap_or_else(|| "/proc/vmstat".into()))
+        Self(files.find(|file| file.exists()).unwrap_or_else(|| Self::of_machine().0))
+    }
+
+    /// The counter of the whole machine, which a container can read too, and which outlives any cgroup.
+    #[must_use]
+    pub fn of_machine() -> Self {
+        Self("/proc/vmstat".into())
     }
 
     /// The number of kills so far.

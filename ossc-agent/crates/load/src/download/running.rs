@@ -18,6 +18,7 @@ use crate::medium::Medium;
 use crate::pending_files::IdleTimeouts;
 use crate::rollback::UNKNOWN_PID;
 use crate::runtime::IDLE_TIMEOUT;
+use crate::setback;
 use ossc_base::{ByteSize, error_chain, millis};
 use ossc_fetch::{Event, LoadProgress};
 use ossc_modeldir::File;
@@ -76,6 +77,8 @@ impl RunningDownload {
             // Other users and programs must find a complete model.
             let stored = &self.load.placement.model;
             stored.publish_all().and_then(|()| stored.persist())?;
+        } else if self.load.medium == Medium::Memory {
+            setback::record_attempt(self.load.model.model_dir());
         }
 
         // The observer may start a program, so the status must be available first.

@@ -16,6 +16,7 @@ use crate::disk_copy::{self, Transfer};
 use crate::error::{Error, Result};
 use crate::handle::{Load, LoadEvent};
 use crate::runtime::{TICK, on_thread};
+use crate::setback;
 use ossc_base::{ByteSize, error_chain};
 use ossc_fetch::Event;
 use ossc_modeldir::EvictOutcome;
@@ -34,6 +35,7 @@ pub(super) async fn run(
     let idle_timeout = spec.idle_timeout;
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
 
+    setback::record_completion(load.model.model_dir());
     let copied_early = on_thread(move || early_copy.stop()).await?;
 
     if has_room {

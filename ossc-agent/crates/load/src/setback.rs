@@ -1,0 +1,98 @@
+//! Remembers loads into memory that went wrong, so that the next start avoids memory.
+//!
+//! The kernel may kill a whole container at once, so no process can be relied on to record its own end. Instead, a load
+//! writes a marker *before* it takes a risk, and removes it when the risk has passed. A marker that is left is the
+//! evidence.
+//!
+//! Errors are ignored throughout: without a marker, the next start only chooses as the first one did.
+
+use std::path::Path;
+
+use ossc_modeldir::Marker;
+use ossc_sys::file::boot_id;
+use ossc_sys::memory::OomCounter;
+
+/// Exists while a model is in memory. It holds the boot ID and the machine's count of out-of-memory (OOM) kills, or
+/// [`KILLED`].
+const OOM: Marker = Marker("oom");
+const KILLED: &str = "killed";
+
+/// Holds the number of loads into memory that began since the last complete one.
+const ATTEMPTS: Marker = Marker("memory-attempts");
+/// One interruption is often a typo in the engine's options, after which memory is still the fastest way. More of them
+/// suggest a health check. Each start would then spend its time refilling memory, and might never finish.
+const MAX_ATTEMPTS: u32 = 2;
+
+/// What went wrong with earlier loads into memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Setback {
+    /// The kernel killed a process for lack of memory.
+    Killed,
+    /// Several loads in a row ended before all files had arrived.
+    Interrupted,
+}
+
+impl Setback {
+    /// The setback of the earlier loads into this directory, if any.
+    pub(crate) fn find(model_dir: &Path) -> Option<Self> {
+        if OOM.read(model_dir).is_some_and(|text| shows_kill(&text)) {
+            Some(Self::Killed)
+        } else if attempts(model_dir) >= MAX_ATTEMPTS {
+            Some(Self::Interrupted)
+        } else {
+            None
+        }
+    }
+
+    /// Tells the user why this start does not load the model into memory.
+    pub(crate) fn log(self, model_dir: &Path) {
+        let (reason, marker) = match self {
+            Self::Killed => ("the kernel killed a process for lack of memory while it was there", OOM),
+            Self::Interrupted => ("the last loads were interrupted, and the disk keeps more progress", ATTEMPTS),
+        };
+        tracing::warn!(
+            event = "memory_avoided",
+            "not loading the model into memory again: {reason}; hint: to try again, pass --in-memory or remove {}",
+            marker.path(model_dir).display()
+        );
+    }
+}
+
+/// Whether the text of [`OOM`] shows a kill: its watcher saw one, or vanished before the machine counted one.
+fn shows_kill(text: &str) -> bool {
+    let Some((boot, kills)) = text.split_once(' ') else { return text == KILLED };
+    let is_same_boot = boot_id().is_ok_and(|id| id == boot);
+    is_same_boot && kills.parse().is_ok_and(|kills: u64| OomCounter::of_machine().kills() > kills)
+}
+
+/// Records that the model is in memory, and that none of the machine's first `machine_kills` OOM kills hit its program.
+pub fn record_memory_in_use(model_dir: &Path, machine_kills: u64) {
+    if let Ok(boot) = boot_id() {
+        OOM.write(model_dir, &format!("{boot} {machine_kills}")).ok();
+    }
+}
+
+/// Records that the memory was freed, or its program exited, without a kill.
+pub fn record_memory_released(model_dir: &Path) {
+    OOM.remove(model_dir).ok();
+}
+
+/// Records a kill while the model was in memory.
+pub fn record_kill(model_dir: &Path) {
+    OOM.write(model_dir, KILLED).ok();
+}
+
+fn attempts(model_dir: &Path) -> u32 {
+    ATTEMPTS.read(model_dir).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Records that a load into memory begins.
+pub(crate) fn record_attempt(model_dir: &Path) {
+    let count = attempts(model_dir).saturating_add(1);
+    ATTEMPTS.write(model_dir, &count.to_string()).ok();
+}
+
+/// Records that all files have arrived, in memory or on the disk.
+pub(crate) fn record_completion(model_dir: &Path) {
+    ATTEMPTS.remove(model_dir).ok();
+}
