@@ -106,7 +106,7 @@ impl DownloadObserver for LockDownloader<'_> {
         if self.is_announced {
             return Ok(());
         }
-        let (url, bytes) = (spec.url(), ossc_base::total_size(&*objects));
+        let url = spec.url();
         if objects.is_empty() && is_left_to_client {
             StartMode::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
         } else if objects.is_empty() {
@@ -114,7 +114,7 @@ impl DownloadObserver for LockDownloader<'_> {
         } else {
             StartMode::Locks.announce_load(
                 spec,
-                bytes,
+                plan.bytes_to_fetch(),
                 "while the program starts; it waits for each file that it needs",
             );
         }

@@ -277,7 +277,7 @@ impl DownloadObserver for Listed<'_> {
                 spec.folder().display()
             ));
         } else {
-            let bytes = ossc_base::total_size(objects);
+            let bytes = plan.bytes_to_fetch();
             StartMode::DownloadFirst.announce_load(
                 spec,
                 bytes,

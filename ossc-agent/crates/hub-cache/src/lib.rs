@@ -33,7 +33,7 @@ pub use self::leftovers::remove_moved_blobs;
 pub use self::links::unlink_staged;
 pub use self::model_dir::{cache_for_model_dir, check_loadable, id_of, open_model_dir};
 pub use self::partial_files::{
-    discard_hidden_files, free_missing_blocks, resume_partial_files, write_partial_files,
+    discard_hidden_files, free_missing_blocks, partial_length, resume_partial_files, write_partial_files,
 };
 pub use self::paths::{cached_commit, path, snapshot_dir};
 pub use self::placement::{place_file, release_abandoned_cache, release_cache, take_back, unstage};

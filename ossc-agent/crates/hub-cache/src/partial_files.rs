@@ -71,6 +71,17 @@ fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     Ok(length)
 }
 
+/// The length of the longest partial file from which a load of this object can resume.
+#[must_use]
+pub fn partial_length(cache: &HubCache, object: &Object) -> u64 {
+    let Ok(folder) = Folder::open(&cache.folder) else { return 0 };
+    let length_of = |suffix| {
+        let partial = open(&folder, &name_of(cache, object, suffix)?)?;
+        valid_length(&partial, object.size).ok()
+    };
+    [HUGGINGFACE_HUB_SUFFIX, LLAMA_CPP_SUFFIX].into_iter().filter_map(length_of).max().unwrap_or(0)
+}
+
 /// Copies the whole blocks of the clients' partial files into the hidden files of a load. The object's digest verifies
 /// them.
 pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {

@@ -28,6 +28,7 @@ mod pending_files;
 mod placement;
 mod plan;
 pub mod recorded;
+mod remaining;
 mod rollback;
 mod runtime;
 pub mod seed;

@@ -77,6 +77,12 @@ impl FileRecord {
         (self.record.layout, &self.record.crcs)
     }
 
+    /// The bytes from which a load can resume the incomplete file.
+    #[must_use]
+    pub fn resumable_bytes(&self) -> u64 {
+        if self.is_of_this_epoch && !self.is_complete() { self.record.ready_bytes() } else { 0 }
+    }
+
     /// Whether its load was completed.
     #[must_use]
     pub fn is_complete(&self) -> bool {

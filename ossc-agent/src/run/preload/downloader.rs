@@ -255,7 +255,7 @@ impl<'a> PreloadDownloader<'a> {
 
     fn serve(&mut self, load: &Load) -> io::Result<()> {
         let Load { model, medium, fetcher, peers, .. } = load;
-        let (config, progress) = (self.config, fetcher.progress());
+        let config = self.config;
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
         let server =
@@ -265,7 +265,7 @@ impl<'a> PreloadDownloader<'a> {
             oom_watcher::start(model, self.program.pid).ok();
         }
         let when = "while the program starts; it waits for each file that it needs";
-        let missing = progress.bytes_total - progress.bytes_ready;
+        let missing = load.bytes_to_fetch();
         self.program.start(config, || match *medium {
             Medium::Disk { .. } => StartMode::Preload.announce_load(config, missing, when),
             Medium::Memory => StartMode::announce_memory_load(config, missing, load),
