@@ -175,7 +175,10 @@ impl MemoryFacts {
         let Self { missing, free_memory, .. } = self;
         let has_room = self.has_room();
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
-        let is_wanted = !has_room || self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || self.declines_copy && missing > 0);
+        let is_wanted = !has_room
+            || self
+                .dirty_limit
+                .is_some_and(|limit| self.in_memory || missing > limit || self.declines_copy && missing > 0);
 
         if self.in_memory && missing > usable {
             Err(Error::NotEnoughMemory { need: missing, have: usable })

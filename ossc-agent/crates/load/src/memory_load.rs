@@ -99,7 +99,11 @@ impl Plan<'_> {
     /// The names of the [`Self::slow_files`], if they go into memory.
     pub(crate) fn cold_files(&self) -> HashSet<String> {
         let slow = self.slow_files();
-        if slow.is_empty() || matches!(self.medium(&slow), Ok(Medium::Memory)) { slow } else { HashSet::new() }
+        if slow.is_empty() || matches!(self.medium(&slow), Ok(Medium::Memory)) {
+            slow
+        } else {
+            HashSet::new()
+        }
     }
 
     /// The names of the complete files that the network delivers faster than the disk.

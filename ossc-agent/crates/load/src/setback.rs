@@ -48,7 +48,9 @@ impl Setback {
     pub(crate) fn log(self, model_dir: &Path) {
         let (reason, marker) = match self {
             Self::Killed => ("the kernel killed a process for lack of memory while it was there", OOM),
-            Self::Interrupted => ("the last loads were interrupted, and the disk keeps more progress", ATTEMPTS),
+            Self::Interrupted => {
+                ("the last loads were interrupted, and the disk keeps more progress", ATTEMPTS)
+            }
         };
         tracing::warn!(
             event = "memory_avoided",

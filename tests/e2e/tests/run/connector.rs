@@ -212,3 +212,31 @@ fn another_library_keeps_its_path() -> anyhow::Result<()> {
     ensure!(fs::read(&library)? == b"another", "it was replaced");
     Ok(())
 }
+
+#[test]
+fn a_process_gets_its_file_when_the_store_recovers_after_its_first_call() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let refusal = Rule::new(Fault::Error { status: 403, code: "AccessDenied".to_owned() });
+    let refusal = machine.site.origin().server().faults().add(refusal);
+    let retry = r#"$PYTHON -c 'import os, time
+for _ in range(600):
+    try:
+        print(len(open(os.environ["MODEL_DIR"] + "model-00001-of-00002.bin", "rb").read()))
+        break
+    except OSError:
+        open("failed", "w").close()
+        time.sleep(0.1)'"#;
+
+    let failed = machine.home().join("failed");
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // Without a failure, the assertion below reports that.
+            e2e::eventually::eventually(|| Ok(failed.metadata()?)).ok();
+            refusal.remove();
+        });
+        shell(&machine, retry)
+    })?;
+
+    ensure!(failed.exists(), "the first call has not failed");
+    expect_output(&output, &SHARD_BYTES.to_string()).map(drop)
+}

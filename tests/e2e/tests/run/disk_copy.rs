@@ -1,5 +1,7 @@
 //! Tests of the disk's copy of a model in memory, and of later starts.
 
+mod stops;
+
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;

@@ -95,7 +95,8 @@ fn planner(scope: Scope) -> Planner<'static> {
         block_size: BlockSize::MIN_AUTOMATIC,
         cache_epoch: EPOCH,
         keep_edited: false,
-        had_placeholders: false, scope,
+        had_placeholders: false,
+        scope,
         damaged: HashSet::new(),
         plan: StartPlan::default(),
     }

@@ -1,0 +1,338 @@
+//! Tests that a model in memory depends on no tidying up, and is no worse than one on the disk.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, TIMEOUT, exit};
+use e2e::events::named;
+use e2e::eventually::eventually;
+use e2e::memory_cgroup::MemoryCgroup;
+use e2e::origin::REPOSITORY;
+use e2e::process::kill_together;
+use e2e::{gpu, python, user};
+use oss_server::{Dialect, Fault, Object, Rule};
+
+use super::{SMALL_BYTES, Site};
+use crate::MIB;
+use crate::run::in_memory::IN_MEMORY;
+use crate::run::llama;
+use crate::run::machine::{Client, Machine, SHARDS, WAY_CHOSEN, wait_for_line};
+
+const MEMORY_AVOIDED: &str = "memory_avoided";
+const INTO_MEMORY: &str = "into memory";
+
+impl Site {
+    /// A start for which ossc itself chooses memory, because the kernel seems to allow almost no dirty pages.
+    fn start_on_slow_disk(&self) -> anyhow::Result<AgentCommand> {
+        let limit = self.machine.site.scratch_dir().join("dirty_bytes");
+        fs::write(&limit, "8192")?;
+
+        let script =
+            format!(r#"mount --bind {} /proc/sys/vm/dirty_bytes && exec "$0" "$@""#, limit.display());
+        let wrappers = ["unshare", "--mount", "sh", "-c", &script].into_iter().chain(user::SETPRIV);
+        Ok(self.as_root().wrapped_by(wrappers))
+    }
+
+    /// A start in memory of a shell script, which runs in the model directory.
+    fn script(&self, script: &str) -> AgentCommand {
+        let script = format!(r#"cd "$MODEL_DIR"; {script}"#);
+        self.start().arg("--ld-preload=on").command(["sh", "-ec", &script])
+    }
+
+    /// Kills all processes of a start while the store withholds the first shard.
+    fn kill_during_load(&self, start: AgentCommand) -> anyhow::Result<()> {
+        let stall = self.machine.site.origin().server().faults().add(Machine::stall("*1-of*"));
+        let mut running = self.begin(start)?;
+        let way = running.wait_for(WAY_CHOSEN)?;
+        ensure!(way.line().contains(INTO_MEMORY), "{}", way.line());
+
+        self.machine.kill_all(&mut running)?;
+        stall.remove();
+        Ok(())
+    }
+}
+
+/// The bytes that the files in this folder occupy.
+fn allocated_bytes(folder: &Path) -> anyhow::Result<u64> {
+    let files = fs::read_dir(folder)?.flatten().filter_map(|entry| entry.metadata().ok());
+    Ok(files.map(|file| file.blocks() * 512).sum())
+}
+
+#[test]
+fn each_client_of_a_hub_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
+    for client in [Client::Oldest, Client::Newest] {
+        let mut site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+        site.machine = site.machine.with_client(client);
+        site.kill_during_load(site.start())?;
+
+        let blobs = fs::read_dir(site.machine.model().join("blobs"))?.flatten();
+        let errors: Vec<_> =
+            blobs.filter_map(|blob| blob.path().metadata().err()).map(|it| it.kind()).collect();
+        ensure!(errors == [std::io::ErrorKind::NotFound; 2], "{errors:?}");
+
+        let alone = site.machine.alone(&["vllm", "serve", REPOSITORY])?;
+        ensure!(alone.status.success(), "{client:?}: {}", String::from_utf8_lossy(&alone.stderr));
+        site.expect_stored("v1")?;
+        site.expect(&site.run(&site.start())?, "v1", "disk")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn llama_cpp_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
+    llama::install()?;
+    let machine = llama::ROWS[0].create()?;
+    // Only large files go into memory, and llama.cpp ignores bytes behind the last tensor.
+    let mut model = fs::read(machine.site.scratch_dir().join("other.gguf"))?;
+    model.resize(model.len() + (2 << 20), 0);
+    machine.put_object("tiny-Q8_0.gguf", Object::bytes(model));
+
+    let command = ["llama-cli", "-hf", "org/name:q8_0"];
+    let start = machine.run().arg("--in-memory").arg("--disk-copy=off").command(command);
+    let served = start.run()?;
+    served.expect_event(WAY_CHOSEN, &[INTO_MEMORY])?;
+    served.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+
+    let mut running = start.env("WAIT_FOR", machine.home().join("go")).spawn()?;
+    running.wait_for(IN_MEMORY)?;
+    machine.kill_all(&mut running)?;
+
+    let alone = machine.alone(&command)?;
+    let text = String::from_utf8_lossy(&alone.stdout);
+    ensure!(text.trim() == served.output.trim(), "{text}\n{}", String::from_utf8_lossy(&alone.stderr));
+    Ok(())
+}
+
+#[test]
+fn the_looping_links_of_release_0_6_are_repaired() -> anyhow::Result<()> {
+    for medium in ["--in-memory", "--on-disk"] {
+        let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+        site.kill_during_load(site.start())?;
+
+        // That release began the target of a placeholder with its own name.
+        for name in SHARDS {
+            let placeholder = site.machine.model().join("ossc").join(name);
+            let target = fs::read_link(&placeholder)?;
+            fs::remove_file(&placeholder)?;
+            symlink(Path::new(name).join(target.strip_prefix("ossc-absent")?), &placeholder)?;
+            lchown(&placeholder, Some(user::ID), Some(user::ID))?;
+        }
+
+        let start = site.as_root().wrapped_by(user::SETPRIV).arg(medium);
+        site.expect(&site.run(&start)?, "v1", "")?;
+        site.expect_stored("v1")?;
+        site.expect_clean_cache()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_killed_load_resumes_from_its_blocks_and_announces_only_the_rest() -> anyhow::Result<()> {
+    for (dialect, medium) in [
+        (Dialect::Oss, "--in-memory"),
+        (Dialect::HuggingFace, "--in-memory"),
+        (Dialect::HuggingFace, "--on-disk"),
+    ] {
+        let site = Site::new(dialect, 8 * MIB)?;
+        let start = site.as_root().wrapped_by(user::SETPRIV).arg("--block-size=1M");
+        let model_dir =
+            if site.is_of_hub { site.machine.model().join("ossc") } else { site.machine.site.model_dir() };
+
+        // The first shard arrives, and nothing of the second.
+        let faults = site.machine.site.origin().server().faults();
+        let stall = faults.add(Machine::stall("*2-of*"));
+        let mut running = site.begin(start.clone().arg("--in-memory"))?;
+        eventually(|| {
+            let saved = allocated_bytes(&model_dir.join(".ossc/incoming"))?;
+            (saved >= 7 * MIB).then_some(()).context("the blocks are not on the disk")
+        })?;
+        site.machine.kill_all(&mut running)?;
+        stall.remove();
+
+        // The kill may have preceded the record of the seventh block.
+        let _saved_blocks: Vec<_> =
+            (0..6).map(|block| faults.add(Machine::stall("*1-of*").at(block * MIB))).collect();
+        let ended = site.run(&start.arg(medium))?;
+        site.expect(&ended, "v1", "")?;
+        site.expect_stored("v1")?;
+
+        let way = named(&ended.log, WAY_CHOSEN).next().context("no first line")?;
+        let is_rest =
+            ["downloading 9.0 MiB", "downloading 10.0 MiB"].iter().any(|it| way.line().contains(it));
+        ensure!(is_rest, "{}", way.line());
+    }
+    Ok(())
+}
+
+#[test]
+fn after_two_interrupted_loads_the_model_goes_to_the_disk() -> anyhow::Result<()> {
+    for dialect in [Dialect::Oss, Dialect::HuggingFace] {
+        let site = Site::new(dialect, SMALL_BYTES)?;
+        site.kill_during_load(site.start_on_slow_disk()?)?;
+        site.kill_during_load(site.start_on_slow_disk()?)?;
+
+        let ended = site.run(&site.start_on_slow_disk()?)?;
+        ended.expect_event(MEMORY_AVOIDED, &["interrupted"])?;
+        site.expect(&ended, "v1", "disk")?;
+
+        // A complete load resets the count.
+        for shard in site.stored_shards() {
+            fs::remove_file(shard.canonicalize()?)?;
+        }
+        site.run(&site.start_on_slow_disk()?)?.expect_event(WAY_CHOSEN, &[INTO_MEMORY])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_start_after_a_kill_for_memory_goes_to_the_disk_and_says_why_slow() -> anyhow::Result<()> {
+    // The model is 30 % of the memory, and the engine needs 75 % for a cache.
+    const ENGINE: &str = r#"#!/bin/sh -e
+        cat "$2"/*.safetensors >/dev/null; sync; echo opened
+        until test -e ~/go; do sleep 0.02; done; exec dd if=/dev/zero of=/dev/null bs=300M count=1"#;
+
+    // With `memory.oom.group`, as in Kubernetes, the kernel also kills the process that would record the kill.
+    for is_watcher_killed in [false, true] {
+        let site = Site::new(Dialect::Oss, 60 * MIB)?;
+        site.machine.install("vllm", ENGINE)?;
+        let cgroup = MemoryCgroup::with_limit(400 * MIB)?;
+        let wrappers = cgroup.wrapper().into_iter().chain(gpu::wrapper(gpu::H100));
+        let start = site.as_root().wrapped_by(wrappers.chain(user::SETPRIV.map(str::to_owned)));
+        let start = start.arg("--disk-copy=off").arg("--no-observe");
+
+        let running = site.begin(start.clone())?;
+        running.wait_for(IN_MEMORY)?;
+        if is_watcher_killed {
+            kill_together(&site.machine.processes("oom-watcher")?)?;
+        }
+        let killed = site.finish(running)?;
+        ensure!(cgroup.oom_kills()? == 1, "{}", killed.log_text());
+
+        let ended = site.run(&start)?;
+        ended.expect_event(MEMORY_AVOIDED, &["lack of memory", "--in-memory"])?;
+        ended.expect_status(exit::OK)?;
+        site.expect_stored("v1")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn without_a_copy_even_a_small_model_goes_into_memory_at_every_start() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    let start = site.as_root().wrapped_by(user::SETPRIV).arg("--disk-copy=off");
+
+    for _ in 0..3 {
+        site.expect(&site.run(&start)?, "v1", "memory")?;
+        let used = allocated_bytes(&site.machine.site.model_dir().join(".ossc/incoming"))?;
+        ensure!(used < MIB && site.stored_shards().is_empty(), "the disk has weights");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_killed_update_leaves_the_old_version_unless_the_user_asked_for_memory() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    site.run(&site.start_on_slow_disk()?)?.expect_event(WAY_CHOSEN, &[INTO_MEMORY])?;
+
+    site.publish("v2")?;
+    let stall = site.machine.site.origin().server().faults().add(Machine::stall("*1-of*"));
+    let mut running = site.start_on_slow_disk()?.spawn()?;
+    ensure!(stall.wait(1, TIMEOUT), "the update has not begun");
+    running.wait_for(WAY_CHOSEN)?;
+    site.machine.kill_all(&mut running)?;
+
+    site.expect_stored("v1")
+}
+
+#[test]
+fn the_old_version_starts_after_a_power_loss_during_an_update_into_memory() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    let model_dir = site.machine.site.model_dir();
+    site.run(&site.start())?;
+
+    site.publish("v2")?;
+    let server = site.machine.site.origin().server();
+    let _stall = server.faults().add(Machine::stall("*1-of*"));
+    let mut running = site.begin(site.start())?;
+    eventually(|| {
+        ensure!(fs::read_to_string(model_dir.join("config.json"))?.contains("v2"), "it is the old file");
+        Ok(())
+    })?;
+    site.machine.kill_all(&mut running)?;
+
+    // The journal of the file system has kept the names and sizes, and the bytes that were not synced are lost.
+    let ready_files = fs::read_dir(model_dir.join(".ossc/ready"))?.flatten().map(|entry| entry.path());
+    let unsynced =
+        ready_files.filter(|path| path.extension().is_none()).chain([model_dir.join("config.json")]);
+    for path in unsynced {
+        fs::write(&path, vec![0; path.metadata()?.len().try_into()?])?;
+    }
+
+    server.set_refusing(true)?;
+    site.expect(&site.run(&site.start())?, "v1", "disk")?;
+    ensure!(fs::read_to_string(model_dir.join("config.json"))?.contains("v1"), "the configuration is lost");
+    Ok(())
+}
+
+#[test]
+fn a_script_edits_a_file_in_memory_as_it_does_on_the_disk() -> anyhow::Result<()> {
+    for disk_copy in ["--disk-copy=off", "--disk-copy=on"] {
+        let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+        let script = "sed -i s/v1/edited/ *1-of*.safetensors; echo saved; head -qn 1 *.safetensors";
+        let start = site.script(script).arg(disk_copy);
+
+        // The edit precedes the copy, which needs the whole model.
+        let stall = site.machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
+        let running = start.spawn()?;
+        wait_for_line(&running, "saved")?;
+        stall.remove();
+        let first = site.finish(running)?;
+        ensure!(named(&first.log, "disk_copy_failed").count() == 0, "{}", first.log_text());
+
+        let second = site.run(&start)?;
+        second.expect_event("edited_file_renamed", &[SHARDS[0]])?;
+        for ended in [first, second] {
+            ensure!(ended.output.trim() == "saved\nedited\nv1", "{}\n{}", ended.output, ended.log_text());
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_expired_file_that_returns_with_wrong_bytes_fails_its_reader() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    let script = "until test -e ~/go; do sleep 0.02; done; cat *1-of* 2>&1 >/dev/null";
+    let running = site.script(script).arg("--disk-copy=off").arg("--expire-time=1").spawn()?;
+    running.log().wait_for("an eviction", TIMEOUT, |line| {
+        line.name() == "file_evicted" && line.str_field("file") == SHARDS[0]
+    })?;
+
+    let _damage = site.machine.site.origin().server().faults().add(Rule::new(Fault::Flip { offset: 9 }));
+    let ended = site.finish(running)?;
+    ensure!(ended.output.contains("Input/output error"), "{}\n{}", ended.output, ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_descriptor_in_memory_resolves_to_the_path_of_its_file() -> anyhow::Result<()> {
+    // ONNX Runtime checks in this way that external data lies inside the model's folder.
+    const PROGRAM: &str = r#"
+import ctypes, os, sys
+realpath = ctypes.CDLL(None).realpath
+realpath.restype = ctypes.c_char_p
+fd = os.open(sys.argv[1], os.O_RDONLY | os.O_NOFOLLOW)
+link = f"/proc/self/fd/{fd}"
+print(os.fstat(fd).st_nlink, os.readlink(link), realpath(link.encode(), None).decode())"#;
+
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    let shard = site.machine.site.model_dir().canonicalize()?.join(SHARDS[0]).display().to_string();
+    let interpreter = python::interpreter()?.to_string_lossy().into_owned();
+    let start = site.start().arg("--ld-preload=on").arg("--disk-copy=off");
+
+    let ended = site.run(&start.command([interpreter.as_str(), "-c", PROGRAM, &shard]))?;
+    ensure!(ended.output.trim() == format!("0 {shard} {shard}"), "{}\n{}", ended.output, ended.log_text());
+    Ok(())
+}
