@@ -369,6 +369,7 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
     let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
     if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
         place(folder, cache, object, &file)?;
+        remove_partial_files(cache, object, BlobLock::NotHeld);
     }
 
     let is_intact = is_complete || condition == Condition::Unsynced;

@@ -60,6 +60,15 @@ fn allocated_bytes(folder: &Path) -> anyhow::Result<u64> {
     Ok(files.map(|file| file.blocks() * 512).sum())
 }
 
+/// Waits until the hidden files of a load into memory hold this many bytes.
+fn wait_for_saved_bytes(model_dir: &Path, bytes: u64) -> anyhow::Result<()> {
+    eventually(|| {
+        let saved = allocated_bytes(&model_dir.join(".ossc/incoming"))?;
+        ensure!(saved >= bytes, "only {saved} bytes are on the disk");
+        Ok(())
+    })
+}
+
 #[test]
 fn each_client_of_a_hub_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
     for client in [Client::Oldest, Client::Newest] {
@@ -145,10 +154,7 @@ fn a_killed_load_resumes_from_its_blocks_and_announces_only_the_rest() -> anyhow
         let faults = site.machine.site.origin().server().faults();
         let stall = faults.add(Machine::stall("*2-of*"));
         let mut running = site.begin(start.clone().arg("--in-memory"))?;
-        eventually(|| {
-            let saved = allocated_bytes(&model_dir.join(".ossc/incoming"))?;
-            (saved >= 7 * MIB).then_some(()).context("the blocks are not on the disk")
-        })?;
+        wait_for_saved_bytes(&model_dir, 7 * MIB)?;
         site.machine.kill_all(&mut running)?;
         stall.remove();
 
@@ -164,6 +170,28 @@ fn a_killed_load_resumes_from_its_blocks_and_announces_only_the_rest() -> anyhow
             ["downloading 9.0 MiB", "downloading 10.0 MiB"].iter().any(|it| way.line().contains(it));
         ensure!(is_rest, "{}", way.line());
     }
+    Ok(())
+}
+
+#[test]
+fn a_stopped_load_into_memory_leaves_a_partial_file_until_its_blob_is_complete() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::HuggingFace, 8 * MIB)?;
+    let start = site.start().arg("--block-size=1M");
+    let partial_files = || -> anyhow::Result<usize> {
+        let blobs = fs::read_dir(site.machine.model().join("blobs"))?.flatten();
+        Ok(blobs.filter(|blob| blob.path().extension().is_some()).count())
+    };
+
+    let stall = site.machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
+    let running = site.begin(start.clone())?;
+    wait_for_saved_bytes(&site.machine.model().join("ossc"), 7 * MIB)?;
+    running.terminate()?;
+    site.machine.wait_until_idle()?;
+    ensure!(partial_files()? == 1, "the hub's client cannot resume the first shard");
+
+    stall.remove();
+    site.expect(&site.run(&start)?, "v1", "")?;
+    ensure!(partial_files()? == 0, "a partial file is left");
     Ok(())
 }
 
