@@ -67,6 +67,10 @@ pub(super) struct Download {
     #[arg(long, conflicts_with = "dry_run")]
     json: bool,
 
+    /// Print only errors, and the directory at the end
+    #[arg(short, long, conflicts_with_all = ["json", "dry_run"])]
+    quiet: bool,
+
     /// Print the files that would be fetched and removed, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -114,8 +118,14 @@ impl Download {
             None if self.cache => Target::Cache,
             None => Target::Unnamed,
         };
-        // A terminal shows a progress bar.
-        let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
+        let level = if self.quiet {
+            LogLevel::Error
+        } else if io::stderr().is_terminal() {
+            // A terminal shows a progress bar.
+            LogLevel::Warn
+        } else {
+            LogLevel::Info
+        };
         let flags = Flags {
             from: std::iter::once(self.source).chain(given.from).collect(),
             model_dir: dir,
@@ -145,8 +155,13 @@ impl Download {
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
 
-        let show: Option<fn(&LoadProgress)> =
-            if self.json { Some(|progress| print_json(progress, None)) } else { None };
+        let show: Option<fn(&LoadProgress)> = if self.json {
+            Some(|progress| print_json(progress, None))
+        } else if self.quiet {
+            Some(|_| {})
+        } else {
+            None
+        };
         let result = match &config.run.url_cache {
             Some(cache) if self.tries_all_files && !self.has_all_files => {
                 cached_model::try_all_files(&config, cache, show)
@@ -158,6 +173,10 @@ impl Download {
         match result {
             Ok((Outcome::Complete, downloaded)) if self.json => {
                 print_json(&downloaded.progress, Some(&downloaded.model_dir.to_string_lossy()));
+                Exit::SUCCESS
+            }
+            Ok((Outcome::Complete, downloaded)) if self.quiet => {
+                print_result(format_args!("{}", downloaded.model_dir.display()));
                 Exit::SUCCESS
             }
             Ok((outcome, downloaded)) => {

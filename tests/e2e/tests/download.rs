@@ -102,6 +102,30 @@ pub(crate) fn in_a_container_without_privileges_only_the_directory_changes() -> 
     expect(&container.download(Path::new("/other"), &site.origin().path())?, exit::LOCAL)
 }
 
+#[test]
+fn a_quiet_download_prints_only_its_directory_or_its_error() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, MIB))?;
+    let dir = site.model_dir();
+
+    let output = command(site.origin(), &[], &dir)?.arg("-q").output()?;
+    expect(&output, exit::OK)?;
+    ensure!(
+        output.stdout == format!("{}\n", dir.display()).as_bytes() && output.stderr.is_empty(),
+        "{output:?}"
+    );
+    verify(site.origin(), &dir)?;
+
+    let refusal = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
+    let _refusal = site.origin().server().faults().add(Rule::new(refusal));
+    let output = command(site.origin(), &[], &dir)?.arg("--quiet").output()?;
+    expect(&output, exit::REFUSED)?;
+    ensure!(
+        output.stdout.is_empty() && String::from_utf8_lossy(&output.stderr).contains("403"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
 /// Starts containers with podman: no capabilities, a read-only root, the default seccomp profile, and no image.
 struct Container {
     storage: Scratch,
