@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::PeerContext;
+use super::id::Name;
 use super::protocol::{self, HEAD_ROOM, Headers, RequestKind};
 use super::refusal::Refusal;
 use super::request::BlockRequest;
@@ -158,9 +159,7 @@ impl Responder<'_> {
             Decision::Send(file)
                 if let Some(permit) = inner.upload_slots.try_acquire(&request.from, request.urgent) =>
             {
-                self.send_block(file, request.block, permit).await?;
-                inner.scheduler().on_block_sent(&request.from, (file, request.block));
-                Ok(())
+                self.send_block(&request.from, file, request.block, permit).await
             }
             Decision::Send(_) | Decision::Busy => self.small(503, vec![queue, retry], &[]).await,
             Decision::Redirect(holder) => {
@@ -173,8 +172,10 @@ impl Responder<'_> {
         }
     }
 
+    /// Sends a block to the peer `to`, or status 404 if the block was invalidated while the upload waited for its slot.
     async fn send_block(
         &mut self,
+        to: &Name,
         id: FileId,
         block: BlockIndex,
         mut permit: UploadPermit,
@@ -199,7 +200,9 @@ impl Responder<'_> {
         let head = self.head(200, range.len(), headers);
         with_timeout(PROGRESS, self.stream.write_all(head.as_bytes())).await?;
         send_range(inner, self.stream, file, range).await?;
+
         inner.upload_slots.record_sent(range.len());
+        inner.scheduler().on_block_sent(to, (id, block));
         Ok(())
     }
 
@@ -303,4 +306,107 @@ pub(super) async fn receive_body(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+    use std::path::Path;
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::id::ObjectId;
+    use crate::request::Role;
+    use crate::tests::announcement;
+    use crate::{Config, Peers, Security, TestHooks};
+    use ossc_base::{ETag, Object, Polynomial, SourceId};
+    use ossc_modeldir::ModelFiles;
+
+    const BUCKET: &str = "bucket";
+    const CONTENTS: &[u8] = b"data";
+
+    /// A model of one file, whose only block is ready.
+    fn model_with_ready_block(dir: &Path) -> ModelFiles {
+        let object = Object {
+            key: "a".to_owned(),
+            name: "a".to_owned(),
+            size: CONTENTS.len() as u64,
+            etag: ETag::new("one"),
+            modified: SystemTime::UNIX_EPOCH,
+            digest: None,
+            polynomial: Polynomial::Xz,
+            source: SourceId::default(),
+        };
+        let config = ossc_modeldir::Config { model_dir: dir.join("model"), block_size: None };
+        let model = ModelFiles::open(&config, vec![object]).unwrap();
+
+        model.files()[0].write_at(0, CONTENTS).unwrap();
+        model.files()[0].commit(BlockIndex(0), 0);
+        model
+    }
+
+    fn start_with_one_upload_slot(model: &ModelFiles) -> Peers {
+        let config = Config {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            is_automatic: false,
+            seeds: Vec::new(),
+            gossip: false,
+            advertise: None,
+            cluster: "cluster".parse().unwrap(),
+            node: None,
+            zone: None,
+            weight: 1.0,
+            serve_rate: None,
+            serve_slots: NonZeroU32::MIN,
+            linger: Duration::ZERO,
+            sources: Vec::new(),
+            manifest: None,
+            security: Security::Insecure,
+            test_hooks: TestHooks::default(),
+        };
+        Peers::start(&config, &[BUCKET.to_owned()], model, 1, None).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_block_that_is_invalidated_while_its_upload_waits_does_not_count_as_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let model = model_with_ready_block(dir.path());
+        let file = &model.files()[0];
+        let peers = start_with_one_upload_slot(&model);
+        let inner = &peers.inner;
+        inner.scheduler().on_announcement(announcement("asker", Vec::new()), Instant::now());
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
+        let mut responder = Responder { inner, stream: &mut stream, request_signature: None };
+        let request = BlockRequest {
+            from: "asker".parse().unwrap(),
+            object: ObjectId::of(BUCKET, file.object(), file.layout()),
+            block: BlockIndex(0),
+            role: Role::Holder,
+            hop: 0,
+            urgent: false,
+        };
+        responder.block(request.clone(), Duration::ZERO).await.unwrap();
+
+        let mut other_upload = inner.upload_slots.try_acquire(&request.from, false).unwrap();
+        other_upload.wait_for_slot().await;
+        let invalidate = async {
+            assert_eq!(inner.upload_slots.queue(), 2, "the request waits for the slot");
+            file.invalidate();
+            drop(other_upload);
+        };
+        let (result, ()) = tokio::join!(responder.block(request, Duration::ZERO), invalidate);
+        result.unwrap();
+
+        drop(stream);
+        let mut replies = String::new();
+        client.read_to_string(&mut replies).await.unwrap();
+        assert!(replies.starts_with("HTTP/1.1 200") && replies.contains("dataHTTP/1.1 404"), "{replies}");
+
+        let served: Vec<u64> = peers.peer_summaries().iter().map(|peer| peer.served_bytes).collect();
+        assert_eq!(served, [CONTENTS.len() as u64]);
+        peers.shutdown();
+    }
 }
