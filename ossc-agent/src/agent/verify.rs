@@ -199,7 +199,10 @@ pub fn is_loaded(model_dir: &Path) -> bool {
 
 /// Whether a running load holds the whole model of this directory, with some of its files only in memory.
 pub async fn is_whole_in_memory(model_dir: &Path) -> bool {
-    ossc_status::Client::of_any_load(model_dir).status().await.is_ok_and(|status| status.is_whole_in_memory())
+    ossc_status::Client::for_any_load(model_dir)
+        .status()
+        .await
+        .is_ok_and(|status| status.is_whole_in_memory())
 }
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.

@@ -245,7 +245,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
         let why = match &model_dir {
             Err((why, Exit::NOT_YET)) => why.clone(),
             Err((why, exit)) => return exit::with_message(why, *exit),
-            Ok(dir) => match Client::of_any_load(dir).status().await {
+            Ok(dir) => match Client::for_any_load(dir).status().await {
                 Ok(snapshot) => {
                     seen = Some(snapshot.agent.kind);
                     let Some(why) = unready_reason(&snapshot, ready) else { return Exit::SUCCESS };
@@ -486,7 +486,7 @@ fn with_client(
 ) -> Exit {
     exit::block_on(async {
         match which.model_dir().await {
-            Ok(model_dir) => ask(&model_dir, &Client::of_any_load(&model_dir))
+            Ok(model_dir) => ask(&model_dir, &Client::for_any_load(&model_dir))
                 .await
                 .unwrap_or_else(|error| exit::report_status_error(&error)),
             Err((why, exit)) => exit::with_message(why, exit),

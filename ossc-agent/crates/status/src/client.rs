@@ -102,7 +102,7 @@ impl Client {
 
     /// Creates a client for the download or the agent of this directory.
     #[must_use]
-    pub fn of_any_load(model_dir: &Path) -> Self {
+    pub fn for_any_load(model_dir: &Path) -> Self {
         Self { model_dir: model_dir.to_owned(), target: Target::AnyLoad }
     }
 
